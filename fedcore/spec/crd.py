@@ -59,6 +59,7 @@ class _Translator:
 
     def translate(self, schema: Schema) -> Schema:
         """Return the structural schema of a field, and of all fields below it."""
+        # `source` has the field's own keywords, and those of the definition to which it refers.
         source = self._resolve(schema)
         result = {key: source[key] for key in _COPIED_KEYWORDS if key in source}
 
@@ -71,8 +72,8 @@ class _Translator:
         if "const" in source:
             result["type"] = "string"
             result["enum"] = [source["const"]]
-        # Keep the default if defaults are requested. A default of None is dropped, so that the API
-        # server leaves the field unset.
+        # If defaults are requested, keep one that the field itself declares. A default of None is
+        # dropped, so that the API server leaves the field unset.
         if self._with_defaults and schema.get("default") is not None:
             result["default"] = _without_nulls(result["default"])
         else:

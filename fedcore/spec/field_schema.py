@@ -136,15 +136,22 @@ def _describe_bounds(schema: Schema) -> str:
     if includes_lowest and includes_highest:
         return f" from {lowest} to {highest}"
 
-    words = ""
     if includes_lowest:
         words = f", at least {lowest}"
     elif lowest is not None:
         words = f" above {lowest}"
-    if includes_highest:
-        words += f" and at most {highest}" if words else f", at most {highest}"
+    elif includes_highest:
+        return f", at most {highest}"
     elif highest is not None:
-        words += f" and below {highest}" if words else f" below {highest}"
+        return f" below {highest}"
+    else:
+        return ""
+
+    # There is a lower bound, so an upper one follows with "and".
+    if includes_highest:
+        words += f" and at most {highest}"
+    elif highest is not None:
+        words += f" and below {highest}"
     return words
 
 

@@ -83,13 +83,15 @@ _ROUNDING_MARGIN = 1.2
 
 # Parts of messages
 _EVALUATION_JOB = "a job in which all workers are evaluators"
-_ONLY_SECURE = "transport.exactBytes and a fixed-point transport.upload need secure aggregation"
-_OR_OFF = (
+_NEEDS_SECURE_MESSAGE = (
+    "transport.exactBytes and a fixed-point transport.upload need secure aggregation"
+)
+_OR_TURN_OFF = (
     ', or set security.secureAggregation.mode to "off", which lets the coordinator see each update'
 )
 
 # Parts of CEL expressions
-_MODE = "self.security.secureAggregation.mode"
+_SECURE_MODE = "self.security.secureAggregation.mode"
 _TRAINERS = "self.workers.replicas - self.workers.evaluators"
 _ONLY_EVALUATES = "self.workers.evaluators == self.workers.replicas"
 
@@ -100,7 +102,8 @@ def _add_spec_rules(schema: dict[str, Any], model: type[BaseModel]) -> None:
     """Add the CEL rules across the sections of the spec to its JSON schema.
 
     Each rule is a condition that a valid spec meets, and the message for a spec that does not. Most
-    have the form ``the rule does not apply || its requirement holds``.
+    have the form ``the rule does not apply || its requirement holds``. ``&&`` binds more tightly
+    than ``||``.
     """
     schema |= rules(
         rule(
@@ -125,13 +128,13 @@ def _add_spec_rules(schema: dict[str, Any], model: type[BaseModel]) -> None:
             f"evaluation.baselines allows at most {_MAX_BASELINE_CLIENTS} simulated clients",
         ),
         rule(
-            f"has({_MODE}) || {_ONLY_EVALUATES} || !(size(self.workers.sites) in [1, 2])",
+            f"has({_SECURE_MODE}) || {_ONLY_EVALUATES} || !(size(self.workers.sites) in [1, 2])",
             'with fewer than 3 sites, set security.secureAggregation.mode: "off"',
         ),
         rule(
             f"{SECURE_CEL} || !(has(self.transport.exactBytes)"
             " || has(self.transport.upload) && self.transport.upload.startsWith('fixed'))",
-            _ONLY_SECURE,
+            _NEEDS_SECURE_MESSAGE,
         ),
         rule(
             f"!has(self.simulation) || {_TRAINERS} <= self.simulation.clients"
@@ -312,11 +315,12 @@ class Spec(Model):
         secure = self.security.secure_aggregation
         workload = self.workload
         min_epochs = workload.epochs if workload.policy == "fixed" else workload.min_epochs
+        max_epochs = workload.longest
         return SecureAggregationTerms(
             format=SUM_FORMAT,
             entrypoint=self.task.worker_entrypoint,
             min_epochs=min_epochs,
-            max_epochs=workload.longest,
+            max_epochs=max_epochs,
             # Besides the colluding organizations, a sum needs two honest ones, which hide each
             # other's updates.
             minimum_cohort=max(secure.minimum_cohort, secure.colluding + 2),
@@ -356,14 +360,16 @@ class Spec(Model):
         updates = 0
         if len(self.groups(1)) == 1:
             updates = required(self.quorum, self.workers.trainers)
-        return min((group.fewest_organizations(updates) for group in self._worst_groups), default=0)
+        return min(
+            (group.fewest_organizations(updates) for group in self._worst_case_groups), default=0
+        )
 
     @property
     def _is_secure(self) -> bool:
         return self.security.secure_aggregation.mode == "required"
 
     @property
-    def _worst_groups(self) -> list[WorkerGroup]:
+    def _worst_case_groups(self) -> list[WorkerGroup]:
         """The groups of the round that needs the most members to unmask its sums."""
         masking = self.masking
         sampled = sample_size(self.quorum, self.workers.trainers)
@@ -451,7 +457,7 @@ class Spec(Model):
             raise broken_rule(
                 "workers.sites",
                 f"fewer than {_MIN_SECURE_SITES} sites cannot hide each other's updates; "
-                f"add sites{_OR_OFF}",
+                f"add sites{_OR_TURN_OFF}",
             )
         secure = _replace(secure, mode="required")
         return _replace(self, security=_replace(self.security, secure_aggregation=secure))
@@ -461,7 +467,8 @@ class Spec(Model):
         """Refuse the encodings of secure aggregation in a job without it."""
         if self._is_secure:
             return self
-        message = f"{_ONLY_SECURE}; remove it, or set security.secureAggregation.mode to required"
+        advice = "remove it, or set security.secureAggregation.mode to required"
+        message = f"{_NEEDS_SECURE_MESSAGE}; {advice}"
         if self.transport.is_fixed_point:
             raise broken_rule("transport.upload", message)
         if self.transport.exact_bytes is not None:
@@ -498,7 +505,7 @@ class Spec(Model):
         if 0 < len(self.workers.sites) <= FEW_SITES:
             return 100
         sampled = sample_size(self.quorum, self.workers.trainers)
-        needed = sum(group.threshold for group in self._worst_groups)
+        needed = sum(group.threshold for group in self._worst_case_groups)
         if needed >= sampled:
             return 100
         # The quorum is rounded up, so it only has to be above one worker fewer.
@@ -533,7 +540,7 @@ class Spec(Model):
         trainers = self.workers.trainers
         sampled = sample_size(self.quorum, trainers)
         is_sampling = sampled < trainers
-        groups = self._worst_groups  # those of the round that needs the most members
+        groups = self._worst_case_groups  # of the round that needs the most members to unmask
 
         # If too many sampled workers drop out, a whole second sample replaces them, so the job
         # needs enough workers for two samples.
@@ -541,7 +548,7 @@ class Spec(Model):
             raise broken_rule(
                 "quorum.workersPerRound",
                 f"with secure aggregation, replacing a sample takes {sampled} other workers; "
-                f"use at most {trainers // 2}, or remove it{_OR_OFF}",
+                f"use at most {trainers // 2}, or remove it{_OR_TURN_OFF}",
             )
 
         # Each group needs enough organizations to hide each other's updates.
@@ -554,24 +561,26 @@ class Spec(Model):
                 raise broken_rule(
                     "quorum.workersPerRound",
                     f"{need}, and a round may sample only {organizations}; "
-                    f"raise or remove it{_OR_OFF}",
+                    f"raise or remove it{_OR_TURN_OFF}",
                 )
             where = "the job"
             if len(groups) > 1:
+                # Workers are dealt out to the groups in turn, so these are the group's first two.
                 where = f"the group of workers {group.number}, {group.number + len(groups)}, ..."
             raise broken_rule(
                 "security.secureAggregation",
-                f"{need}, and {where} has {organizations}; add sites{_OR_OFF}",
+                f"{need}, and {where} has {organizations}; add sites{_OR_TURN_OFF}",
             )
 
         # A round that closes with its quorum must have enough members to unmask all sums.
+        # The threshold of a group is the number of its members that this takes.
         needed = sum(group.threshold for group in groups)
         quorum_size = required(self.quorum, trainers)
         if quorum_size < needed:
             raise broken_rule(
                 "security.secureAggregation",
                 f"secure aggregation needs {needed} of {sampled} workers, "
-                f"but the quorum requires only {quorum_size}; raise quorum.percent{_OR_OFF}",
+                f"but the quorum requires only {quorum_size}; raise quorum.percent{_OR_TURN_OFF}",
             )
         return self
 

@@ -34,6 +34,7 @@ def explain(error: ErrorDetails, draft: Draft) -> Iterator[tuple[FieldPath, str]
     path: FieldPath = error["loc"]
     context = error.get("ctx", {})
     if error["type"] == "broken_rule":
+        # A validator names its fields relative to the model that it checks.
         for field, message in context["problems"]:
             yield (*path, *parse_field(field)), message
     elif error["type"] == "value_error":
@@ -48,8 +49,9 @@ def explain(error: ErrorDetails, draft: Draft) -> Iterator[tuple[FieldPath, str]
         yield path[:-1], message
     else:
         location = draft.locations.get(path)
-        text = None if location is None else location.text
-        yield path, _explain_value(error, schema.at(path), text)
+        as_written = None if location is None else location.text
+        expected = schema.at(path)
+        yield path, _explain_value(error, expected, as_written)
 
 
 def _explain_value(error: ErrorDetails, expected: schema.Schema, text: str | None) -> str:

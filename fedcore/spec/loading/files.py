@@ -98,9 +98,11 @@ def load_settings(path: Path, kind: type[Settings]) -> Settings:
             field = tuple(step for step in details["loc"] if step != "[key]")
             draft.add(field, validation_message(details))
     else:
+        # The reader adds some problems to the draft without raising an error.
         if not draft.problems:
             return settings
-    # The exception is created only because it sorts the problems.
+
+    # Report the problems of all steps. `InvalidJobError` is created only because it sorts them.
     in_file_order = InvalidJobError(draft.problems).problems
     raise ValueError("; ".join(map(str, in_file_order)))
 

@@ -23,6 +23,7 @@ def apply(draft: Draft, overrides: Sequence[tuple[str, str]]) -> None:
             draft.problems.append(Problem.at(SourceLocation.of_override(name), "", str(error)))
             continue
         location = SourceLocation.of_override(show_field(path), text)
+        # The old value is replaced, so its location and its errors no longer apply.
         _forget_field(draft, path)
         try:
             value = _parse_value(draft, text, path, location)

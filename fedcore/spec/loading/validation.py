@@ -124,6 +124,7 @@ def _drop_unknown_fields(draft: Draft, value: Any, path: FieldPath) -> Any:
     if not isinstance(value, dict) or not field_names:
         return value
 
+    # Accept the fields that the API server adds, as in the output of `kubectl get -o yaml`.
     if path == ("metadata",):
         field_names += _SERVER_METADATA
     result = {}

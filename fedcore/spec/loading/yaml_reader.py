@@ -26,7 +26,7 @@ _MAX_VALUES = 100_000
 """Maximum number of values after aliases are expanded, because nested aliases could fill the
 memory."""
 
-_TAG = "tag:yaml.org,2002:"
+_TAG_PREFIX = "tag:yaml.org,2002:"
 _NULL = re.compile(r"~|null|Null|NULL|")
 _TRUE = re.compile(r"(?i:true|yes|on)")
 _BOOL = re.compile(rf"{_TRUE.pattern}|(?i:false|no|off)")
@@ -64,7 +64,7 @@ _FIRST_CHARACTERS = {
 }
 for _type, _pattern in _PLAIN_TYPES.items():
     _Loader.add_implicit_resolver(
-        _TAG + _type, re.compile(rf"^(?:{_pattern.pattern})$"), _FIRST_CHARACTERS[_type]
+        _TAG_PREFIX + _type, re.compile(rf"^(?:{_pattern.pattern})$"), _FIRST_CHARACTERS[_type]
     )
 
 
@@ -181,15 +181,17 @@ class NodeReader:
         # Aliases can expand a small file to a huge number of values. An alias that contains itself
         # expands without end, which shows as a path that is too long.
         self._value_count += 1
-        if self._value_count > _MAX_VALUES or len(path) > 2 * _MAX_DEPTH:
+        is_endless = len(path) > 2 * _MAX_DEPTH  # far deeper than the parser lets a text nest
+        if self._value_count > _MAX_VALUES or is_endless:
             message = f"aliases (*name) expand to more than {_MAX_VALUES} values"
             raise invalid_file(location.source, message, location.line)
 
         self._draft.locations[path] = location
         if isinstance(node, yaml.ScalarNode):
             return self._read_scalar(node, path)
+        # A mapping or a list has another tag only if the author wrote one, such as `!!set`.
         default_tag = "map" if isinstance(node, yaml.MappingNode) else "seq"
-        if node.tag != _TAG + default_tag:
+        if node.tag != _TAG_PREFIX + default_tag:
             self._refuse_tag(node, path)
         if isinstance(node, yaml.MappingNode):
             return self._read_mapping(node, path)
@@ -271,7 +273,7 @@ class NodeReader:
         self._draft.add(path, f"the tag {_format_tag(node.tag)} is not supported; remove it")
 
     def _type_of(self, node: yaml.ScalarNode) -> str:
-        scalar_type = node.tag.removeprefix(_TAG)
+        scalar_type = node.tag.removeprefix(_TAG_PREFIX)
         if self._as_text and scalar_type in _PLAIN_TYPES:
             return "str"
         return scalar_type
@@ -294,4 +296,4 @@ def _join_surrogates(text: str) -> str | None:
 
 
 def _format_tag(tag: str) -> str:
-    return f"!!{tag.removeprefix(_TAG)}" if tag.startswith(_TAG) else tag
+    return f"!!{tag.removeprefix(_TAG_PREFIX)}" if tag.startswith(_TAG_PREFIX) else tag
