@@ -116,10 +116,13 @@ def run_in_process(
         rounds=rounds,
         client_count=len(tasks),
     )
+    # The step of round 0 starts the strategy. Each step returns the next request as its `version`,
+    # and has a message in `notes.done` once the strategy has returned `Done`.
     step = take_step(strategy, order, _initial_version(tasks[0], seed))
     files = dict(step.files)
     metrics = {0: step.notes.metrics}
     while step.notes.done is None and order.round < rounds:
+        # The new order has the next round number, which counts towards `rounds`.
         order, replies = _run_round(tasks, order, step, epochs)
         step = take_step(strategy, order, step.version, step.state, replies)
         files |= step.files
@@ -160,7 +163,7 @@ def _run_round(
         # Each client gets its own copy of the arrays, because it may modify them.
         extra: Weights = {}
         if request is None:
-            weights = blank_reply.copy().tensors()
+            weights = step.version.copy().tensors()
         else:
             weights, extra = request.arguments()
         seed = task_seed(order.seed, index, round_number)
@@ -182,8 +185,9 @@ def _run_round(
         metrics=combine(reports).values_or_nan,
         client_metrics=tuple(report.values_or_nan for report in reports),
     )
-    if blank_reply.layout.any_length:
-        aggregate = blank_reply  # such replies cannot be added; the step concatenates them
+    is_concatenated = blank_reply.layout.any_length
+    if is_concatenated:
+        aggregate = blank_reply  # a placeholder: the next step concatenates the replies itself
     else:
         aggregate = _aggregate(blank_reply, replies, samples)
     return next_order, [aggregate, *replies]

@@ -112,8 +112,10 @@ def encode_request(
     # A job that sends deltas refuses `OTHER_REPLIES`: a delta and its residual need the same
     # tensors in every round. The first request is exempt, because its previous version holds the
     # initial weights, which the strategy may replace with any others.
-    if previous is not None and order.round > 0 and str(OTHER_REPLIES) in order.refused_requests:
-        _check_same_tensors(file, previous, order.refused_requests[str(OTHER_REPLIES)])
+    refusal = order.refused_requests.get(str(OTHER_REPLIES))
+    is_first_request = order.round == 0
+    if refusal is not None and previous is not None and not is_first_request:
+        _check_same_tensors(file, previous, refusal)
     return NextVersion(file, notes, weights)
 
 
@@ -275,7 +277,8 @@ def _plan_round(
         )
     reductions = {tensor.reduce for tensor in reply.values()}
     not_additive = sorted(reductions - ADDITIVE)
-    if not needs_each_reply and (not_additive or request.clients is not None):
+    uses_single_replies = bool(not_additive) or request.clients is not None
+    if uses_single_replies and not needs_each_reply:
         feature = ", ".join(not_additive) or "clients="
         raise StrategyMistakeError(
             f"{feature} needs each reply; set needs_each_reply = True in the strategy's class"
@@ -296,8 +299,10 @@ def _plan_round(
         is_quorum_enough = "sum" not in reductions
     return RoundNotes(
         method=request.method,
+        # A request without weights has no model to evaluate.
         evaluate=bool(evaluate and request.weights),
         clients=clients,
+        # This means all clients of the job, so it never holds if the request selects some.
         needs_all=clients is None and not is_quorum_enough,
     )
 

@@ -136,7 +136,8 @@ def serve(
     ) -> Future[Frame]:
         """Queue a step for the main thread, and return the future of its answer."""
         future: Future[Frame] = Future()
-        calls.put((future, partial(answer, head, files, job_dir, data_dir, spare)))
+        run_step = partial(answer, head, files, job_dir, data_dir, spare)
+        calls.put((future, run_step))
         return future
 
     keep_freed_memory()
@@ -145,6 +146,8 @@ def serve(
     # and reports the error.
     with suppress(EntrypointError):
         load_strategy(entrypoint, job_dir)
+
+    # Run the steps that the socket's thread queues with `submit`.
     while True:
         # Wait with a timeout, so that Python can handle a signal that has arrived just before the
         # wait, or in another thread. Such a signal does not interrupt the wait.

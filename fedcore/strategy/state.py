@@ -160,6 +160,7 @@ def _encode(model_names: dict[int, str], arrays: Weights, value: Any, path: str)
     value is in the state, for errors.
     """
     encode = partial(_encode, model_names, arrays)
+    # A numpy string is a numpy scalar too, but is stored below like any other string.
     if isinstance(value, np.ndarray | np.generic) and not isinstance(value, str):
         if id(value) in model_names:
             # Remove the name, so that a second occurrence of this array is stored as a copy. No two

@@ -102,10 +102,10 @@ def take_step(
 ) -> StepResult:
     """Call ``start`` in round 0 and ``update`` afterwards, and then ``request``.
 
-    ``version`` has the initial weights, or the request of the round. ``replies`` has their
-    aggregate, then each one if that is needed. The new version may be written to ``spare``. With
-    ``order.renews_request``, the files are the result of this round's step, and only ``request`` is
-    called.
+    ``version`` has the initial weights, or the request of the round. ``replies`` has the aggregate
+    of the clients' replies, followed by each client's reply if the strategy needs those. The new
+    version may be written to the buffer ``spare``. With ``order.renews_request``, ``version`` and
+    ``state_file`` are what this round's step has already produced, and only ``request`` is called.
 
     Raises
     ------
@@ -126,9 +126,9 @@ def take_step(
                 raise StrategyMistakeError(str(error), method) from None
 
         snapshot = StateBeforeRequest(state)  # ``request`` may modify the state
-        request = _next_request(strategy, state, order, version, spare)
+        next_version = _next_request(strategy, state, order, version, spare)
         try:
-            return _collect_result(strategy.context, request, state, snapshot)
+            return _collect_result(strategy.context, next_version, state, snapshot)
         except StrategyMistakeError as error:
             raise StrategyMistakeError(str(error), method) from None
 
@@ -139,6 +139,8 @@ def _seeded_generators(
     """Seed the global generators, so that a step with the same inputs draws the same numbers."""
     secret = None
     if order.seed_secret:
+        # A job with sites always uses the secret. Any other job uses it only once a library for
+        # differential privacy has been imported.
         secret = SeedSecret(lambda: order.seed_secret, always=order.has_sites)
     # A secret seed depends on all inputs of the step: the reports and the files.
     reports = (
@@ -181,6 +183,7 @@ def _next_state(
     elif order.renews_request:
         method = strategy.request
         state = decode_original_state(state_file, model)
+        # ``update`` does not run again, so keep its metrics, which the order repeats.
         strategy.context.metrics.update(order.metrics)
     else:
         assert version is not None
@@ -196,7 +199,8 @@ def _next_state(
         method = strategy.update
         state = strategy.update(decode_state(state_file, model), reduced)
 
-    # In a chain of strategies, errors name the method of the current stage.
+    # In a chain of strategies, errors name the method of the current stage. The chain records
+    # both ``start`` and ``update`` of its stages under "update".
     method = _method_of_stage(method, "update")
     if state is None:
         raise StrategyMistakeError(
@@ -204,6 +208,7 @@ def _next_state(
         )
     is_last_round = order.round >= order.rounds
     if is_last_round and not isinstance(state, Done):
+        # Without a `Done` from ``finish``, the weights of the next request are the result.
         state = strategy.finish(state) or state
     return state, method
 
