@@ -87,9 +87,10 @@ def problems(
             messages.append(f"--kill {kill}: the job has {count(rounds, 'round')}")
 
     slow_indexes = [slow.index for slow in slows]
-    messages += [
-        f"--slow worker-{index}: {no_such_worker}" for index in slow_indexes if index >= replicas
-    ]
+    unknown_indexes = [index for index in slow_indexes if index >= replicas]
+    messages += [f"--slow worker-{index}: {no_such_worker}" for index in unknown_indexes]
+
+    # The evaluators have the highest indexes.
     evaluator_indexes = range(replicas - evaluators, replicas)
     only_evaluates = "it only evaluates (workers.evaluators), and only training can be slowed down"
     messages += [
@@ -137,26 +138,30 @@ class Faults:
         """Process an event of the job and return the kills to execute now."""
         match event:
             case TaskSent():
-                kills = self._take_waiting(event.round, lambda kill: kill.process == event.worker)
+                kills = self._pop_waiting_kills(
+                    event.round, lambda kill: kill.process == event.worker
+                )
             case RoundOpened():
                 self._measure_round(event.round, now)
                 # A kill without an index is for the coordinator. Schedule it for a random time
                 # within the expected duration of the round.
-                for kill in self._take_waiting(event.round, lambda kill: kill.index is None):
+                for kill in self._pop_waiting_kills(event.round, lambda kill: kill.index is None):
                     delay = self._random.random() * self._round_seconds
                     self._scheduled.append(_ScheduledKill(now + delay, kill))
                 # No event says when an evaluator gets its task, so kill it as the round opens.
-                kills = self._take_waiting(event.round, lambda kill: kill.index in self._evaluators)
+                kills = self._pop_waiting_kills(
+                    event.round, lambda kill: kill.index in self._evaluators
+                )
             case RoundClosed():
                 # If a kill is still scheduled, the round was shorter than expected: do it now.
-                kills = self._take_scheduled(lambda entry: entry.kill.round <= event.round)
+                kills = self._pop_scheduled_kills(lambda entry: entry.kill.round <= event.round)
             case _:
                 kills = []
         return self._once_per_process(kills)
 
     def tick(self, now: float) -> list[Kill]:
         """Return the scheduled kills to execute now."""
-        kills = self._take_scheduled(lambda entry: now >= entry.time)
+        kills = self._pop_scheduled_kills(lambda entry: now >= entry.time)
         return self._once_per_process(kills)
 
     def missed(self, kill: Kill) -> None:
@@ -175,12 +180,12 @@ class Faults:
         self._last_round = opened_round
         self._last_opened_at = now
 
-    def _take_waiting(self, round_number: int, selects: Callable[[Kill], bool]) -> list[Kill]:
+    def _pop_waiting_kills(self, round_number: int, selects: Callable[[Kill], bool]) -> list[Kill]:
         kills = [kill for kill in self._waiting if kill.round == round_number and selects(kill)]
         self._waiting = [kill for kill in self._waiting if kill not in kills]
         return kills
 
-    def _take_scheduled(self, is_due: Callable[[_ScheduledKill], bool]) -> list[Kill]:
+    def _pop_scheduled_kills(self, is_due: Callable[[_ScheduledKill], bool]) -> list[Kill]:
         kills = [entry.kill for entry in self._scheduled if is_due(entry)]
         self._scheduled = [entry for entry in self._scheduled if not is_due(entry)]
         return kills

@@ -80,6 +80,7 @@ class ProcessMonitor:
         environment = child_environment(
             os.environ, {**variables, "FEDCORE_TERMINATION_FILE": str(termination)}
         )
+        # The lifeline is a pipe that closes when this process dies, which tells the child to exit.
         descriptors = {"FEDCORE_LIFELINE_FD": self._lifeline, **(descriptors or {})}
         process = start_process(
             name,
@@ -120,7 +121,7 @@ class ProcessMonitor:
 
         # Empty the pipe of signals before looking for exits. In the other order, the SIGCHLD of a
         # process that exits in between would be lost.
-        stop_requests = self._signals.taken()
+        stop_requests = self._signals.drain_stop_requests()
 
         exits = []
         for (job, name), process in list(self._processes.items()):

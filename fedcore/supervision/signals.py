@@ -23,8 +23,8 @@ class SignalWaiter:
     """Handles SIGINT and SIGTERM inside a ``with`` block.
 
     The descriptor ``waiting`` is readable when one has arrived, and when a child has ended
-    (SIGCHLD). Look for ended children after calling `taken`, not before, or an end in between is
-    missed.
+    (SIGCHLD). Look for ended children after calling `drain_stop_requests`, not before, or an end in
+    between is missed.
     """
 
     def __init__(self) -> None:
@@ -47,7 +47,7 @@ class SignalWaiter:
         for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
 
-    def taken(self) -> int:
+    def drain_stop_requests(self) -> int:
         """Return the number of SIGINTs and SIGTERMs since the last call."""
         try:
             numbers = os.read(self.waiting, 4096)  # one byte for each signal

@@ -222,16 +222,17 @@ class Supervisor:
         self._non_retryable = non_retryable
         self._gone: set[int] = set()
         """Indexes of the workers that will not be restarted."""
-        self._term_at: float | None = None
+        self._sigterm_due_at: float | None = None
         """When the remaining processes get SIGTERM. None before the end, and once it is sent."""
-        self._kill_at: float | None = None
+        self._sigkill_due_at: float | None = None
         """The same for SIGKILL."""
         self._coordinator_alone_seconds = COORDINATOR_ALONE_SECONDS
         """How long the coordinator may outlive the last worker after the end."""
-        self._paused = False
-        self._over = False
+        self._starts_paused = False
+        self._is_job_over = False
         """Whether the job is over, so that nothing is started anymore."""
         self.interrupted = False
+        """Whether a stop request has interrupted the run."""
         self.end: End | None = None
         """Result of the job if the supervisor decided it, otherwise None."""
 
@@ -240,7 +241,7 @@ class Supervisor:
     @property
     def done(self) -> bool:
         """Whether the job and all its processes have ended."""
-        return self._over and not self._running
+        return self._is_job_over and not self._running
 
     @property
     def running_workers(self) -> dict[int, float]:
@@ -265,8 +266,8 @@ class Supervisor:
 
     def next_deadline(self) -> float | None:
         """Return the time of the next `TimePassed`."""
-        times = [self._term_at, self._kill_at]
-        if not self._over:
+        times = [self._sigterm_due_at, self._sigkill_due_at]
+        if not self._is_job_over:
             times += [process.record.not_before for process in self._waiting]
         return min((time for time in times if time is not None), default=None)
 
@@ -287,7 +288,7 @@ class Supervisor:
             case WorkersWanted():
                 self._on_workers_wanted(event.indexes)
             case StartsPaused():
-                self._paused = True
+                self._starts_paused = True
             case TimePassed():
                 pass
             case _:
@@ -307,9 +308,9 @@ class Supervisor:
 
         # Once the job is over, nothing is restarted. If the coordinator has gone, it can no longer
         # dismiss the workers, so they get SIGTERM sooner.
-        if self._over:
-            if is_coordinator and self._term_at is not None:
-                self._term_at = min(self._term_at, now + WORKERS_ALONE_SECONDS)
+        if self._is_job_over:
+            if is_coordinator and self._sigterm_due_at is not None:
+                self._sigterm_due_at = min(self._sigterm_due_at, now + WORKERS_ALONE_SECONDS)
             return []
         # The coordinator has ended the job, but `JobFinished` has not arrived.
         if is_coordinator and exited.end is not None:
@@ -373,7 +374,8 @@ class Supervisor:
             self._end_job(End(Phase.FAILED, reason, message), now)
             return [CoordinatorGaveUp(**fields)]
 
-        # Whether the job can go on without this worker is for the coordinator to decide.
+        # Whether the job can go on without this worker is for the coordinator to decide. The `End`
+        # below only tells it why the worker is gone.
         self._gone.add(process.index)
         reason = EndReason.NON_RETRYABLE_EXIT if is_fatal else EndReason.QUORUM_UNREACHABLE
         job_input = WriteJobInput(tuple(sorted(self._gone)), End(Phase.FAILED, reason, message))
@@ -382,7 +384,7 @@ class Supervisor:
     # -- the end of the job ------------------------------------------------------------------------
 
     def _on_job_finished(self, event: JobFinished, now: float) -> None:
-        if self._over:
+        if self._is_job_over:
             return
         # Leave the coordinator time to dismiss the workers, and to wait for its last scrape.
         self._coordinator_alone_seconds = event.linger_seconds + COORDINATOR_ALONE_SECONDS
@@ -394,7 +396,7 @@ class Supervisor:
             return self._signal_all(signal.SIGKILL)
         self.interrupted = True
         # A job that is already over keeps its result.
-        if not self._over:
+        if not self._is_job_over:
             message = "stopped by a signal; run it again with this run directory to resume"
             self.end = End(Phase.INTERRUPTED, EndReason.INTERRUPTED, message)
         self._shut_down(term_at=now)
@@ -405,22 +407,22 @@ class Supervisor:
         self._shut_down(term_at=now)
 
     def _shut_down(self, term_at: float) -> None:
-        self._over = True
-        self._term_at = term_at
-        self._kill_at = term_at + self._drain_seconds
+        self._is_job_over = True
+        self._sigterm_due_at = term_at
+        self._sigkill_due_at = term_at + self._drain_seconds
 
     def _send_due_signals(self, now: float) -> list[Action]:
         """Return SIGTERM or SIGKILL for all running processes, if its time has come."""
         # Once the workers are gone, the coordinator has nobody left to dismiss.
-        if self._term_at is not None and not self.running_workers:
-            self._term_at = min(self._term_at, now + self._coordinator_alone_seconds)
+        if self._sigterm_due_at is not None and not self.running_workers:
+            self._sigterm_due_at = min(self._sigterm_due_at, now + self._coordinator_alone_seconds)
 
         actions: list[Action] = []
-        if self._term_at is not None and now >= self._term_at:
-            self._term_at = None
+        if self._sigterm_due_at is not None and now >= self._sigterm_due_at:
+            self._sigterm_due_at = None
             actions += self._signal_all(signal.SIGTERM)
-        if self._kill_at is not None and now >= self._kill_at:
-            self._kill_at = None
+        if self._sigkill_due_at is not None and now >= self._sigkill_due_at:
+            self._sigkill_due_at = None
             actions += self._signal_all(signal.SIGKILL)
         return actions
 
@@ -435,7 +437,7 @@ class Supervisor:
         self._processes[name] = _Managed(name, index, Record(attempt=last_attempt + 1), policy)
 
     def _start_due_processes(self, now: float) -> list[Action]:
-        if self._over:
+        if self._is_job_over:
             return []
         actions: list[Action] = []
         for process in self._waiting:
@@ -455,7 +457,7 @@ class Supervisor:
             # One that still runs is kept, because its exit has yet to be handled.
             if not process.is_wanted and process.state is not _State.RUNNING:
                 del self._processes[process.name]
-        self._paused = False
+        self._starts_paused = False
 
     @property
     def _running(self) -> list[_Managed]:
@@ -464,7 +466,7 @@ class Supervisor:
     @property
     def _waiting(self) -> list[_Managed]:
         """The processes that start as soon as their delay is over."""
-        if self._paused:
+        if self._starts_paused:
             return []
         return [
             process

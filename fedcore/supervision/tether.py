@@ -38,17 +38,19 @@ def run_tethered(command: Sequence[str]) -> int:
     signal.signal(signal.SIGTERM, lambda *_: child.terminate())
     orphaned = threading.Event()
 
-    def watch() -> None:
-        # The lifeline is a pipe that reaches its end when the supervisor dies.
+    def end_child_when_orphaned() -> None:
+        # The lifeline is a pipe that reaches its end when the supervisor dies. Nothing is written
+        # to it, so the size of the read does not matter.
         while os.read(lifeline, 64):
             pass
         orphaned.set()
+        # Give the child time to exit, and then kill it. That has no effect if it has exited.
         child.terminate()
         with suppress(subprocess.TimeoutExpired):
             child.wait(_KILL_SECONDS)
         child.kill()
 
-    threading.Thread(target=watch, name="lifeline", daemon=True).start()
+    threading.Thread(target=end_child_when_orphaned, name="lifeline", daemon=True).start()
     code = child.wait()
     if orphaned.is_set():
         # Nobody else is left to kill the processes that the command has started.

@@ -88,7 +88,7 @@ def test_an_end_wakes_the_loop_and_is_no_request_to_stop(started):
         poll = select.poll()
         poll.register(signals.waiting, select.POLLIN)
         assert poll.poll(SECONDS_MS)
-        assert signals.taken() == 0
+        assert signals.drain_stop_requests() == 0
         assert process.ended
 
 
