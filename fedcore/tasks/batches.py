@@ -60,6 +60,7 @@ class Batches:
 
     def __iter__(self) -> Iterator[NDArray[np.int64]]:
         """Yield each batch's sample indices, an int64 array of shape (batch,)."""
+        # Borrow a generator until the last batch, because reseeding is much faster than creating.
         try:
             generator = _IDLE_GENERATORS.pop()
         except IndexError:

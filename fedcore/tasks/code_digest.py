@@ -103,7 +103,8 @@ def _hash_project(project: Project, entrypoint: str, may_differ: Collection[str]
         name = file.relative_to(root).as_posix()
         if name in digests or any(fnmatchcase(name, pattern) for pattern in may_differ):
             continue
-        digest, imports = _read(file, strict_fingerprint(file), follows_imports=follows_imports)
+        cache_key = strict_fingerprint(file)  # so that a changed file is read again
+        digest, imports = _digest_and_imports(file, cache_key, follows_imports=follows_imports)
         digests[name] = digest
         pending += modules.files_of(imports)
     return digests
@@ -212,7 +213,9 @@ def _is_test_or_hidden(name: str) -> bool:
 
 
 @lru_cache(maxsize=2**14)
-def _read(file: Path, _fingerprint: object, *, follows_imports: bool) -> tuple[str, frozenset[str]]:
+def _digest_and_imports(
+    file: Path, _fingerprint: object, *, follows_imports: bool
+) -> tuple[str, frozenset[str]]:
     """Return a file's checksum, and the modules that it may import if imports are followed.
 
     The fingerprint is only a key of the cache, so that a changed file is read again.

@@ -61,14 +61,15 @@ def load_entrypoint(entrypoint: str, search_dir: Path | None = None) -> Callable
         _put_first_on_path(folder)
         _check_not_shadowed(module_name, folder)
 
-    # Looking up an attribute can run the user's code, too.
-    run = partial(_run_user_code, module_name=module_name, searched=searched)
-    target = run(partial(importlib.import_module, module_name))
+    # Import the module, and follow the attribute's dots. Both can run the user's code, so each call
+    # goes through `guarded`, which turns any exception into an `EntrypointError`.
+    guarded = partial(_run_user_code, module_name=module_name, searched=searched)
+    target = guarded(partial(importlib.import_module, module_name))
     for name in attribute.split("."):
         owner = target
-        target = run(partial(_get_attribute, owner, name))
+        target = guarded(partial(_get_attribute, owner, name))
         if target is _MISSING:
-            problem = run(partial(_describe_missing, owner, name))
+            problem = guarded(partial(_describe_missing, owner, name))
             raise EntrypointError(f'cannot use "{entrypoint}": {problem}')
 
     if not callable(target):
@@ -94,8 +95,10 @@ def _check_not_shadowed(module_name: str, folder: Path) -> None:
     top_level = module_name.partition(".")[0]
     path = folder.joinpath(*module_name.split("."))
     is_in_folder = path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()
+    # A built-in task is meant to come from the installed FedCore, whatever the folder has.
     if top_level == "fedcore" or not is_in_folder:
         return
+    # Ask where Python finds the module. `find_project` takes an entrypoint, hence the colon.
     project = find_project(f"{top_level}:")
     if project is None or project.folder.resolve() == folder:
         return
@@ -118,11 +121,12 @@ def _run_user_code(step: Callable[[], object], module_name: str, searched: str) 
         return step()
     except ModuleNotFoundError as error:
         missing = error.name or ""
+        # Either the task's module or a package above it is missing, or something that it imports.
         is_task_module = module_name == missing or module_name.startswith(f"{missing}.")
         if is_task_module:
             raise EntrypointError(
                 f'cannot import "{module_name}": No module named {missing!r} ({searched})',
-                _not_a_package_remark(error),
+                detail=_not_a_package_remark(error),
             ) from None
         raise _missing_dependency_error(error, module_name, searched) from error
     except SyntaxError as error:
@@ -132,7 +136,7 @@ def _run_user_code(step: Callable[[], object], module_name: str, searched: str) 
             raise _other_error(error, module_name) from error
         where = f"{error.filename}:{error.lineno}"
         raise EntrypointError(
-            f'cannot import "{module_name}": {where}: {type(error).__name__}', error.msg
+            f'cannot import "{module_name}": {where}: {type(error).__name__}', detail=error.msg
         ) from error
     except BaseException as error:
         raise _other_error(error, module_name) from error

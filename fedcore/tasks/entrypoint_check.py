@@ -114,12 +114,13 @@ def _check(
 ) -> EntrypointProblem | Literal["again"] | None:
     """Run `main` in a process, and return its result; None if all is well or it takes too long.
 
-    The two processes exchange files in ``folder``.
+    The two processes exchange files in ``folder``. The result "again" asks for another check,
+    because the process has ended early to have a library preloaded.
     """
     arguments = [str(folder), entrypoint, str(search_dir or "")]
     child = launcher.start(Command(module, arguments, dict(os.environ), folder / _OUTPUT, {}))
     try:
-        code = child.wait(timeout)
+        exit_code = child.wait(timeout)  # None if the time runs out
     finally:
         child.send(signal.SIGKILL)
         child.wait()
@@ -128,7 +129,7 @@ def _check(
         return _read_result(folder)
 
     # A slow import is no mistake in the job, so the run goes on.
-    if code is None:
+    if exit_code is None:
         log_event(
             "entrypoint_not_checked",
             at="warning",
@@ -141,7 +142,7 @@ def _check(
     lines = (folder / _OUTPUT).read_bytes().decode(errors="replace").strip().splitlines()
     last_line = lines[-1] if lines else "it printed nothing"
     return EntrypointProblem(
-        f'cannot import "{entrypoint}": the process ended with exit code {code}: {last_line}'
+        f'cannot import "{entrypoint}": the process ended with exit code {exit_code}: {last_line}'
     )
 
 
@@ -164,9 +165,11 @@ def main() -> None:
 
     try:
         create_task = load_entrypoint(entrypoint, search_dir)
+        # An entrypoint may have a check of its own (`checked_by`), which needs a worker's context.
         check = getattr(create_task, CHECK, None)
-        if (folder / CONTEXT).exists() and check is not None:
-            check(_decode_context((folder / CONTEXT).read_bytes(), search_dir))
+        context_file = folder / CONTEXT
+        if context_file.exists() and check is not None:
+            check(_decode_context(context_file.read_bytes(), search_dir))
     except EntrypointError as error:
         write_result(folder, EntrypointProblem(str(error)))
     except InvalidParameterError as error:

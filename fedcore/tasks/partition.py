@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import heapq
 import re
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
@@ -137,11 +136,13 @@ class Partition:
                 f"{len(labels)}"
             )
         self.check(samples=samples, replicas=replicas)
+        # The labels are passed as bytes, because `_divide` caches its result by its arguments.
         shares = _divide(self, labels.tobytes(), labels.dtype.str, samples, replicas, seed)
         if self.kind != "random":
             return np.sort(shares[index])
 
-        # Each worker draws its own subset from a common pool.
+        # For "random", the only share is a pool of all selected samples. Each worker draws its own
+        # subset from it, of 0.5 to 1.5 times the size of an equal split.
         [pool] = shares
         generator = np.random.RandomState([seed, _RANDOM_STREAM, index])
         size = round(samples / replicas * generator.uniform(0.5, 1.5))
@@ -191,8 +192,11 @@ def parse_partition(text: str) -> Partition:
 
     dirichlet = re.fullmatch(r"dirichlet\(\s*([0-9.eE+-]+)\s*\)", text)
     if dirichlet:
-        with suppress(ValueError):
+        try:
             alpha = float(dirichlet[1])
+        except ValueError:
+            pass  # a text such as "1.2.3", which is refused below
+        else:
             if 0 < alpha < float("inf"):
                 return Partition("dirichlet", alpha)
 
@@ -349,7 +353,10 @@ def _shard_shares(
 def _dirichlet_shares(
     selected: Indices, labels: NDArray[Any], alpha: float, replicas: int, seed: int
 ) -> list[Indices]:
-    """Divide the samples of each class among the workers, in proportions drawn at random."""
+    """Divide the samples of each class among the workers, in proportions drawn at random.
+
+    ``selected`` has the indices of the samples and ``labels`` their classes, both of shape (n,).
+    """
     generator = np.random.RandomState([seed, _DIRICHLET_STREAM])
     shares: list[list[int]] = [[] for _ in range(replicas)]
     for label in np.unique(labels):
@@ -357,7 +364,9 @@ def _dirichlet_shares(
         proportions = generator.dirichlet(np.full(replicas, alpha))
         # With a tiny alpha all gamma draws underflow to 0: one worker gets the whole class.
         if not np.isfinite(proportions).all():
-            proportions = np.eye(replicas)[generator.randint(replicas)]
+            proportions = np.zeros(replicas)
+            proportions[generator.randint(replicas)] = 1.0
+        # The positions in `members` at which one worker's part ends and the next one's begins.
         cuts = np.rint(np.cumsum(proportions)[:-1] * len(members)).astype(np.int64)
         for share, part in zip(shares, np.split(members, cuts), strict=True):
             share.extend(part.tolist())

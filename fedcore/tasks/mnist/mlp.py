@@ -219,15 +219,19 @@ def _gradients(
 def _private_gradients(
     weights: Weights, images: Floats, labels: NDArray[np.uint8], steps: PrivateSteps
 ) -> Weights:
-    """Return the noisy mean of the clipped per-sample gradients of a batch."""
+    """Return the noisy mean of the clipped per-sample gradients of a batch.
+
+    ``images`` has the shape (batch, 784), and ``labels`` (batch,). A layer's errors are the
+    gradients of each sample's loss by its outputs: (batch, 64) if hidden, and else (batch, 10).
+    """
     hidden, scores = _forward(weights, images)
     output_errors = _output_errors(scores, labels)
     hidden_errors = _hidden_errors(weights, hidden, output_errors)
     squared_norms = _squared_norms(images, hidden_errors) + _squared_norms(hidden, output_errors)
     factors = steps.clip_factors(np.sqrt(squared_norms))
 
-    # Scaling a record's errors scales its gradient. Leave skipped records out, because 0 times NaN
-    # would reveal them.
+    # Scaling a record's errors scales its gradient. Leave out the records whose factor is 0: their
+    # errors may be NaN, and 0 times NaN would reveal them.
     included = factors > 0
     scales = factors[included, None]
     sums = _sum_gradients(
