@@ -22,7 +22,7 @@ from sklearn.metrics import r2_score, roc_auc_score
 
 from bench.figures import tell
 from bench.job import FEDCORE
-from fedcore.analyses.boosting.strategy import SETUP_ROUNDS
+from fedcore.analyses.boosting.tree_growing_strategy import SETUP_ROUNDS
 
 SITES, DEPTH = 3, 5
 NUMBERS = ["age", "income", "dose", "visits", "time", "noise"]

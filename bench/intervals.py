@@ -16,17 +16,17 @@ from sklearn import metrics as reference
 from statsmodels.discrete.discrete_model import Logit
 
 from fedcore import metrics
-from fedcore.metrics.bootstrap import keeping_samples, paired_difference
 from fedcore.metrics.coarse import choose_bins, coarsen
+from fedcore.metrics.gain_interval import keeping_samples, paired_difference
 from fedcore.metrics.statistic import add_statistics
-from fedcore.protocol.intervals import ConfidenceInterval
+from fedcore.protocol.interval_types import ConfidenceInterval
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from numpy.typing import NDArray
 
-    from fedcore.protocol.intervals import Uncertainty
+    from fedcore.protocol.interval_types import Uncertainty
 
 _BINNED = ("roc_auc", "calibration_slope", "calibration_intercept")
 _OF_SCORES = (*_BINNED, "accuracy", "precision", "recall", "f1", "average_precision", "brier_score")

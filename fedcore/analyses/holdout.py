@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import polars as pl
     from numpy.typing import NDArray
 
-    from fedcore.tasks.task import Context
+    from fedcore.tasks.context import Context
 
 
 def hold_out(table: pl.DataFrame, context: Context, fraction: float) -> NDArray[np.bool_]:

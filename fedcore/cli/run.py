@@ -18,7 +18,7 @@ from fedcore._util.process.ports import METRICS_PORT, RPC_PORT, PortInUseError, 
 from fedcore.cli.validate import check_draft_and_entrypoint, count_problems, data_directory
 from fedcore.jobs.local.bucket import open_working_copy
 from fedcore.jobs.local.job_files import find_job_file, read_project
-from fedcore.jobs.local.resume import resume_command, save_command
+from fedcore.jobs.local.resume_command import resume_command, save_command
 from fedcore.jobs.local.runner import Plan, run_job
 from fedcore.protocol.run_files import STATE
 from fedcore.reporting.views.choose_view import make_view

@@ -14,16 +14,17 @@ from fedcore._util.text import count, first_names
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.jobs import hub as hub_jobs
 from fedcore.jobs.local.download import S3, download
-from fedcore.jobs.local.resume import resume_command
+from fedcore.jobs.local.resume_command import resume_command
 from fedcore.jobs.local.runs import find_hub, find_run, follow, job_size, while_running
 from fedcore.jobs.local.runs import stop as stop_run
 from fedcore.protocol.events import Listening
-from fedcore.protocol.progress import Progress
+from fedcore.protocol.progress_response import Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, JOB, LOGS
 from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.shared_phrases import describe_progress
-from fedcore.reporting.views.explanations import ASK_SITES, WORKER_LOGS, Sentences, span
+from fedcore.reporting.views.durations import span
+from fedcore.reporting.views.explanations import ASK_SITES, WORKER_LOGS, Sentences
 from fedcore.reporting.views.final_message import (
     describe_best,
     describe_metrics,

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
 from fedcore.jobs.local.job_files import find_job_file, read_project
-from fedcore.reporting.disclosure import describe_disclosure
+from fedcore.reporting.disclosure_wording import describe_disclosure
 from fedcore.spec.loading import InvalidJobError, Problem, check_draft, resolved_yaml
+from fedcore.tasks.context import Context
 from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore.tasks.errors import EntrypointError
 from fedcore.tasks.project_lookup import find_script
-from fedcore.tasks.task import Context
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
-from fedcore.metrics.bootstrap import keep_evaluation
+from fedcore.metrics.gain_interval import keep_evaluation
 from fedcore.metrics.pooling import LOSS, ClientMetrics
 from fedcore.metrics.registry import KINDS
 from fedcore.metrics.statistic import MIN_SITE_SUPPORT, Statistic

@@ -15,7 +15,8 @@ from fedcore.protocol.messages import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fedcore.tasks.task import Context, DatasetRules
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.disclosure_thresholds import DatasetRules
 
 
 def check_url(url: str) -> str:

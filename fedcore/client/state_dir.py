@@ -15,8 +15,8 @@ from fedcore._util.process.log import log_event
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus
 from fedcore.protocol.auth.tokens import new_key, read_or_create_key
+from fedcore.tasks.context import temporary_state_dir
 from fedcore.tasks.seeds import SeedSecret
-from fedcore.tasks.task import temporary_state_dir
 
 if TYPE_CHECKING:
     from pathlib import Path

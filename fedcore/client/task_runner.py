@@ -32,6 +32,7 @@ from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.causes import Decline
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.tasks.client_methods import call_method, list_methods
+from fedcore.tasks.context import Context, creating_task
 from fedcore.tasks.errors import (
     DeclinedError,
     InvalidParameterError,
@@ -40,9 +41,9 @@ from fedcore.tasks.errors import (
     TaskSetupError,
     describe_error,
 )
-from fedcore.tasks.progress import report_progress
 from fedcore.tasks.seeds import seeded
-from fedcore.tasks.task import Context, Work, creating_task
+from fedcore.tasks.stall_clock_reset import report_progress
+from fedcore.tasks.task import Work
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

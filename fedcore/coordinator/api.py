@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
-import re
 import secrets
 from contextlib import nullcontext
 from dataclasses import asdict
@@ -31,6 +30,7 @@ from fedcore.coordinator.server.application import (
     UploadRefusal,
 )
 from fedcore.coordinator.storage.spool import IncomingUpload, Upload, UploadIdentity
+from fedcore.coordinator.upload_checksums import check_checksum_headers, checksum_mismatch
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.protocol.auth.keys import SITE, Challenger, claimed_site
 from fedcore.protocol.auth.tokens import read_token
@@ -38,11 +38,9 @@ from fedcore.protocol.causes import Departure
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import (
     COMPRESSION_HEADER,
-    DIGEST_HEADER,
     INLINE_LIMIT_BYTES,
     MAX_SAMPLES,
     REPORT_HEADER,
-    SUM64_HEADER,
     FaultCode,
     Hello,
     Message,
@@ -63,7 +61,7 @@ if TYPE_CHECKING:
 
     from fedcore.coordinator.runtime import Runtime
     from fedcore.coordinator.server.application import Waiting
-    from fedcore.coordinator.sites import SiteService
+    from fedcore.coordinator.site_service_interface import SiteService
     from fedcore.protocol.auth.tokens import Identity
 
 
@@ -74,8 +72,6 @@ _STATUS = {
     Result.REJECTED: HTTPStatus.UNPROCESSABLE_ENTITY,
 }
 _NO_HEADERS = UploadHeaders()
-_SUM64 = re.compile("[0-9A-Fa-f]{16}")
-_DIGEST = re.compile("[0-9a-f]{32}")
 _BUSY_SECONDS = 2
 _LOGGED_CHARS = 200
 _MAX_REASON_CHARS = 512
@@ -361,7 +357,7 @@ class Api:
         # 1. The headers must be well-formed.
         try:
             report = _parse_report_header(headers.report)
-            _check_checksum_headers(headers)
+            check_checksum_headers(headers)
         except RpcFaultError as fault:
             return _refusal(HTTPStatus.BAD_REQUEST, "bad_request", fault.message)
 
@@ -510,7 +506,7 @@ class Api:
         If the worker's report came with the body, the engine decides on the update now.
         """
         # 1. A body that was damaged on its way is not the worker's fault, so it may try again.
-        mismatch = _checksum_mismatch(incoming, sum64)
+        mismatch = checksum_mismatch(incoming, sum64)
         if mismatch:
             self.discard_upload(incoming)
             self.refused("damaged")  # only counts the refusal
@@ -719,28 +715,6 @@ def _parse_report_header(text: str) -> UpdateReport | None:
         return parse_struct(UpdateReport.model_validate_json, text.encode("latin-1"))
     except RpcFaultError as fault:
         raise RpcFaultError(fault.code, f"{REPORT_HEADER}: {fault.message}") from None
-
-
-def _check_checksum_headers(headers: UploadHeaders) -> None:
-    if headers.sum64 and not _SUM64.fullmatch(headers.sum64):
-        raise RpcFaultError(FaultCode.BAD_REQUEST, f"{SUM64_HEADER}: expected 16 hex digits")
-    if headers.digest and not _DIGEST.fullmatch(headers.digest):
-        raise RpcFaultError(
-            FaultCode.BAD_REQUEST, f"{DIGEST_HEADER}: expected 32 lowercase hex digits"
-        )
-
-
-def _checksum_mismatch(incoming: IncomingUpload, sum64: str) -> str:
-    """Return a message if a body does not have the checksum that its worker announced, else ""."""
-    if incoming.identity is None:
-        announced = incoming.sum64
-        actual = sum64
-    else:  # a resumable upload has a digest instead
-        announced = incoming.identity.digest
-        actual = incoming.digest
-    if announced and actual and actual != announced:
-        return f"the body has the checksum {actual}, not {announced}; send it again"
-    return ""
 
 
 def _decode_weights(weights: object) -> bytes:

@@ -16,7 +16,7 @@ from fedcore.coordinator.errors import StartupError, UnwritableError
 from fedcore.coordinator.input_files import read_certificate
 from fedcore.coordinator.serving import Coordinator
 from fedcore.http_server.limits import raise_file_limit
-from fedcore.protocol.progress import BUCKET_UNAVAILABLE
+from fedcore.protocol.progress_response import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import PREFIX_IN_USE, EndReason
 from fedcore.runs.locks import RunDirectoryLockedError, lock_run_dir
 from fedcore.runs.object_storage.errors import (
@@ -29,7 +29,7 @@ from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
     from fedcore.coordinator.config import CoordinatorOptions
-    from fedcore.coordinator.sites import MakeSiteService
+    from fedcore.coordinator.site_service_interface import MakeSiteService
     from fedcore.coordinator.status_endpoint import MakeView
 
 

@@ -33,7 +33,7 @@ from fedcore.protocol.events import (
     UpdateReceived,
 )
 from fedcore.protocol.messages import FaultCode
-from fedcore.protocol.progress import MAX_SITE_REPORTS, NOTE_CHARS, Progress, SiteStatement
+from fedcore.protocol.progress_response import MAX_SITE_REPORTS, NOTE_CHARS, Progress, SiteStatement
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase, Result
 from fedcore.runs.object_storage.errors import BucketError
 

@@ -21,10 +21,10 @@ from fedcore.coordinator.input_files import read_token_key, read_trackers
 from fedcore.coordinator.job_file import JobFile, JobInput, changes
 from fedcore.coordinator.late_delivery import announce_wait, delivery_seconds, has_only_to_deliver
 from fedcore.coordinator.metrics.exposition import MetricsPage
-from fedcore.coordinator.opening import RunOpener, make_storage
 from fedcore.coordinator.server.limits import Limits
 from fedcore.coordinator.server.transfers import TransferEndpoint
 from fedcore.coordinator.server.xmlrpc import RpcEndpoint
+from fedcore.coordinator.start_or_resume import RunOpener, make_storage
 from fedcore.coordinator.status_endpoint import OptionalView, StatusEndpoint
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.auth.tokens import make_viewer_token, new_key
@@ -36,10 +36,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterator
 
     from fedcore.coordinator.config import CoordinatorOptions
-    from fedcore.coordinator.opening import OpenedRun
     from fedcore.coordinator.runtime import Runtime
     from fedcore.coordinator.server.tls import ServerCertificate
-    from fedcore.coordinator.sites import MakeSiteService, SiteService
+    from fedcore.coordinator.site_service_interface import MakeSiteService, SiteService
+    from fedcore.coordinator.start_or_resume import OpenedRun
     from fedcore.coordinator.status_endpoint import MakeView
     from fedcore.coordinator.storage.checkpoints import StoredVersion
     from fedcore.coordinator.storage.run_storage import RunStorage

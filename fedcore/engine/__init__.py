@@ -1,4 +1,4 @@
-"""The logic of a job: rounds, membership, quorum, workload and restarts.
+"""The logic of a job: rounds, membership, quorum and workload.
 
 The engine is a state machine without I/O, clock or randomness. It takes an input and the current
 time, and returns effects that `fedcore.coordinator` carries out, so a whole job can be tested in

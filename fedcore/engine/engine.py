@@ -19,7 +19,7 @@ from fedcore.engine.dispatcher import Dispatcher
 from fedcore.engine.evaluation import note_evaluation, summarize_evaluation
 from fedcore.engine.feature import RETAINED
 from fedcore.engine.membership import Members
-from fedcore.engine.missing import find_missing
+from fedcore.engine.missing_workers import find_missing
 from fedcore.engine.quorum import QuorumMet
 from fedcore.engine.saved_state import EngineState
 from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from fedcore.engine.state import SharedState
     from fedcore.metrics.pooling import ClientMetrics
     from fedcore.protocol.events import VersionEvaluated
-    from fedcore.protocol.progress import Missing
+    from fedcore.protocol.progress_response import Missing
     from fedcore.spec import Spec
 
 _FeatureT = TypeVar("_FeatureT", bound="Feature")

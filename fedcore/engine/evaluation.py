@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine.sample_counts import max_eval_samples
-from fedcore.engine.slots import sites_by_slot
+from fedcore.engine.single_site_metrics import find_single_site_metrics
 from fedcore.engine.state import Stage
 from fedcore.metrics.pooling import ClientMetrics, combine, find_partial
 from fedcore.protocol.events import VersionEvaluated
@@ -106,8 +105,8 @@ def summarize_evaluation(
     # 3. Mark the metrics that reveal one site. A masked sum always has several organizations.
     unmasked = validations if state.spec.masking is None else {}
     single_site = names.merge_names(
-        _find_single_site_metrics(state.spec, unmasked),
-        _find_single_site_metrics(state.spec, tests),
+        find_single_site_metrics(state.spec, unmasked),
+        find_single_site_metrics(state.spec, tests),
     )
 
     # Fields without content are None, which leaves them out of the event log.
@@ -143,20 +142,3 @@ def note_evaluation(
     state.metrics_version = event.version
     state.evaluation = event
     return event
-
-
-def _find_single_site_metrics(spec: Spec, evaluations: Mapping[int, ClientMetrics]) -> list[str]:
-    """Return the metrics that only one site has reported, in a job with several sites."""
-    if len(spec.workers.sites) <= 1:
-        return []
-    site_at = sites_by_slot(spec)
-    # Collect the sites that report each metric. None stands for the workers that belong to no site,
-    # because the job's organizer runs them.
-    reporters: dict[str, set[str | None]] = defaultdict(set)
-    for index, evaluation in evaluations.items():
-        site = site_at[index].name if index in site_at else None
-        for name in (*evaluation.metrics, *(evaluation.statistics or ())):
-            reporters[name].add(site)
-    return sorted(
-        name for name, sites in reporters.items() if len(sites) == 1 and None not in sites
-    )

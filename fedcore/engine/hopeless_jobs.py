@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.engine.failures import Failure
+from fedcore.engine.repeated_failures import Failure
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.causes import DepartureCause
 from fedcore.protocol.reasons import EndReason

@@ -23,9 +23,9 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.engine.failures import Failures
 from fedcore.engine.membership import Members, silence_seconds
 from fedcore.engine.quorum import QuorumMet
+from fedcore.engine.repeated_failures import Failures
 from fedcore.engine.round_trips import RoundTripTimer
 from fedcore.engine.slots import sites_by_slot
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RoundDeadlineMissed, UpdateReceived

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.engine.failures import Failure
 from fedcore.engine.hopeless_jobs import note_failure
+from fedcore.engine.repeated_failures import Failure
 from fedcore.engine.report_kinds import (
     CompletedTask,
     DeclinedTask,

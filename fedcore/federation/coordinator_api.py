@@ -18,7 +18,8 @@ from fedcore.coordinator.api import parse_struct
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.federation.code_reports import CodeReports
 from fedcore.federation.final_model import FinalModel
-from fedcore.federation.offers import DELIVERING, Offer, SiteReport, sign_offers, sign_results
+from fedcore.federation.hub_signatures import sign_offers, sign_results
+from fedcore.federation.offers import DELIVERING, Offer, SiteReport
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.events import ModelDelivered, ResultsDelivered, ResultsPromised, RunStarted
 from fedcore.protocol.messages import FaultCode

@@ -8,8 +8,8 @@ tamper with it.
 
 A job's files are at ``/site/RPC2`` under `Offer.path`, where the site authenticates in the same way
 against `Offer.coordinator_key`. ``fedcore.project`` returns the archive of its code, and
-``fedcore.results`` returns `sign_results` once the job has ended. ``fedcore.model`` is for a site
-that has missed the final model (`fedcore.federation.final_model`).
+``fedcore.results`` returns the signed results once the job has ended. ``fedcore.model`` is for a
+site that has missed the final model (`fedcore.federation.final_model`).
 """
 
 from __future__ import annotations
@@ -18,20 +18,17 @@ import hashlib
 import json
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 
-from pydantic import BaseModel, ConfigDict, Field, TypeAdapter, ValidationError, computed_field
+from pydantic import BaseModel, ConfigDict, Field, computed_field
 from pydantic.alias_generators import to_camel
 
 from fedcore.engine.welcome import make_welcome
-from fedcore.protocol.auth.keys import is_signed, read_public, show_fingerprint
+from fedcore.protocol.auth.keys import show_fingerprint
 from fedcore.protocol.cohort import NOBODY, ORGANIZER
 from fedcore.protocol.groups import SumMembers, decide_members
 from fedcore.protocol.messages import MAX_WORKERS, PrivacyPlan
 from fedcore.spec import Study
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-
-    from fedcore.protocol.auth.keys import Challenger
     from fedcore.protocol.messages import Welcome
     from fedcore.spec import Site, Spec
 
@@ -427,75 +424,3 @@ class SiteReport(_Message):
     """Why the site does not take part in a job for the moment."""
     code: dict[_Uid, Annotated[str, Field(max_length=2**18)]] = Field({}, max_length=MAX_JOBS)
     """Checksums of the task's files as JSON, by the UID of each job that the policy allows."""
-
-
-_OFFERS = TypeAdapter(tuple[Offer, ...])
-
-
-def sign_offers(hub: Challenger, token: str, offers: Iterable[Offer]) -> dict[str, str]:
-    """Return the result of ``fedcore.jobs``: the offers as JSON, signed with the hub's key and
-    bound to the site's request token.
-    """
-    jobs = _OFFERS.dump_json(tuple(offers), by_alias=True).decode()
-    return {"jobs": jobs, "signature": hub.sign(_statement(token, jobs))}
-
-
-def read_offers(hub_key: str, token: str, answer: Mapping[str, Any]) -> tuple[Offer, ...]:
-    """Return the offers in the result of ``fedcore.jobs``.
-
-    Raises
-    ------
-    ValueError
-        The answer is not signed with the hub's key, or cannot be read.
-    """
-    jobs, signature = str(answer.get("jobs", "")), str(answer.get("signature", ""))
-    if not is_signed(hub_key, signature, _statement(token, jobs)):
-        raise ValueError("the list of jobs is not signed with the hub's key")
-    try:
-        offers = _OFFERS.validate_json(jobs)
-    except ValidationError as error:
-        problem = error.errors()[0]
-        raise ValueError(
-            f"invalid list of jobs: {'.'.join(map(str, problem['loc']))}: {problem['msg']}"
-        ) from None
-    for offer in offers:
-        for key in (
-            offer.coordinator_key,
-            *(
-                site.public_key
-                for site in (offer.cohort.sites if offer.cohort else ())
-                if site.public_key
-            ),
-        ):
-            read_public(key)
-    return offers
-
-
-def sign_results(coordinator: Challenger, token: str, archive: bytes) -> dict[str, Any]:
-    """Return the result of ``fedcore.results``.
-
-    ``archive`` comes from `fedcore.shipping.archive.pack_files`.
-    """
-    return {"archive": archive, "signature": coordinator.sign(_results_statement(token, archive))}
-
-
-def read_results(coordinator_key: str, token: str, answer: object) -> bytes:
-    """Return the archive in the result of ``fedcore.results``.
-
-    Raise ValueError unless it is signed with this key.
-    """
-    match answer:
-        case {"archive": bytes(archive), "signature": str(text)} if is_signed(
-            coordinator_key, text, _results_statement(token, archive)
-        ):
-            return archive
-        case _:
-            raise ValueError("the results are not signed with the coordinator's key")
-
-
-def _results_statement(token: str, archive: bytes) -> bytes:
-    return f"fedcore results\n{token}\n{hashlib.sha256(archive).hexdigest()}".encode()
-
-
-def _statement(token: str, jobs: str) -> bytes:
-    return f"fedcore jobs\n{token}\n{jobs}".encode()

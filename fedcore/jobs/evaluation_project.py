@@ -16,7 +16,7 @@ from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.project import project_files
 from fedcore.federation.hub.jobs import HubJob
 from fedcore.federation.hub.submission import find_data_files
-from fedcore.jobs.local.resume import read_project_folder
+from fedcore.jobs.local.resume_command import read_project_folder
 from fedcore.jobs.local.runs import find_model, find_run
 from fedcore.protocol.run_files import JOB, MODEL
 from fedcore.reporting.write_report import NoRunError
@@ -25,7 +25,7 @@ from fedcore.shipping.errors import ProjectError
 from fedcore.spec import Study
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import InvalidJobError, dump_yaml, load_job
-from fedcore.tasks.disclosure import ANALYSES
+from fedcore.tasks.job_disclosure_level import ANALYSES
 from fedcore.tasks.project_lookup import FLOWER_ENTRYPOINTS
 
 if TYPE_CHECKING:

@@ -91,7 +91,7 @@ def _announce(spec: Spec, archive: ProjectArchive | None) -> None:
     """
     from fedcore.federation.hub.submission import find_data_files
     from fedcore.federation.offers import Offer
-    from fedcore.tasks.disclosure import ANALYSES, job_disclosure
+    from fedcore.tasks.job_disclosure_level import ANALYSES, job_disclosure
 
     if spec.workers.evaluators or job_disclosure(spec).has_metrics:
         metrics = Offer.of(spec, None, uid="new", name="new", coordinator_key="").metrics

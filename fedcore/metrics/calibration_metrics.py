@@ -11,19 +11,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from fedcore.metrics import intervals, recalibration
+from fedcore.metrics import interval_formulas, recalibration
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.inputs import class_logits, flatten, sigmoid
 from fedcore.metrics.means import average
 from fedcore.metrics.registry import KINDS, ONE, StatisticKind, read_entries, read_reals
 from fedcore.metrics.statistic import FAILED, Statistic, from_numbers
-from fedcore.protocol.intervals import NoInterval
+from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
     from fedcore.metrics.registry import Entries
-    from fedcore.protocol.intervals import Uncertainty
+    from fedcore.protocol.interval_types import Uncertainty
 
 CALIBRATION_BINS = 10
 SUMS_PER_BIN = 3
@@ -313,7 +313,7 @@ def _recalibration_kind(*, estimate_slope: bool) -> StatisticKind:
 
     def interval(entries: Entries, _classes: int) -> Uncertainty:
         fitted = fit(entries)
-        return intervals.wald(fitted.estimate, fitted.error)
+        return interval_formulas.wald(fitted.estimate, fitted.error)
 
     return StatisticKind(
         size=lambda _classes: recalibration.SIZE,

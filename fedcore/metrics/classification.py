@@ -12,21 +12,21 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.metrics import intervals
-from fedcore.metrics.bootstrap import with_terms
+from fedcore.metrics import interval_formulas
 from fedcore.metrics.errors import MetricInputError
+from fedcore.metrics.gain_interval import with_terms
 from fedcore.metrics.inputs import check_labels, decide, scored_classes
 from fedcore.metrics.means import average
 from fedcore.metrics.registry import KINDS, StatisticKind, read_entries
 from fedcore.metrics.statistic import FAILED, Statistic, from_occurrences
-from fedcore.protocol.intervals import NoInterval
+from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike
 
     from fedcore.metrics.inputs import LabelDecisions
     from fedcore.metrics.registry import Entries
-    from fedcore.protocol.intervals import Uncertainty
+    from fedcore.protocol.interval_types import Uncertainty
 
 # The positions of the counts of a class.
 _TP = 0
@@ -335,10 +335,10 @@ class _ClassScore:
         if classes > 2:
             return NoInterval.MACRO_AVERAGE
         tp, fp, fn = read_entries(entries, start=_PER_CLASS, count=_PER_CLASS)
-        interval = intervals.wilson(tp, tp + self.fp_weight * fp + self.fn_weight * fn)
+        interval = interval_formulas.wilson(tp, tp + self.fp_weight * fp + self.fn_weight * fn)
         # F1 is not that proportion itself, but a monotonic function of it.
         if self.fp_weight and self.fn_weight:
-            return intervals.transform(interval, lambda share: 2 * share / (1 + share))
+            return interval_formulas.transform(interval, lambda share: 2 * share / (1 + share))
         return interval
 
 

@@ -14,7 +14,7 @@ from fedcore.metrics.inputs import check_labels, flatten, logsumexp, shape_misma
 from fedcore.metrics.means import quotient
 from fedcore.metrics.registry import KINDS, StatisticKind
 from fedcore.metrics.statistic import Statistic, from_numbers
-from fedcore.protocol.intervals import NoInterval
+from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike

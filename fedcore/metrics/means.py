@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.metrics import intervals
-from fedcore.metrics.bootstrap import with_terms
+from fedcore.metrics import interval_formulas
+from fedcore.metrics.gain_interval import with_terms
 from fedcore.metrics.inputs import to_array
 from fedcore.metrics.registry import KINDS, ONE, StatisticKind, read_entries
 from fedcore.metrics.statistic import Statistic, from_numbers
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
     from fedcore.metrics.registry import Entries
-    from fedcore.protocol.intervals import Uncertainty
+    from fedcore.protocol.interval_types import Uncertainty
 
 _MAX_SQUARES = 2**280
 """A sum of squares is capped at this, so that huge values cost a metric only its interval."""
@@ -140,7 +140,7 @@ def mean_and_error(entries: Entries) -> tuple[float, float]:
     variation = squares - value_sum**2 / count
     is_capped = squares >= _MAX_SQUARES
     is_constant = variation < _ROUNDING * squares
-    if count < intervals.MIN_SAMPLES or is_capped or is_constant:
+    if count < interval_formulas.MIN_SAMPLES or is_capped or is_constant:
         raise ArithmeticError("the variance is unknown")
     return float(value_sum / count), math.sqrt(variation / (count * (count - 1)))
 
@@ -151,16 +151,16 @@ def _first_entry(entries: Entries, _classes: int) -> float:
 
 def _mean_interval(entries: Entries, classes: int) -> Uncertainty:
     estimate, error = mean_and_error(entries)
-    return intervals.student(estimate, error, count_values(entries, classes))
+    return interval_formulas.student(estimate, error, count_values(entries, classes))
 
 
 def _proportion_interval(entries: Entries, classes: int) -> Uncertainty:
-    return intervals.wilson(_first_entry(entries, classes), count_values(entries, classes))
+    return interval_formulas.wilson(_first_entry(entries, classes), count_values(entries, classes))
 
 
 def _bounded_mean_interval(entries: Entries, _classes: int) -> Uncertainty:
     estimate, error = mean_and_error(entries)
-    return intervals.on_logit_scale(estimate, error**2, "logit")
+    return interval_formulas.on_logit_scale(estimate, error**2, "logit")
 
 
 KINDS["total"] = StatisticKind(size=lambda _: 1, value=_first_entry, is_real=True)

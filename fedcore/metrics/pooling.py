@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.registry import KINDS
 from fedcore.metrics.statistic import MAX_ENTRIES, Statistic, add_statistics, reveals_scores
-from fedcore.protocol.intervals import NoInterval, Uncertainty
+from fedcore.protocol.interval_types import NoInterval, Uncertainty
 from fedcore.protocol.messages import MAX_METRICS
 
 if TYPE_CHECKING:

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from fedcore.metrics import intervals
-from fedcore.metrics.bootstrap import with_terms
+from fedcore.metrics import interval_formulas
 from fedcore.metrics.errors import MetricInputError
+from fedcore.metrics.gain_interval import with_terms
 from fedcore.metrics.inputs import class_logits, flatten, scored_classes
 from fedcore.metrics.registry import KINDS, StatisticKind, read_reals
 from fedcore.metrics.statistic import FAILED, Statistic, from_occurrences
-from fedcore.protocol.intervals import NoInterval
+from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
     from fedcore.metrics.registry import Entries, Resampler, SampleTerms
-    from fedcore.protocol.intervals import Uncertainty
+    from fedcore.protocol.interval_types import Uncertainty
 
 NOISY_BINS = 24
 """Bins of the histogram from which an AUC with differential privacy is computed."""
@@ -275,7 +275,7 @@ def _roc_auc_interval(entries: Entries, classes: int) -> Uncertainty:
     if classes > 2:
         return NoInterval.MACRO_AVERAGE
     [histogram] = _read_histograms(entries, classes)
-    return intervals.delong(histogram.negatives, histogram.positives)
+    return interval_formulas.delong(histogram.negatives, histogram.positives)
 
 
 def _roc_auc_resampler(terms: SampleTerms, classes: int) -> Resampler | None:
@@ -372,7 +372,7 @@ def _average_precision_interval(entries: Entries, classes: int) -> Uncertainty:
     [histogram] = _read_histograms(entries, classes)
     area = _precision_area(histogram)
     variance = area * (1 - area) / histogram.positives.sum()
-    return intervals.on_logit_scale(area, variance, "logit")
+    return interval_formulas.on_logit_scale(area, variance, "logit")
 
 
 KINDS["average_precision"] = StatisticKind(

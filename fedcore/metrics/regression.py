@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from fedcore.metrics import intervals
-from fedcore.metrics.bootstrap import with_terms
+from fedcore.metrics import interval_formulas
 from fedcore.metrics.errors import MetricInputError
+from fedcore.metrics.gain_interval import with_terms
 from fedcore.metrics.inputs import shape_mismatch, to_array
 from fedcore.metrics.means import average, count_values, mean_and_error, quotient
 from fedcore.metrics.registry import KINDS, StatisticKind, read_entries
 from fedcore.metrics.statistic import FAILED, Statistic, from_numbers
-from fedcore.protocol.intervals import NoInterval
+from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
     from fedcore.metrics.registry import Entries
-    from fedcore.protocol.intervals import Uncertainty
+    from fedcore.protocol.interval_types import Uncertainty
 
 _MIN_VARIATION = 2**32
 """In fixed point. A smaller variation of the targets comes from the rounding of the entries."""
@@ -165,8 +165,8 @@ def _read_r2_sums(entries: Entries) -> _R2Sums:
 def _rmse_interval(entries: Entries, _classes: int) -> Uncertainty:
     """Apply the delta method to the logarithm of the mean squared error."""
     mse, error = mean_and_error(entries)
-    log_interval = intervals.wald(math.log(mse), error / mse, "delta method")
-    return intervals.transform(log_interval, lambda log: math.exp(log / 2))
+    log_interval = interval_formulas.wald(math.log(mse), error / mse, "delta method")
+    return interval_formulas.transform(log_interval, lambda log: math.exp(log / 2))
 
 
 def _r2_value(entries: Entries, _classes: int) -> float:
@@ -184,7 +184,7 @@ def _r2_interval(entries: Entries, classes: int) -> Uncertainty:
     targets.
     """
     samples = count_values(entries, classes)
-    if samples < intervals.MIN_SAMPLES:
+    if samples < interval_formulas.MIN_SAMPLES:
         return NoInterval.TOO_FEW
     sums = _read_r2_sums(entries)
     mse = sums.squared_errors / sums.samples
@@ -196,8 +196,8 @@ def _r2_interval(entries: Entries, classes: int) -> Uncertainty:
     # The asymptotic variance of log(mse / variance), times the number of samples.
     log_variance = 4 - 2 * (bias**2 / mse) ** 2 - 4 * covariance**2 / (mse * variance)
     error = math.sqrt(log_variance / samples)
-    log_interval = intervals.wald(math.log(mse / variance), error, "delta method")
-    return intervals.transform(log_interval, lambda log: 1 - math.exp(log))
+    log_interval = interval_formulas.wald(math.log(mse / variance), error, "delta method")
+    return interval_formulas.transform(log_interval, lambda log: 1 - math.exp(log))
 
 
 KINDS["rmse"] = StatisticKind(

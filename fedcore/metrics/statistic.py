@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Self
 import numpy as np
 
 from fedcore.metrics.errors import MetricInputError
-from fedcore.metrics.intervals import MIN_PER_CLASS
+from fedcore.metrics.interval_formulas import MIN_PER_CLASS
 from fedcore.metrics.registry import FRACTION_BITS, KINDS, ONE, StatisticKind
-from fedcore.protocol.intervals import NoInterval
+from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.metrics.registry import Entries, SampleTerms
-    from fedcore.protocol.intervals import Uncertainty
+    from fedcore.protocol.interval_types import Uncertainty
 
 MAX_ENTRIES = 80_000
 """Maximum number of entries, including zeros, in all statistics of one report. A histogram of

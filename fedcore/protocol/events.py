@@ -14,7 +14,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, TypeAdapter, ValidationError
 
-from fedcore.protocol.intervals import Uncertainty  # noqa: TC001 - as above
+from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - as above
 from fedcore.protocol.reasons import Outcome, Phase, Result  # noqa: TC001 - as above
 
 

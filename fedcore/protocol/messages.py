@@ -23,7 +23,7 @@ from pydantic import (
 )
 
 from fedcore.protocol.cohort import Exponent, Hex, KeyOffer, SumCohort, hash_terms
-from fedcore.protocol.intervals import Uncertainty
+from fedcore.protocol.interval_types import Uncertainty
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA as DEFAULT_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MAX_DELTA as MAX_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MIN_DELTA as MIN_DELTA  # noqa: PLC0414 - exported

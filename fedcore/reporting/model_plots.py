@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from fedcore._util.text import first_names, metric_value
-from fedcore.protocol.intervals import ConfidenceInterval
-from fedcore.reporting.intervals import limits
+from fedcore.protocol.interval_types import ConfidenceInterval
+from fedcore.reporting.interval_formatting import limits
 from fedcore.reporting.results_by_site import COMPARISON_TITLE, site_results
 from fedcore.reporting.shared_phrases import is_test_metric
 from fedcore.spec.main_metric import TEST_PREFIX, main_first

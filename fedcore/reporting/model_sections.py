@@ -8,7 +8,7 @@ from fedcore._util.text import count, first_names, metric_value
 from fedcore.protocol.run_files import BEST_MODEL, MODEL
 from fedcore.reporting.caveats import describe_best_coverage
 from fedcore.reporting.html_page import Headline, Section, Table, picture
-from fedcore.reporting.intervals import describe_intervals, with_interval
+from fedcore.reporting.interval_formatting import describe_intervals, with_interval
 from fedcore.reporting.model_plots import ModelPlot, SiteGains
 from fedcore.reporting.results_by_site import site_results
 from fedcore.reporting.shared_phrases import MetricSource, classify_metric

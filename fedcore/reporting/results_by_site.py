@@ -7,18 +7,18 @@ from statistics import fmean
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import natural_order
-from fedcore.metrics.intervals import transform
+from fedcore.metrics.interval_formulas import transform
 from fedcore.protocol.events import SiteEvaluated
-from fedcore.protocol.intervals import ConfidenceInterval, NoInterval
+from fedcore.protocol.interval_types import ConfidenceInterval, NoInterval
 from fedcore.reporting.html_page import Table
-from fedcore.reporting.intervals import describe_intervals, with_interval
+from fedcore.reporting.interval_formatting import describe_intervals, with_interval
 from fedcore.spec.main_metric import MODES, TEST_PREFIX, leading_metric, main_first
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.protocol.events import VersionEvaluated
-    from fedcore.protocol.intervals import Uncertainty
+    from fedcore.protocol.interval_types import Uncertainty
     from fedcore.reporting.run_history import RunHistory
 
 MIN_SAMPLES = 10

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING
 from fedcore._util.text import printable
 from fedcore.protocol.events import SiteEvaluated
 from fedcore.reporting.html_page import Table
-from fedcore.reporting.intervals import describe_intervals, with_interval
+from fedcore.reporting.interval_formatting import describe_intervals, with_interval
 from fedcore.spec.main_metric import main_first
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from fedcore.protocol.events import Event
-    from fedcore.protocol.intervals import Uncertainty
+    from fedcore.protocol.interval_types import Uncertainty
 
 
 def validation_table(events: Iterable[Event]) -> Table | None:

@@ -183,7 +183,11 @@ def _write_plots(folder: Path, pictures: Mapping[str, Mapping[str, bytes]]) -> N
 
 def _read_disclosure(run_dir: Path, epsilon: float | None) -> list[str]:
     """Describe the disclosure level and protections of a run's job, if its file can be loaded."""
-    from fedcore.reporting.disclosure import describe_disclosure, describe_masking, describe_noise
+    from fedcore.reporting.disclosure_wording import (
+        describe_disclosure,
+        describe_masking,
+        describe_noise,
+    )
     from fedcore.spec.loading import InvalidJobError, load_job
     from fedcore.tasks.errors import InvalidParameterError
 

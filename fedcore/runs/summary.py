@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self
 from pydantic import BaseModel, ConfigDict, Field
 
 from fedcore.protocol.events import RunFinished, current_time
-from fedcore.protocol.intervals import Uncertainty  # noqa: TC001 - pydantic reads the annotations
+from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase
 from fedcore.protocol.run_files import worker_name
 from fedcore.runs.state import RunState

@@ -21,26 +21,13 @@ import psutil
 from fedcore._util.process.log import log_event
 from fedcore._util.process.memory import release_freed_memory
 from fedcore._util.text import count
-from fedcore.aggregation.clipping import clip_update
-from fedcore.aggregation.exact_mean import ExactMean, Workspace
-from fedcore.aggregation.memory_budget import MemoryBudget
-from fedcore.aggregation.partial_sum import write_partial_sum
-from fedcore.aggregation.tensors.errors import WeightsFormatError
-from fedcore.aggregation.tensors.model_file import (
-    BaseVersion,
-    CheckedLayout,
-    UpdateFile,
-    memory_reader,
-)
-from fedcore.aggregation.tensors.update import ModelBytes
-from fedcore.aggregation.tensors.validation import Rejected, check_file
+from fedcore.aggregation.exact_mean import Workspace
 from fedcore.client.activity import Abilities, Activity
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.lifecycle import Client, Contribution, last_counted
 from fedcore.client.state import StateStore
 from fedcore.client.task_runner import base_id
 from fedcore.metrics.pooling import ClientMetrics, combine
-from fedcore.privacy.client_level.clipped_sum import ClippedSum
 from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol.causes import Decline
 from fedcore.protocol.messages import (
@@ -53,7 +40,8 @@ from fedcore.protocol.messages import (
 from fedcore.protocol.seeds import task_seed
 from fedcore.simulation.batching import Batching
 from fedcore.simulation.rejections import RejectionRecorder
-from fedcore.tasks.task import temporary_state_dir
+from fedcore.simulation.running_sum import RunningSum
+from fedcore.tasks.context import temporary_state_dir
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
@@ -63,7 +51,8 @@ if TYPE_CHECKING:
     from fedcore.client.lifecycle import UploadSettings
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.messages import ClientSums, TaskOrder, Welcome
-    from fedcore.tasks.task import Context, Task
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Task
 
 
 _CLIENT_CACHE_BYTES = 256 * 2**20
@@ -187,7 +176,7 @@ class SimulatedClients:
 
         # 2. Train one client after the other, and add their updates in groups.
         sampled = _parse_indexes(order.clients)
-        running_sum = _RunningSum(file, self._upload, self._sums, self._workspace)
+        running_sum = RunningSum(file, self._upload, self._sums, self._workspace)
         results = _RoundResults(running_sum, file.body.nbytes, partial(self._reject, order))
         clients = self._usable_clients(sampled)
         if self._batching is not None:
@@ -406,7 +395,7 @@ class _RoundResults:
     """
 
     def __init__(
-        self, running_sum: _RunningSum, model_bytes: int, reject: Callable[[int, str], None]
+        self, running_sum: RunningSum, model_bytes: int, reject: Callable[[int, str], None]
     ) -> None:
         self._sum = running_sum
         self._reject = reject
@@ -460,105 +449,6 @@ class _RoundResults:
         decline = Decline.of(report)
         self.problems[result.client_index] = problem if decline is None else decline.detail
         self._reject(result.client_index, problem)
-
-
-class _RunningSum:
-    """The exact sum of the updates that this worker's clients make in one round."""
-
-    def __init__(
-        self, base: WeightsFile, upload: UploadSettings, sums: ClientSums, workspace: Workspace
-    ) -> None:
-        """Start an empty sum of updates to the global model ``base``."""
-        self._upload = upload
-        self._sums = sums
-        self._accepted: list[UpdateFile] = []
-        # Adding a small model is several times faster if its tensors are joined into one. That is
-        # not possible with a codec or with clipping, which need the separate tensors.
-        file = base
-        self._blocks_by_tensor: dict[str, slice] = {}
-        has_codec_or_clipping = upload.needs_base or sums.clip
-        if not has_codec_or_clipping:
-            file, self._blocks_by_tensor = base.joined()
-        self.file = file
-        """The global model to train from."""
-        checked = check_file(memory_reader(file.body), len(file.body), any_values=True)
-        if isinstance(checked, Rejected):
-            raise WeightsFormatError(f"cannot use the downloaded weights: {checked.detail}")
-        self._base = BaseVersion(checked, memory_reader(file.body), memory=file.body)
-        self._accumulator: ExactMean | ClippedSum
-        self._memory_budget: MemoryBudget | None = None
-        # Only client-level privacy sets ``clip``, and needs a sum of clipped deltas instead of a
-        # mean.
-        if sums.clip is None:
-            self._accumulator = ExactMean(self._base, workspace)
-            self._memory_budget = MemoryBudget(checked)
-        else:
-            # With a memory budget, one client's update could cause another's to be rejected. A
-            # clipped sum does not need one.
-            self._accumulator = ClippedSum(self._base, sums.clip)
-
-    def accept(self, index: int, contribution: Contribution, max_samples: int) -> str | None:
-        """Queue a client's update for `add_accepted`, or return why it is rejected."""
-        body = contribution.body
-        report = contribution.report
-        if body is None:
-            return report.detail or report.declined
-
-        # Decode and validate the update.
-        codec = self._upload.codec
-        decoder = codec.decoder(self._base)
-        if decoder is not None:
-            body = memoryview(bytearray().join(decoder.feed(body)))
-        validator = codec.validator(self._base, len(body), self._sums.max_norm)
-        validator.feed(body)
-        checked = validator.finish()
-        if isinstance(checked, Rejected):
-            return checked.detail
-
-        # Apply the limits on the update's samples, and on the memory that adding it needs.
-        if not 1 <= report.samples <= max_samples:
-            return f"{report.samples} samples; allowed: 1 to {max_samples}"
-        if self._memory_budget is not None:
-            refusal = self._memory_budget.refusal(checked)
-            if refusal is not None:
-                return refusal
-            self._memory_budget.add(checked)
-
-        checked = self._clip_after_decoding(checked, body)
-        reader = memory_reader(body)
-        update = UpdateFile(checked, reader, f"client-{index}", report.samples, index, memory=body)
-        self._accepted.append(update)
-        return None
-
-    def _clip_after_decoding(self, checked: CheckedLayout, body: memoryview) -> CheckedLayout:
-        """Clip a decoded update in place, because quantization can lengthen a delta.
-
-        Return the description of its values afterwards.
-        """
-        limit = self._upload.clip_norm
-        if limit is None:
-            return checked
-        base = ModelBytes(self.file.layout, self.file.body)
-        norm = clip_update(ModelBytes(checked.layout, body), base, limit)
-        if norm > limit:
-            clipped = check_file(memory_reader(body), len(body), any_values=True)
-            assert isinstance(clipped, CheckedLayout)
-            return clipped
-        return checked
-
-    def add_accepted(self) -> None:
-        """Add the accepted updates, in one pass over the sums."""
-        if self._accepted:
-            self._accumulator.add(*self._accepted)
-            self._accepted.clear()
-
-    def encode(self) -> memoryview:
-        """Return the body of the upload."""
-        if isinstance(self._accumulator, ClippedSum):
-            return self._accumulator.encode()
-        body = bytearray()
-        write_partial_sum(self._accumulator, body.extend, self._blocks_by_tensor)
-        return memoryview(body)
 
 
 @contextmanager

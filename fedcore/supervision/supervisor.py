@@ -13,7 +13,6 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, TypeAlias, assert_never
 
 from fedcore._util.text import count
-from fedcore.engine.restart_policy import Cause, GaveUp, Record, RestartPolicy, after_end
 from fedcore.protocol.events import (
     CoordinatorExited,
     CoordinatorGaveUp,
@@ -25,6 +24,7 @@ from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import worker_name
 from fedcore.runs.summary import End
 from fedcore.supervision.fault_injection import COORDINATOR
+from fedcore.supervision.restart_backoff import Cause, GaveUp, Record, RestartPolicy, after_end
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -54,6 +54,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.client_methods import client_method
+from fedcore.tasks.context import Context
+from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import (
     DeclinedError,
@@ -70,10 +72,8 @@ from fedcore.tasks.partition import (
     partition_by_column,
 )
 from fedcore.tasks.private_steps import PrivateSteps
-from fedcore.tasks.progress import report_progress
+from fedcore.tasks.stall_clock_reset import report_progress
 from fedcore.tasks.task import (
-    Context,
-    DatasetRules,
     Evaluated,
     Evaluates,
     EvaluatesRecords,

@@ -22,7 +22,8 @@ from fedcore.tasks.project_lookup import find_project
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fedcore.tasks.task import Context, Task
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Task
 
 _MISSING = object()
 """Stands for an attribute that does not exist."""

@@ -22,9 +22,9 @@ from fedcore._util.process.launcher import (
     shareable_libraries,
 )
 from fedcore._util.process.log import log_event
+from fedcore.tasks.context import Context
 from fedcore.tasks.entrypoint import CHECK, load_entrypoint
 from fedcore.tasks.errors import EntrypointError, EntrypointProblem, InvalidParameterError
-from fedcore.tasks.task import Context
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

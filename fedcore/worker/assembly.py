@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from fedcore.protocol.capabilities import Option
     from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
     from fedcore.simulation.baselines.trainer import ComparisonWriter
-    from fedcore.tasks.task import Context, Task
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Task
     from fedcore.worker.gate import Gate
 
 

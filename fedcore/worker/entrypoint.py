@@ -16,7 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from fedcore.client.options import WorkerOptions
-    from fedcore.tasks.task import Context, Task
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Task
 
 
 def import_entrypoint(options: WorkerOptions) -> Callable[[Context], Task]:

@@ -48,7 +48,7 @@ def _work(
     # Limit the threads before the imports below, because NumPy reads the limit when it is imported.
     limit_threads(os.environ)
     with importing():
-        from fedcore.tasks.progress import on_progress
+        from fedcore.tasks.stall_clock_reset import on_progress
         from fedcore.worker.worker import WorkerLoop
 
         extensions = None if load_extensions is None else load_extensions(options)

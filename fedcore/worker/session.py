@@ -1,9 +1,8 @@
-"""The worker's session with the coordinator: every call it makes, with retries.
+"""The worker's session with the coordinator: every call it makes.
 
 Each message passes the gate first.
 
-A request that fails temporarily is retried with jittered exponential backoff until the coordinator
-has not responded for `WorkerOptions.unreachable_seconds`. An error that a retry does not fix is
+A request that fails temporarily is repeated by `Retries`. An error that a retry does not fix is
 raised as `WorkerExitError`. After a restart the coordinator does not know the session: the calls
 raise `SessionLostError`, and the caller has to `renew` the session and ask for a task again.
 """
@@ -14,17 +13,14 @@ import threading
 import time
 import uuid
 from http import HTTPStatus
-from random import SystemRandom
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from pydantic import ValidationError
-from tenacity import RetryCallState, Retrying, retry_if_exception_type, wait_exponential
-from tenacity.nap import sleep_using_event
 
 from fedcore._util.process.log import log_event
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus, after_fault
+from fedcore.client.exit_status import ExitReason, ExitStatus, after_fault
 from fedcore.client.transport.errors import (
     CaFileError,
     HttpStatusError,
@@ -62,6 +58,7 @@ from fedcore.protocol.reasons import Result
 from fedcore.version import build_version
 from fedcore.worker.contract import find_breach
 from fedcore.worker.errors import ModelGoneError, SessionLostError
+from fedcore.worker.retries import Retries
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -87,7 +84,6 @@ _NEXT_SECONDS = 1.0
 wait is short because it delays a shutdown, and because longer rounds gain little from saving two
 requests.
 """
-_BACKOFF = wait_exponential(multiplier=0.1, max=5.0)
 
 
 class Session:
@@ -148,15 +144,7 @@ class Session:
         delta."""
         self._body_limit = BodyLimit()
         self._registering = threading.Lock()
-        self._answered_at = time.monotonic()
-        self._retrying = Retrying(
-            retry=retry_if_exception_type(TransientError),
-            wait=_pause_seconds,
-            stop=self._should_give_up,
-            sleep=sleep_using_event(self._stopping),
-            before_sleep=self._log_outage,
-            reraise=True,
-        )
+        self._retries = Retries(options, stopping, ready)
 
     @property
     def welcome(self) -> Welcome:
@@ -522,14 +510,7 @@ class Session:
         RpcFaultError, HttpStatusError
             The coordinator refused the request.
         """
-        try:
-            return self._retrying(lambda: self._try_once(method, attempt))
-        except TransientError as error:
-            if self._stopping.is_set():
-                raise WorkerExitError(ASKED_TO_STOP) from error
-            seconds = self._silent_seconds()
-            message = f"no answer from {self._options.coordinator} for {seconds:.0f} s: {error}"
-            raise WorkerExitError(ExitStatus(ExitReason.UNREACHABLE, message)) from error
+        return self._retries.run(lambda: self._try_once(method, attempt))
 
     def _try_once(self, method: str, attempt: Callable[[], T]) -> T:
         """Make and count one attempt. Any error that is worth a retry becomes `TransientError`."""
@@ -540,7 +521,7 @@ class Session:
         except TransientError as error:
             # The coordinator itself has responded, rather than a proxy, so it is still reachable.
             if error.answered:
-                self._answered_at = time.monotonic()
+                self._retries.note_answer()
             self._observer.request_ended(method, "retry")
             raise
         except HttpStatusError as error:
@@ -550,13 +531,13 @@ class Session:
             self._observer.request_ended(method, "failed")
             raise
         except RpcFaultError as fault:
-            self._answered_at = time.monotonic()
+            self._retries.note_answer()
             if fault.code == FaultCode.BUSY:
                 self._observer.request_ended(method, "retry")
                 raise TransientError(fault.message, answered=True) from fault
             self._observer.request_ended(method, "failed")
             raise
-        self._answered_at = time.monotonic()
+        self._retries.note_answer()
         self._observer.request_ended(method, "ok")
         return answer
 
@@ -567,9 +548,6 @@ class Session:
             return False
         # Before the first registration, the address may simply be wrong.
         return error.foreign and self._welcome is not None
-
-    def _should_give_up(self, _state: RetryCallState) -> bool:
-        return self._stopping.is_set() or self._silent_seconds() > self._options.unreachable_seconds
 
     def _error_for_status(
         self, error: HttpStatusError, session: str
@@ -592,21 +570,6 @@ class Session:
     def _poll_seconds(self) -> float:
         return min(self.welcome.heartbeat_seconds, MAX_WAIT_SECONDS)
 
-    def _silent_seconds(self) -> float:
-        return time.monotonic() - self._answered_at
-
-    def _log_outage(self, state: RetryCallState) -> None:
-        self._ready.expire()
-        # Attempts 1, 2, 4, 8...: a long outage is a few lines.
-        if state.attempt_number.bit_count() == 1:
-            error = state.outcome.exception() if state.outcome is not None else None
-            log_event(
-                "coordinator_unreachable",
-                error=str(error),
-                attempts=state.attempt_number,
-                silent_s=round(self._silent_seconds(), 1),
-            )
-
 
 def _describe_refused_site(options: WorkerOptions) -> str:
     return (
@@ -625,12 +588,3 @@ def _parse(reply: type[Reply], answer: Any) -> Reply:
         field = ".".join(map(str, problem["loc"]))
         message = f"invalid answer: {field}: {problem['msg']}"
         raise HttpStatusError(HTTPStatus.OK.value, message) from error
-
-
-def _pause_seconds(state: RetryCallState) -> float:
-    """Return the time that the coordinator has asked to wait, plus jittered exponential backoff."""
-    error = state.outcome.exception() if state.outcome is not None else None
-    requested = error.retry_after_seconds if isinstance(error, TransientError) else 0.0
-    # Tenacity's own jitter draws from the global generator, which the task may be using in another
-    # thread.
-    return requested + SystemRandom().uniform(0, _BACKOFF(state))

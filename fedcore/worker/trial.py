@@ -30,8 +30,8 @@ from fedcore.protocol.seeds import init_seed, task_seed
 from fedcore.protocol.strategy import StepOrder
 from fedcore.strategy.server import explain, load_strategy
 from fedcore.strategy.step import take_step
+from fedcore.tasks.context import temporary_state_dir
 from fedcore.tasks.errors import describe_error
-from fedcore.tasks.task import temporary_state_dir
 from fedcore.worker.entrypoint import import_entrypoint
 from fedcore.worker.errors import TrialFailedError
 

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.messages import Welcome
-    from fedcore.tasks.task import Context, Task
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Task
     from fedcore.worker.assembly import WorkerAssembly
     from fedcore.worker.readiness import ReadinessFile
     from fedcore.worker.signals import SignalHandler

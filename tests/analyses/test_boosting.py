@@ -12,15 +12,16 @@ import pytest
 import xgboost
 
 from bench import boosting as bench
-from fedcore.analyses.boosting import Boosting, BoostingTask, bins, splits, to_xgboost, trees
+from fedcore.analyses.boosting import Boosting, BoostingTask, bins, to_xgboost, trees
 from fedcore.analyses.boosting import rows as boosted_rows
+from fedcore.analyses.boosting import split_candidates as splits
 from fedcore.analyses.categories import decode_categories, encode_categories, table_shape
 from fedcore.protocol.auth.keys import public_text
 from fedcore.spec.loading import load_job
 from fedcore.strategy import StrategyError, run_in_process
 from fedcore.tasks import Context, DatasetRules, DeclinedError, InvalidParameterError
-from fedcore.tasks.disclosure import job_disclosure
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from fedcore.tasks.job_disclosure_level import job_disclosure
 from tests.examples.conftest import TEMPLATES
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, site_key

@@ -8,7 +8,8 @@ import pytest
 from typer.testing import CliRunner
 
 from fedcore.analyses import Schema
-from fedcore.analyses.statistics.release_log import Release, ReleaseLog
+from fedcore.analyses.statistics.differencing import Release
+from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.statistics.summary import summarize
 from fedcore.cli.main import app
 from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key

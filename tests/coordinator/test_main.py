@@ -27,7 +27,7 @@ from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.main import run
 from fedcore.coordinator.result import ResultWriter
 from fedcore.coordinator.storage.checkpoints import StoredVersion
-from fedcore.coordinator.storage.recovery import append_missing_events
+from fedcore.coordinator.storage.lost_work import append_missing_events
 from fedcore.engine.inputs_and_effects import JobEnd
 from fedcore.federation.coordinator_api import SiteApi
 from fedcore.protocol.events import CoordinatorResumed, RunStarted

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from fedcore.protocol.progress import Progress
+from fedcore.protocol.progress_response import Progress
 from fedcore.spec import Status
 from support.status_invariants import check_status
 from tests.cluster.commands import PATIENCE, wait_until

@@ -10,7 +10,7 @@ import pytest
 from fedcore.spec import Status
 from fedcore.spec.crd import definition_yaml
 from fedcore_operator.api.job import parse_job
-from fedcore_operator.controller.admission import ApiStatus, dry_run_result
+from fedcore_operator.controller.api_responses import ApiStatus, dry_run_result
 from fedcore_operator.resources.disruption_budget import worker_budget
 from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.network_policy import network_policies

@@ -12,7 +12,7 @@ from fedcore.cli.init import init
 from fedcore.protocol.seeds import init_seed, task_seed
 from fedcore.spec.loading import load_job
 from fedcore.tasks import Context, Work
-from fedcore.tasks.task import creating_task
+from fedcore.tasks.context import creating_task
 from support import warm
 from support.delivered import assert_reported, evaluate_delivered
 

@@ -18,7 +18,7 @@ from fedcore.coordinator.runtime import Runtime
 from fedcore.coordinator.serving import Coordinator
 from fedcore.federation.coordinator_api import SiteApi
 from fedcore.federation.final_model import read_part
-from fedcore.federation.offers import read_offers, read_results
+from fedcore.federation.hub_signatures import read_offers, read_results
 from fedcore.federation.site.gate.audit import read_audit
 from fedcore.protocol.auth.keys import coordinator_key, prove, public_text
 from fedcore.protocol.messages import FaultCode

@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from fedcore.federation.offers import Offer, read_offers, sign_offers
+from fedcore.federation.hub_signatures import read_offers, sign_offers
+from fedcore.federation.offers import Offer
 from fedcore.protocol.auth.keys import (
     Challenger,
     create_site_key,

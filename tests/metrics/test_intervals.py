@@ -14,12 +14,12 @@ from statsmodels.discrete.discrete_model import Logit
 
 from fedcore import metrics
 from fedcore.client.metrics import read_evaluation
-from fedcore.metrics import bootstrap
-from fedcore.metrics.bootstrap import keeping_samples, paired_difference
+from fedcore.metrics import gain_interval as bootstrap
 from fedcore.metrics.coarse import coarsen
+from fedcore.metrics.gain_interval import keeping_samples, paired_difference
 from fedcore.metrics.pooling import ClientMetrics, combine, without_histograms
 from fedcore.protocol.events import SiteEvaluated
-from fedcore.protocol.intervals import NoInterval
+from fedcore.protocol.interval_types import NoInterval
 from fedcore.protocol.messages import UpdateReport
 from fedcore.reporting.results_by_site import comparison_tables
 from fedcore.tasks import Evaluated, Trained

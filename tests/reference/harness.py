@@ -39,8 +39,8 @@ from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.input_files import read_trackers
 from fedcore.coordinator.job_file import read_job_input
-from fedcore.coordinator.opening import RunOpener, make_storage
 from fedcore.coordinator.server.application import UploadHeaders, UploadRefusal
+from fedcore.coordinator.start_or_resume import RunOpener, make_storage
 from fedcore.coordinator.status_endpoint import OptionalView
 from fedcore.engine.inputs_and_effects import EndJob
 from fedcore.engine.state import FINAL_STAGES, Stage
@@ -660,7 +660,9 @@ def run_job(scenario, folder: Path) -> Record:
     with ExitStack() as stack:
         stack.callback(loop.close)
         stack.enter_context(patch.object(Aggregator, "finish", close_round))
-        stack.enter_context(patch("fedcore.coordinator.opening.StrategyProcess", InlineStrategy))
+        stack.enter_context(
+            patch("fedcore.coordinator.start_or_resume.StrategyProcess", InlineStrategy)
+        )
         stack.enter_context(
             patch("fedcore.runs.object_storage.bucket.open_store", return_value=MemoryStore())
         )

@@ -23,7 +23,9 @@ from fedcore.client.lifecycle import UploadSettings
 from fedcore.protocol.messages import ClientSums, TaskOrder, WorkOrder
 from fedcore.simulation import runner
 from fedcore.simulation.batched import trainer, training
-from fedcore.tasks.task import Context, Work, creating_task
+from fedcore.simulation.running_sum import RunningSum
+from fedcore.tasks.context import Context, creating_task
+from fedcore.tasks.task import Work
 from fedcore.tasks.torch.private_task import PrivateTorchTask
 from fedcore.tasks.torch.task import TorchTask
 from support.clients import options, train, welcome
@@ -297,7 +299,7 @@ def simulate(tmp_path, monkeypatch):
         folder=None,
         **sums,
     ):
-        outcome, add, alone = Outcome({}, [], [], 0), runner._RunningSum.accept, TorchTask._train
+        outcome, add, alone = Outcome({}, [], [], 0), RunningSum.accept, TorchTask._train
 
         def record(self, index, contribution, registered):
             if pipeline is None:
@@ -323,7 +325,7 @@ def simulate(tmp_path, monkeypatch):
             sums,
         )
         with monkeypatch.context() as patch:
-            patch.setattr(runner._RunningSum, "accept", record)
+            patch.setattr(RunningSum, "accept", record)
             patch.setattr(TorchTask, "_train", count)
             for number in rounds:
                 contribution = train(

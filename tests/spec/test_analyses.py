@@ -5,11 +5,11 @@ import yaml
 
 from fedcore.analyses.boosting import Boosting
 from fedcore.analyses.boosting.options import BoostingOptions
-from fedcore.analyses.boosting.strategy import SETUP_ROUNDS
+from fedcore.analyses.boosting.tree_growing_strategy import SETUP_ROUNDS
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import InvalidJobError, dump_job, parse_job
-from fedcore.tasks.disclosure import is_built_in
 from fedcore.tasks.entrypoint import load_entrypoint
+from fedcore.tasks.job_disclosure_level import is_built_in
 
 
 def parse(**spec):

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedcore.engine.restart_policy import Cause, RestartPolicy
 from fedcore.protocol.events import WorkerExited, WorkerGaveUp
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.summary import End
+from fedcore.supervision.restart_backoff import Cause, RestartPolicy
 from fedcore.supervision.supervisor import (
     COORDINATOR_ALONE_SECONDS,
     DISMISSAL_SECONDS,

@@ -20,12 +20,12 @@ from fedcore_operator.api.conditions import is_finished, is_queued
 from fedcore_operator.api.job import Job, RejectedJob, parse_job, with_sites
 from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.controller import actions
-from fedcore_operator.controller.admission import (
+from fedcore_operator.controller.admission import needs_dry_run
+from fedcore_operator.controller.api_responses import (
     ApiStatus,
     CreateResult,
     create_result,
     dry_run_result,
-    needs_dry_run,
 )
 from fedcore_operator.controller.observation import (
     CreateFailure,

@@ -12,8 +12,8 @@ from safetensors.numpy import load_file
 
 from fedcore.metrics import Statistic
 from fedcore.tasks import Context
+from fedcore.tasks.context import creating_task
 from fedcore.tasks.seeds import seeded
-from fedcore.tasks.task import creating_task
 
 
 def reported_metrics(run_dir):

@@ -8,7 +8,8 @@ import numpy as np
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fedcore.privacy.secure_aggregation.history import SumHistory
-from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
+from fedcore.privacy.secure_aggregation.member import Member, MemberState
+from fedcore.privacy.secure_aggregation.trust import Trust
 from fedcore.privacy.secure_aggregation.unmasking import recover_masks
 from fedcore.protocol.cohort import SUM_FORMAT, SumCohort, SumContext
 from fedcore.protocol.groups import unmasking_threshold

@@ -8,7 +8,7 @@ import dataclasses
 import json
 from datetime import UTC, datetime, timedelta
 
-from fedcore.protocol.progress import Progress
+from fedcore.protocol.progress_response import Progress
 from fedcore.spec import Spec, Status
 from fedcore_operator.api.conditions import ConditionType, set_condition
 from fedcore_operator.api.job import Job, RejectedJob

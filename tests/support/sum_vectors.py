@@ -17,7 +17,8 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.privacy.secure_aggregation.encoding import SecureCodec
 from fedcore.privacy.secure_aggregation.history import SumHistory
 from fedcore.privacy.secure_aggregation.masks import Masks
-from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
+from fedcore.privacy.secure_aggregation.member import Member, MemberState
+from fedcore.privacy.secure_aggregation.trust import Trust
 from fedcore.protocol.cohort import SUM_FORMAT, SumCohort, SumContext
 from fedcore.protocol.groups import unmasking_threshold
 from fedcore.protocol.messages import Welcome

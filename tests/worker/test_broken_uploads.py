@@ -143,7 +143,7 @@ def test_what_the_coordinator_gets(proxied, name, monkeypatch):
         connection.sock.sendall(body.content[: 2**20])
         raise ConnectionResetError
 
-    monkeypatch.setattr(client_module, "_send_body", die)
+    monkeypatch.setattr(client_module, "send_body", die)
     with proxied(name) as (coordinator, proxy, upload):
         upload()
         if TABLE[name][0] == "nothing":

@@ -10,7 +10,8 @@ from fedcore.client.exit_status import ExitReason
 from fedcore.client.options import WorkerOptions
 from fedcore.federation.site.gate.gate import PolicyGate
 from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
-from fedcore.tasks.task import Context, DatasetRules
+from fedcore.tasks.context import Context
+from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.worker.extensions import WorkerExtensions
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler

@@ -157,7 +157,7 @@ def test_a_restart_in_the_middle_of_an_upload_through_apache_costs_no_round(
     """Apache passes on no answer that comes before the end of the body: the worker would send the
     old session for ever.
     """
-    send_body, again = client_module._send_body, []
+    send_body, again = client_module.send_body, []
 
     def restart(connection, body):
         if not again:
@@ -176,7 +176,7 @@ def test_a_restart_in_the_middle_of_an_upload_through_apache_costs_no_round(
             body.content = content
         send_body(connection, body)
 
-    monkeypatch.setattr(client_module, "_send_body", restart)
+    monkeypatch.setattr(client_module, "send_body", restart)
     config = (
         f"SSLProxyEngine on\nSSLProxyCACertificateFile {files.ca}\nProxyPass / {coordinator.url}/"
     )
@@ -241,7 +241,7 @@ def test_a_proxy_that_lets_no_part_pass_ends_the_worker(coordinator, start, tmp_
 
 @pytest.mark.slow
 def test_a_broken_upload_is_sent_whole_if_a_proxy_allows_only_put(coordinator, train, monkeypatch):
-    send_body, broken = client_module._send_body, []
+    send_body, broken = client_module.send_body, []
 
     def break_once(connection, body):
         if not broken:
@@ -250,7 +250,7 @@ def test_a_broken_upload_is_sent_whole_if_a_proxy_allows_only_put(coordinator, t
             raise TimeoutError
         send_body(connection, body)
 
-    monkeypatch.setattr(client_module, "_send_body", break_once)
+    monkeypatch.setattr(client_module, "send_body", break_once)
     rule = "client_max_body_size 0; if ($request_method ~ HEAD|PATCH) { return 403; }"
     with running("nginx", forwarding("nginx", coordinator.url, rule)) as proxy:
         train(f"http://127.0.0.1:{proxy.port}")

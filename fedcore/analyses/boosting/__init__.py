@@ -8,7 +8,7 @@ They equal the trees of the pooled rows. See docs/guides/boosting.md.
 """
 
 from fedcore.analyses.boosting.export import to_xgboost
-from fedcore.analyses.boosting.strategy import Boosting
 from fedcore.analyses.boosting.task import BoostingTask
+from fedcore.analyses.boosting.tree_growing_strategy import Boosting
 
 __all__ = ["Boosting", "BoostingTask", "to_xgboost"]

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self, cast
 
 from fedcore.analyses.tables.categories import TREATMENTS, Treatment
-from fedcore.tasks.disclosure import Disclosure
 from fedcore.tasks.errors import InvalidParameterError
+from fedcore.tasks.job_disclosure_level import Disclosure
 from fedcore.tasks.parameters import Parameters
 
 if TYPE_CHECKING:

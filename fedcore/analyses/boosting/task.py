@@ -19,9 +19,9 @@ from fedcore.analyses.objectives import score_margins
 from fedcore.analyses.tables import as_categories, read_site_table
 from fedcore.analyses.tables.encoding import TableEncoding
 from fedcore.tasks.client_methods import client_method
-from fedcore.tasks.disclosure import discloses
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import DeclinedError, TableError, TaskRefusedError, TaskSetupError
+from fedcore.tasks.job_disclosure_level import discloses
 from fedcore.tasks.task import Evaluated
 
 if TYPE_CHECKING:
@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     import polars as pl
     from numpy.typing import NDArray
 
-    from fedcore.tasks.task import Context, Weights, Work
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Weights, Work
 
 
 @discloses(lambda parameters: BoostingOptions.parse(parameters).disclosure)

@@ -21,8 +21,8 @@ from fedcore.analyses.tables.encoding import (
     select_columns,
 )
 from fedcore.tasks.batches import Batches
-from fedcore.tasks.disclosure import Disclosure
 from fedcore.tasks.errors import TableError, TaskRefusedError
+from fedcore.tasks.job_disclosure_level import Disclosure
 from fedcore.tasks.parameters import Parameters
 from fedcore.tasks.task import Evaluated, Trained
 
@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 
     from fedcore.analyses.statistics.schema import Schema
     from fedcore.analyses.tables.categories import Treatment
-    from fedcore.tasks.task import Context, Weights, Work
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Weights, Work
 
 
 class TableNetwork:

@@ -19,7 +19,7 @@ from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.text import one_line
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, SITE_REPORT
 from fedcore.reporting.caveats import describe_caveats
-from fedcore.reporting.intervals import with_interval
+from fedcore.reporting.interval_formatting import with_interval
 from fedcore.reporting.shared_phrases import metric_source
 from fedcore.reporting.write_report import read_summary
 from fedcore.spec.loading import load_job

@@ -8,7 +8,7 @@ need the extra ``tables``.
 - `settings`: the job's parameters
 - `formula`: the grammar of formulas
 - `features`: from a table to the design matrix and to predictions
-- `rows`: a site's complete rows, and its disclosure thresholds
+- `rows_and_disclosure_checks`: a site's complete rows, and its disclosure thresholds
 - `blocks`: matrices that are computed block by block
 - `leverage`: declines sums that one person dominates
 - `site`: the methods that a site answers
@@ -34,12 +34,12 @@ from fedcore.analyses.regression.settings import read_settings
 from fedcore.analyses.regression.site import RegressionTask, site_limits
 from fedcore.analyses.tables import read_table, site_table
 from fedcore.strategy import chain
-from fedcore.tasks.disclosure import discloses
 from fedcore.tasks.entrypoint import checked_by
+from fedcore.tasks.job_disclosure_level import discloses
 
 if TYPE_CHECKING:
     from fedcore.strategy import Strategy, StrategyContext
-    from fedcore.tasks.task import Context
+    from fedcore.tasks.context import Context
 
 __all__ = ["strategy", "task"]
 

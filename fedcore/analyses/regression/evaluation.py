@@ -11,7 +11,7 @@ from fedcore import metrics
 from fedcore._util.text import count
 from fedcore.analyses.objectives import score_margins
 from fedcore.analyses.regression.likelihoods import glm_terms
-from fedcore.analyses.regression.rows import CompleteRows, are_levels
+from fedcore.analyses.regression.rows_and_disclosure_checks import CompleteRows, are_levels
 from fedcore.analyses.regression.settings import read_settings
 from fedcore.analyses.regression.site import record_release, site_limits
 from fedcore.analyses.regression.site_model import SiteModel
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
     from fedcore.analyses.regression.blocks import Floats
     from fedcore.analyses.regression.formula import Levels
-    from fedcore.tasks.task import Context, Weights
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Weights
 
 
 class RegressionEvaluator:

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 from fedcore.analyses.regression.formula import ModelFormula, parse_condition, parse_formula
 from fedcore.analyses.tables.categories import TREATMENTS
-from fedcore.tasks.disclosure import Disclosure
+from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.errors import InvalidParameterError
+from fedcore.tasks.job_disclosure_level import Disclosure
 from fedcore.tasks.parameters import Parameters
-from fedcore.tasks.task import DatasetRules
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -12,11 +12,12 @@ from fedcore.analyses.categories import encode_categories
 from fedcore.analyses.regression.blocks import sum_powers
 from fedcore.analyses.regression.formula import CATEGORY_TABLE
 from fedcore.analyses.regression.likelihoods import pack
-from fedcore.analyses.regression.rows import TIME_TOLERANCE, CompleteRows
+from fedcore.analyses.regression.rows_and_disclosure_checks import TIME_TOLERANCE, CompleteRows
 from fedcore.analyses.regression.settings import read_settings
 from fedcore.analyses.regression.site_model import SiteModel
 from fedcore.analyses.regression.sums_after_fit import blank_sums, compute_sums
-from fedcore.analyses.statistics.release_log import Release, ReleaseLog
+from fedcore.analyses.statistics.differencing import Release
+from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.tables.categories import as_text
 from fedcore.tasks.client_methods import client_method
 from fedcore.tasks.errors import DeclinedError
@@ -26,7 +27,9 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore.analyses.regression.settings import RegressionSettings
-    from fedcore.tasks.task import Context, DatasetRules, Weights, Work
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.disclosure_thresholds import DatasetRules
+    from fedcore.tasks.task import Weights, Work
 
 
 def site_limits(settings: RegressionSettings, context: Context) -> DatasetRules:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from fedcore.analyses.regression.blocks import Floats, Matrix
     from fedcore.analyses.regression.likelihoods import Derivatives
-    from fedcore.analyses.regression.rows import CompleteRows
+    from fedcore.analyses.regression.rows_and_disclosure_checks import CompleteRows
 
 
 class SiteModel:

@@ -12,21 +12,23 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore.analyses.statistics.differencing import Release
 from fedcore.analyses.statistics.grouping import find_members, summarize_groups
 from fedcore.analyses.statistics.question import read_grouping, read_question
-from fedcore.analyses.statistics.release_log import Release, ReleaseLog
+from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.statistics.summary import summarize
 from fedcore.analyses.statistics.sums import to_sums
 from fedcore.analyses.tables import read_table
 from fedcore.tasks.client_methods import client_method
-from fedcore.tasks.disclosure import Disclosure, discloses
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.errors import TaskSetupError
+from fedcore.tasks.job_disclosure_level import Disclosure, discloses
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from fedcore.tasks.task import Context, Weights, Work
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Weights, Work
 
 __all__ = ["task"]
 

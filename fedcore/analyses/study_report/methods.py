@@ -8,11 +8,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, natural_order, one_line
-from fedcore.protocol.intervals import ConfidenceInterval
+from fedcore.protocol.interval_types import ConfidenceInterval
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.site_labels import site_of_label
 from fedcore.reporting.html_page import number
-from fedcore.reporting.intervals import describe_intervals
+from fedcore.reporting.interval_formatting import describe_intervals
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 
 if TYPE_CHECKING:

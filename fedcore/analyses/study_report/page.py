@@ -10,9 +10,9 @@ from fedcore.analyses.study_report.methods import describe_methods, describe_tes
 from fedcore.analyses.study_report.tripod import checklist
 from fedcore.protocol.run_files import MODEL
 from fedcore.reporting.caveats import describe_caveats
-from fedcore.reporting.disclosure import list_protections
+from fedcore.reporting.disclosure_wording import list_protections
 from fedcore.reporting.html_page import Page, Picture, Section, Table, picture
-from fedcore.reporting.intervals import limits, name_method
+from fedcore.reporting.interval_formatting import limits, name_method
 from fedcore.reporting.model_plots import ScoreDetail, SiteGains, model_plots
 from fedcore.reporting.model_sections import describe_missing_baselines
 from fedcore.reporting.results_by_site import site_results

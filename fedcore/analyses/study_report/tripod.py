@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from fedcore.protocol.intervals import ConfidenceInterval
+from fedcore.protocol.interval_types import ConfidenceInterval
 from fedcore.reporting.html_page import Table
 
 if TYPE_CHECKING:

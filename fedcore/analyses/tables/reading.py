@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import polars as pl
 
     from fedcore.analyses.tables.table_format import TableFormat
-    from fedcore.tasks.task import Context
+    from fedcore.tasks.context import Context
 
 _PARAMETER = "table"
 

@@ -1,6 +1,6 @@
 """Requests to the coordinator: XML-RPC calls, downloads and uploads of weights.
 
-One attempt each; `fedcore.worker.session` retries.
+One attempt each; `fedcore.worker.retries` repeats it.
 
 Each thread has its own connection, which is kept alive. `http.client` sets ``TCP_NODELAY`` and does
 not ask for compression.
@@ -13,9 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import http.client
-import io
-import re
-import select
 import socket
 import ssl
 import threading
@@ -24,14 +21,13 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from pydantic import ValidationError
-
-from fedcore._util.files.fingerprint import Fingerprint, fingerprint
-from fedcore._util.files.scratch import note_read
 from fedcore.aggregation.tensors.validation import LONG_PIECE_BYTES
+from fedcore.client.transport.early_response import CLOSED_BY_PEER, OutgoingBody, send_body
 from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError
 from fedcore.client.transport.observer import Observer
 from fedcore.client.transport.proxy import Proxy, find_proxy
+from fedcore.client.transport.status_codes import offset_of, status_error, upload_reply
+from fedcore.client.transport.trusted_certificates import TrustStore
 from fedcore.protocol.errors import InvalidXmlError
 from fedcore.protocol.messages import (
     DIGEST_HEADER,
@@ -50,49 +46,15 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
-    from _typeshed import WriteableBuffer
-
 
 _ANSWER_SECONDS = 30.0
 """Response timeout, in addition to the time that a long poll may take."""
 _TRANSFER_SECONDS = 60.0
 """Idle timeout during a download or upload."""
-_TRANSIENT_STATUSES = {
-    HTTPStatus.REQUEST_TIMEOUT,
-    HTTPStatus.TOO_EARLY,
-    HTTPStatus.TOO_MANY_REQUESTS,
-    HTTPStatus.INTERNAL_SERVER_ERROR,
-    HTTPStatus.BAD_GATEWAY,
-    HTTPStatus.SERVICE_UNAVAILABLE,
-    HTTPStatus.GATEWAY_TIMEOUT,
-}
-_UPLOAD_STATUSES = {
-    HTTPStatus.CREATED,
-    HTTPStatus.CONFLICT,
-    HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-    HTTPStatus.UNPROCESSABLE_ENTITY,
-}
-"""HTTP statuses with which the coordinator reports its decision on an upload."""
 _PLAIN_TEXT_ANSWER = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
 """OpenSSL's error reasons, in old and new versions, for a port that does not speak TLS."""
-_CLOSED_BY_PEER = (ConnectionError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
-"""Errors raised by reads and writes after the peer closed the connection."""
-_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 _GROWTH_BYTES = 16 * 2**20
 _CONNECT_SECONDS = 10.0
-_TLS_RECORD_BYTES = 16 * 1024
-_QUOTED_BYTES = 200
-"""How much of a response an error message quotes."""
-_MAX_RETRY_AFTER_SECONDS = 60.0
-
-_CERTIFICATE_PROBLEMS = {
-    9: "is not valid yet",
-    10: "has expired",
-    62: "is not valid for this host name",
-    64: "is not valid for this IP address",
-}
-"""Descriptions of certificate problems by OpenSSL's error code (``x509_vfy.h``). The ssl module has
-no names for these codes."""
 
 
 @dataclass(slots=True)
@@ -117,14 +79,6 @@ class Download:
         return count
 
 
-@dataclass(slots=True)
-class _OutgoingBody:
-    """The body of a request, and how much of it has been written to the socket."""
-
-    content: memoryview
-    sent: int = 0
-
-
 class HttpClient:
     """Connections to one coordinator, for use from several threads.
 
@@ -145,7 +99,7 @@ class HttpClient:
         self._observer = observer or Observer()
         self._url = urlsplit(url)
         self._proxy = find_proxy(url)
-        self._trust = _TrustStore(ca_file) if self._url.scheme == "https" else None
+        self._trust = TrustStore(ca_file) if self._url.scheme == "https" else None
         self._local = threading.local()
         self._lock = threading.Lock()
         self._connections: list[http.client.HTTPConnection] = []
@@ -212,7 +166,7 @@ class HttpClient:
                 with self._lock:
                     self._interruptible = None
         if response.status != HTTPStatus.OK:
-            raise _status_error(response, answer)
+            raise status_error(response, answer)
         try:
             return parse_response(answer)
         except InvalidXmlError as error:
@@ -239,7 +193,7 @@ class HttpClient:
         if response.status == HTTPStatus.OK:
             into.received = 0  # this is the whole file, even if only the rest was requested
         elif response.status != HTTPStatus.PARTIAL_CONTENT:
-            raise _status_error(response, self._read(response))
+            raise status_error(response, self._read(response))
         self._receive(response, into)
 
     def _receive(self, response: http.client.HTTPResponse, into: Download) -> None:
@@ -343,9 +297,9 @@ class HttpClient:
 
         response = self._exchange(send, _TRANSFER_SECONDS)
         answer = self._read(response)
-        offset = _offset_of(response)
+        offset = offset_of(response)
         if offset is None:
-            raise _status_error(response, answer)
+            raise status_error(response, answer)
         return offset
 
     def _transfer(
@@ -362,7 +316,7 @@ class HttpClient:
         Return None if the coordinator confirms the offset ``pause_at``.
         """
         resumable = DIGEST_HEADER in headers or OFFSET_HEADER in headers
-        body = _OutgoingBody(content)
+        body = OutgoingBody(content)
         all_headers = {
             "Authorization": f"Bearer {session}",
             "Content-Length": str(content.nbytes),
@@ -381,7 +335,7 @@ class HttpClient:
             connection.endheaders()
             # Count from the start, because `_exchange` may call this again on a new connection.
             body.sent = 0
-            _send_body(connection, body)
+            send_body(connection, body)
             # A proxy may have buffered the whole body and be forwarding it more slowly.
             connection.sock.settimeout(
                 _TRANSFER_SECONDS + content.nbytes / SLOWEST_BYTES_PER_SECOND
@@ -393,9 +347,9 @@ class HttpClient:
             if body.sent < content.nbytes:
                 self.disconnect()  # the server still expects the rest of the body
             expects_more = pause_at is not None and response.status == HTTPStatus.NO_CONTENT
-            if expects_more and _offset_of(response) == pause_at:
+            if expects_more and offset_of(response) == pause_at:
                 return None
-            return _upload_reply(response, answer)
+            return upload_reply(response, answer)
         except (TransientError, HttpStatusError) as error:
             error.sent_bytes = body.sent
             raise
@@ -452,7 +406,7 @@ class HttpClient:
                 connection.close()
                 # The coordinator may have closed the idle connection. That is not a failure, so
                 # resend on a new one.
-                was_closed_while_idle = reused and isinstance(error, _CLOSED_BY_PEER)
+                was_closed_while_idle = reused and isinstance(error, CLOSED_BY_PEER)
                 if was_closed_while_idle and not self._interrupted and may_resend():
                     continue
                 through = f" (through the proxy {self._proxy})" if self._proxy else ""
@@ -529,125 +483,6 @@ def _describe(error: Exception) -> str:
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
 
 
-def _parse_reply(body: bytes) -> UploadReply | None:
-    """Return the coordinator's reply outside of XML-RPC; None if the body is something else."""
-    try:
-        reply = UploadReply.from_body(body)
-    except ValidationError:
-        return None
-    return reply if reply.upload or reply.result else None
-
-
-def _offset_of(response: http.client.HTTPResponse) -> int | None:
-    text = response.headers.get(OFFSET_HEADER, "")
-    return int(text) if re.fullmatch("[0-9]{1,18}", text) else None
-
-
-def _upload_reply(response: http.client.HTTPResponse, body: bytes) -> UploadReply:
-    """Return the coordinator's decision on an upload, or raise the error for a response without
-    one.
-    """
-    if (offset := _offset_of(response)) is not None:
-        raise TransientError(
-            f"the coordinator expects the upload to continue at byte {offset}", answered=True
-        )
-    reply = _parse_reply(body)
-    if response.status not in _UPLOAD_STATUSES or reply is None:
-        raise _status_error(response, body)
-    return reply
-
-
-def _status_error(
-    response: http.client.HTTPResponse, body: bytes
-) -> TransientError | HttpStatusError:
-    """Return the exception for an error status.
-
-    A proxy that cannot reach the coordinator responds in its own format.
-    """
-    # A body that is neither an upload reply nor XML-RPC is foreign: it comes from a proxy.
-    foreign = _parse_reply(body) is None and b"<methodResponse>" not in body
-    if foreign:
-        server = response.headers.get("Server", "a proxy")
-        text = f"{response.reason}, from {server} instead of the coordinator"
-    else:
-        text = " ".join(body[:_QUOTED_BYTES].decode("utf-8", "replace").split())
-    if response.status in _TRANSIENT_STATUSES:
-        after = response.headers.get("Retry-After", "")
-        retry_after_seconds = (
-            min(float(after), _MAX_RETRY_AFTER_SECONDS) if after.isdecimal() else 0.0
-        )
-        return TransientError(
-            f"HTTP {response.status}: {text}",
-            answered=not foreign,
-            retry_after_seconds=retry_after_seconds,
-        )
-    return HttpStatusError(response.status, text, foreign=foreign)
-
-
-class _TrustStore:
-    """The certificates that the worker trusts.
-
-    They are reloaded when the file changes and after a verification failure.
-
-    Parameters
-    ----------
-    ca_file : Path or None
-        Certificates in PEM format; None for the system's certificates.
-    """
-
-    def __init__(self, ca_file: Path | None) -> None:
-        self._ca_file = ca_file
-        self._lock = threading.Lock()
-        self._context: ssl.SSLContext | None = None
-        self._loaded_file: Fingerprint = None
-
-    def context(self) -> ssl.SSLContext:
-        """Return the TLS context for new connections, which also checks the host name.
-
-        Raises
-        ------
-        CaFileError
-            The file cannot be read or has no certificate.
-        """
-        with self._lock:
-            current = None if self._ca_file is None else fingerprint(self._ca_file)
-            if self._context is None or current != self._loaded_file:
-                self._context = self._load()
-                self._loaded_file = current
-            return self._context
-
-    def reload(self) -> None:
-        """Read the certificates again for the next connection."""
-        with self._lock:
-            self._context = None
-
-    def explain(self, error: ssl.SSLCertVerificationError) -> str:
-        """Return why the coordinator's certificate was rejected, and what to check."""
-        problem = _CERTIFICATE_PROBLEMS.get(error.verify_code, "is not trusted")
-        if self._ca_file is None:
-            trusted = "the system's certificates"
-        else:
-            trusted = f"--ca-file {self._ca_file}"
-        return (
-            f"the coordinator's certificate {problem}: {error.verify_message.rstrip('.')} "
-            f"(checked against {trusted})"
-        )
-
-    def _load(self) -> ssl.SSLContext:
-        try:
-            context = ssl.create_default_context(cafile=self._ca_file)
-        except ssl.SSLError:
-            raise CaFileError(
-                f"--ca-file: {self._ca_file} has no certificate in PEM format"
-            ) from None
-        except OSError as error:
-            raise CaFileError(f"--ca-file: cannot read {self._ca_file}: {error.strerror}") from None
-        context.minimum_version = ssl.TLSVersion.TLSv1_2
-        # Python's default since 3.13; Squid's certificates lack a key identifier.
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        return context
-
-
 def _open_connection(
     host: str, port: int | None, context: ssl.SSLContext | None, proxy: Proxy | None
 ) -> http.client.HTTPConnection:
@@ -678,96 +513,3 @@ def _break_off(connection: http.client.HTTPConnection) -> None:
     """
     with contextlib.suppress(OSError):  # not connected anymore
         socket.socket.shutdown(connection.sock, socket.SHUT_RDWR)
-
-
-def _send_body(connection: http.client.HTTPConnection, body: _OutgoingBody) -> None:
-    """Send a request body, stopping early if a response arrives.
-
-    The coordinator may respond without reading the body, so this also watches for a response while
-    sending is blocked. After an early response, the caller reads it as usual, and then closes the
-    connection.
-    """
-    sock = connection.sock
-    timeout = sock.gettimeout()
-    timeout_ms = None if timeout is None else timeout * 1000
-    readable = select.poll()
-    readable.register(sock, select.POLLIN)
-    readable_or_writable = select.poll()
-    readable_or_writable.register(sock, select.POLLIN | select.POLLOUT)
-    sock.setblocking(False)
-    try:
-        while body.sent < body.content.nbytes:
-            if readable.poll(0):
-                if _has_answer(connection):
-                    return
-                continue  # it was only a message of TLS itself, such as a session ticket
-            try:
-                count = sock.send(body.content[body.sent : body.sent + LONG_PIECE_BYTES])
-                body.sent += count
-                note_read(body.content, count)  # limits the memory that a mapped file takes
-            except _WOULD_BLOCK:
-                if not readable_or_writable.poll(timeout_ms):
-                    raise TimeoutError("the coordinator has stopped reading") from None
-            except _CLOSED_BY_PEER:
-                # The response may be in the receive buffer; if not, reading it raises this error
-                # again.
-                return
-    finally:
-        sock.settimeout(timeout)
-
-
-def _has_answer(connection: http.client.HTTPConnection) -> bool:
-    """Return whether a readable, non-blocking socket has the start of a response, or is closed.
-
-    Over TLS the data may be a session ticket instead, which only a read reveals. Any bytes read are
-    passed on to the response.
-    """
-    sock = connection.sock
-    if not isinstance(sock, ssl.SSLSocket):
-        return True
-    try:
-        start = sock.recv(_TLS_RECORD_BYTES)
-    except _WOULD_BLOCK:
-        return False
-    except OSError:
-        return True  # reading the response raises it again
-
-    # Make the connection put these bytes in front of its next response, and only of that one.
-    def response(*args: Any, **kwargs: Any) -> http.client.HTTPResponse:
-        connection.response_class = http.client.HTTPResponse
-        return _StartedResponse(start, *args, **kwargs)
-
-    connection.response_class = response  # type: ignore[assignment]  # http.client only calls it
-    return True
-
-
-class _StartedResponse(http.client.HTTPResponse):
-    """A response whose first bytes have been read already."""
-
-    def __init__(self, start: bytes, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self.fp = io.BufferedReader(_Prepended(start, self.fp))
-
-
-class _Prepended(io.RawIOBase):
-    """A stream with bytes put in front of it."""
-
-    def __init__(self, start: bytes, stream: io.BufferedReader) -> None:
-        self._start = memoryview(start)
-        self._stream = stream
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, into: WriteableBuffer, /) -> int:
-        if not self._start:
-            return self._stream.readinto1(into)
-        view = memoryview(into)
-        count = min(len(view), len(self._start))
-        view[:count] = self._start[:count]
-        self._start = self._start[count:]
-        return count
-
-    def close(self) -> None:
-        self._stream.close()
-        super().close()

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import time
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.server.application import UploadHeaders, UploadRefusal
 from fedcore.coordinator.server.headers import bearer_credential, byte_count, header_text
 from fedcore.coordinator.server.limits import FairSemaphore
+from fedcore.coordinator.server.range_requests import byte_range
 from fedcore.http_server.bodies import RequestBody, send_response, write_body
 from fedcore.http_server.connection import connection_of
 from fedcore.http_server.errors import BodyInterruptedError, HttpError, IncompleteBodyError
@@ -58,7 +58,6 @@ _HEARD_SECONDS = 1.0
 """Interval between liveness reports during a transfer."""
 _JSON = "application/json"
 _BINARY = "application/octet-stream"
-_RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
 _METRIC_CODES = {
     200: "ok",
     201: "ok",
@@ -271,7 +270,7 @@ class TransferEndpoint:
         is_same_file = request.headers.get("If-Range", tag) == tag
         # A client that has the beginning of another file needs all of this one.
         range_header = request.headers.get("Range", "") if is_same_file else ""
-        start, stop = _byte_range(range_header, size)
+        start, stop = byte_range(range_header, size)
 
         response = web.StreamResponse(
             headers={"Content-Type": _BINARY, "ETag": tag, "Accept-Ranges": "bytes"}
@@ -441,33 +440,3 @@ def _refuse(refusal: UploadRefusal) -> NoReturn:
         headers[OFFSET_HEADER] = str(refusal.offset)
     body = refusal.reply.model_dump_json(exclude_none=True).encode()
     raise HttpError(refusal.status, refusal.reply.reason, body=body, headers=headers)
-
-
-def _byte_range(text: str, size: int) -> tuple[int, int]:
-    """Return the start and end of a requested range.
-
-    As RFC 9110 says, anything but a single byte range means the whole file.
-
-    Raises
-    ------
-    HttpError
-        416: the range is outside the file.
-    """
-    match = _RANGE.fullmatch(text.strip().lower())
-    if match is None or match.groups() == ("", ""):
-        return 0, size
-    first, last = match.groups()
-    start = 0
-    stop = size
-    if not first:  # "-10" means the last ten bytes
-        start = max(size - int(last), 0)
-    elif not last:  # "10-" means from byte 10 to the end
-        start = int(first)
-    elif int(first) <= int(last):  # a range that runs backwards is ignored
-        start = int(first)
-        stop = min(int(last) + 1, size)
-    if start >= stop:
-        raise HttpError(
-            416, "the range is outside the file", headers={"Content-Range": f"bytes */{size}"}
-        )
-    return start, stop

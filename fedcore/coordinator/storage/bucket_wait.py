@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from fedcore.http_server.server import HttpServer
-from fedcore.protocol.progress import BUCKET_UNAVAILABLE, Progress
+from fedcore.protocol.progress_response import BUCKET_UNAVAILABLE, Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.errors import BucketError, BucketUnavailableError

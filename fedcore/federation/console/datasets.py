@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.federation.console.request import JobRequest
-    from fedcore.federation.site.policy import SiteDataset
+    from fedcore.federation.site.policy_datasets import SiteDataset
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,9 +29,9 @@ from fedcore.shipping.errors import ProjectError
 from fedcore.shipping.requirements import read_requirements
 from fedcore.spec.loading import InvalidJobError, check_draft, dump_job, read_job
 from fedcore.strategy.check import check_strategy
-from fedcore.tasks.disclosure import ANALYSES
+from fedcore.tasks.context import Context
 from fedcore.tasks.entrypoint_check import check_entrypoint
-from fedcore.tasks.task import Context
+from fedcore.tasks.job_disclosure_level import ANALYSES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence

@@ -20,7 +20,6 @@ from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.ports import LOOPBACK
 from fedcore._util.text import one_line
 from fedcore.coordinator.main import EXIT_TERMINATED, EXIT_USAGE
-from fedcore.engine.restart_policy import RestartPolicy
 from fedcore.federation.code_reports import CodeReports
 from fedcore.federation.final_model import FinalModel
 from fedcore.federation.hub.directory import HubDirectory, HubSite, ServerState
@@ -41,6 +40,7 @@ from fedcore.runs.locks import RunDirectoryLockedError
 from fedcore.runs.summary import End
 from fedcore.supervision.fault_injection import COORDINATOR
 from fedcore.supervision.monitor import ProcessMonitor
+from fedcore.supervision.restart_backoff import RestartPolicy
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from fedcore._util.files.fingerprint import Fingerprint
     from fedcore.federation.hub.jobs import HubJob, HubJobRequest
     from fedcore.federation.offers import SiteReport
-    from fedcore.protocol.progress import Progress
+    from fedcore.protocol.progress_response import Progress
     from fedcore.runs.state import RunState
     from fedcore.spec import FederatedJob, Site, Spec
     from fedcore.supervision.supervisor import Exited

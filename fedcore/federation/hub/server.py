@@ -24,7 +24,7 @@ from fedcore.federation.hub.scheduler import HubRunner
 from fedcore.federation.hub.site_api import SitePort
 from fedcore.http_server.limits import raise_file_limit
 from fedcore.http_server.server import HttpServer
-from fedcore.protocol.progress import Progress
+from fedcore.protocol.progress_response import Progress
 from fedcore.runs.locks import RunDirectoryLockedError, lock_run_dir, name_process
 
 if TYPE_CHECKING:

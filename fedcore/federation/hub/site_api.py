@@ -14,7 +14,8 @@ from pydantic import ValidationError
 
 from fedcore._util.process.log import log_repeated
 from fedcore.federation.hub.proxy import forward
-from fedcore.federation.offers import SiteReport, sign_offers, sign_results
+from fedcore.federation.hub_signatures import sign_offers, sign_results
+from fedcore.federation.offers import SiteReport
 from fedcore.http_server.bodies import RequestBody, send_response
 from fedcore.http_server.connection import connection_of
 from fedcore.protocol.auth.keys import Challenger, claimed_site

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import InvalidJobError, check_draft
 from fedcore.tasks.code_digest import hash_code
-from fedcore.tasks.disclosure import ANALYSES
+from fedcore.tasks.job_disclosure_level import ANALYSES
 from fedcore.tasks.project_lookup import has_entrypoint
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from fedcore.federation.site.approved_files import describe_changes
 from fedcore.federation.site.records import DataUse, Sharing
 from fedcore.spec.sections.task import MAX_PARAMETER_CHARS
-from fedcore.tasks.disclosure import ANALYSES, is_built_in
+from fedcore.tasks.job_disclosure_level import ANALYSES, is_built_in
 from fedcore.tasks.project_lookup import has_entrypoint
 
 if TYPE_CHECKING:

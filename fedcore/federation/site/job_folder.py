@@ -16,10 +16,10 @@ from fedcore._util.files.fingerprint import hash_file
 from fedcore.federation.offers import MAX_RESULTS_BYTES
 from fedcore.federation.site.gate.audit import read_audit
 from fedcore.metrics.pooling import ClientMetrics
-from fedcore.protocol.intervals import ConfidenceInterval
+from fedcore.protocol.interval_types import ConfidenceInterval
 from fedcore.protocol.messages import UpdateReport
 from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT
-from fedcore.reporting.intervals import name_method
+from fedcore.reporting.interval_formatting import name_method
 from fedcore.shipping.archive import read_archive
 
 if TYPE_CHECKING:

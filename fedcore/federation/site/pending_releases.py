@@ -15,7 +15,8 @@ from fedcore.federation.site.records import SiteStore
 from fedcore.federation.site.steward import check_name
 
 if TYPE_CHECKING:
-    from fedcore.analyses.statistics.release_log import Release, ReleaseLog
+    from fedcore.analyses.statistics.differencing import Release
+    from fedcore.analyses.statistics.release_log import ReleaseLog
     from fedcore.federation.site.records import Approval
 
 

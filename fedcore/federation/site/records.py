@@ -21,7 +21,8 @@ from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.files.lock import lock_file
 from fedcore._util.files.sync import sync_directory, write_atomically
 from fedcore.federation.offers import Offer  # noqa: TC001 - as above
-from fedcore.federation.site.policy import HubAddress, SiteDataset  # noqa: TC001 - as above
+from fedcore.federation.site.policy import HubAddress  # noqa: TC001 - as above
+from fedcore.federation.site.policy_datasets import SiteDataset  # noqa: TC001 - as above
 from fedcore.protocol.disclosure import Level  # noqa: TC001 - pydantic reads the annotations
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.process.log import log_event
 
 if TYPE_CHECKING:
-    from fedcore.tasks.task import Context
+    from fedcore.tasks.context import Context
 
 
 def has_one_row_per_person(context: Context) -> bool:

@@ -25,7 +25,6 @@ from fedcore._util.files.sync import append_durably
 from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.text import printable
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause, after_stop
-from fedcore.engine.restart_policy import RestartPolicy
 from fedcore.federation.offers import (
     DELIVERING,
     MAX_JOBS,
@@ -78,6 +77,7 @@ from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT, STATE
 from fedcore.shipping.errors import ProjectError
 from fedcore.supervision.monitor import ProcessMonitor
+from fedcore.supervision.restart_backoff import RestartPolicy
 from fedcore.supervision.supervisor import (
     Exited,
     SendSignal,

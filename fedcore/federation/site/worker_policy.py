@@ -7,15 +7,13 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.federation.site.policy import ApprovedTerms, WorkLimits
+from fedcore.federation.site.policy_job_rules import ApprovedTerms, WorkLimits
 
 if TYPE_CHECKING:
     from fedcore._util.files.guarded_path import GuardedPath
     from fedcore.federation.offers import CohortTerms
     from fedcore.federation.site.policy import Grant, SitePolicy
-    from fedcore.federation.site.records import (
-        JobRecord,
-    )
+    from fedcore.federation.site.records import JobRecord
 
 
 def narrow(policy: SitePolicy, grant: Grant, job: JobRecord, folder: GuardedPath) -> SitePolicy:

@@ -43,7 +43,8 @@ from fedcore.tasks.task import Trained
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from fedcore.tasks.task import Context, Weights, Work
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Weights, Work
 
 _STATE = "flower"
 """The key of the ClientApp's ``context.state`` in FedCore's client state."""

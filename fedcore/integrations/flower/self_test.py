@@ -31,7 +31,7 @@ from fedcore.integrations.flower.project import FlowerProject
 from fedcore.integrations.flower.server_app import ServerRun
 from fedcore.integrations.flower.strategy import AnyStrategy, StockFedAvg
 from fedcore.strategy import run_in_process
-from fedcore.tasks.task import Context
+from fedcore.tasks.context import Context
 
 _NODES = 2
 _ROUNDS = 2

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.integrations.flower.node import FlowerNode
-    from fedcore.tasks.task import Context
+    from fedcore.tasks.context import Context
 
 
 @cache

@@ -31,8 +31,8 @@ from fedcore.integrations.scripts.messages import (
 from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
 from fedcore.integrations.scripts.state import ClientState, wrap_model
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
-from fedcore.tasks.progress import on_progress
 from fedcore.tasks.seeds import draws_privacy_noise, reseed
+from fedcore.tasks.stall_clock_reset import on_progress
 from fedcore.tasks.task import Evaluated
 
 if TYPE_CHECKING:

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.project import is_tool_folder
 from fedcore._util.process.landlock import landlock_version, restrict_writes
+from fedcore.tasks.context import temporary_state_dir
 from fedcore.tasks.errors import TaskSetupError
-from fedcore.tasks.progress import report_progress
 from fedcore.tasks.project_lookup import Project
-from fedcore.tasks.task import temporary_state_dir
+from fedcore.tasks.stall_clock_reset import report_progress
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -38,13 +38,15 @@ from fedcore.integrations.scripts.messages import (
 from fedcore.integrations.scripts.pickling import state_file
 from fedcore.integrations.scripts.sandbox import copy_project, writable_folders
 from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError, TaskSetupError
-from fedcore.tasks.progress import report_progress
 from fedcore.tasks.project_lookup import find_script
 from fedcore.tasks.seeds import current_secret
-from fedcore.tasks.task import Context, Evaluated, Trained, Weights, Work
+from fedcore.tasks.stall_clock_reset import report_progress
+from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+
+    from fedcore.tasks.context import Context
 
 _POLL_SECONDS = 0.1
 _EXIT_SECONDS = 5

@@ -10,7 +10,7 @@ from fedcore._util.text import one_line
 from fedcore.jobs.kubernetes.errors import ApiError, CommandError
 from fedcore.jobs.kubernetes.watcher import jobs_path
 from fedcore.reporting.caveats import describe_note
-from fedcore.reporting.views.explanations import span
+from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.terminal import align
 from fedcore.spec import Status, parse_indexes
 from fedcore.spec.federated_site import SiteSpec, SiteStatus

@@ -17,7 +17,7 @@ from fedcore.jobs.kubernetes.watcher import JobSource, JobWatcher
 from fedcore.protocol.reasons import Phase
 from fedcore.reporting.views.choose_view import make_view
 from fedcore.reporting.views.final_message import headline
-from fedcore.reporting.views.live_state import WorkerState
+from fedcore.reporting.views.worker_status import WorkerState
 
 if TYPE_CHECKING:
     from fedcore.jobs.kubernetes.api_client import Http

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Protocol, assert_never
 
 from fedcore._util.files.project import project_digest
 from fedcore._util.process.ports import LOOPBACK
-from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE, RestartPolicy
 from fedcore.jobs.local.credentials import RunCredentials
 from fedcore.protocol.events import (
     Event,
@@ -45,6 +44,7 @@ from fedcore.runs.summary import end_event, summarize
 from fedcore.spec import local_tls
 from fedcore.supervision.fault_injection import COORDINATOR, Faults
 from fedcore.supervision.monitor import ProcessMonitor
+from fedcore.supervision.restart_backoff import NON_RETRYABLE_EXIT_CODE, RestartPolicy
 from fedcore.supervision.supervisor import (
     JobFinished,
     SendSignal,

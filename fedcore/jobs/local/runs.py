@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from fedcore.jobs.local.download import S3, copy_from_bucket
-from fedcore.jobs.local.resume import resume_command
+from fedcore.jobs.local.resume_command import resume_command
 from fedcore.protocol.events import Listening
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, HUB_JOBS, JOB, MODEL

@@ -63,7 +63,8 @@ if TYPE_CHECKING:
 
     from fedcore.spec import FederatedJob
     from fedcore.strategy import Strategy, StrategyContext
-    from fedcore.tasks.task import Context, Task, Weights
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Task, Weights
 
 Module = TypeVar("Module")
 _INVALID = 2

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.files.lock import lock_file
 from fedcore._util.process.ports import METRICS_PORT, RPC_PORT, reserve
 from fedcore._util.text import count, first_names
-from fedcore.jobs.local.resume import save_command
+from fedcore.jobs.local.resume_command import save_command
 from fedcore.jobs.local.runner import Plan, run_job
 from fedcore.jobs.sweep.errors import SweepError
 from fedcore.jobs.sweep.inputs import read_inputs

@@ -23,7 +23,7 @@ from fedcore.privacy.secure_aggregation.errors import (
     Violation,
 )
 from fedcore.privacy.secure_aggregation.history import SumHistory
-from fedcore.privacy.secure_aggregation.member import Binning, Member, MemberState, Trust
+from fedcore.privacy.secure_aggregation.member import Binning, Member, MemberState
 from fedcore.privacy.secure_aggregation.metrics import (
     FAILURE,
     LARGEST_VALUE,
@@ -33,9 +33,9 @@ from fedcore.privacy.secure_aggregation.metrics import (
     TRAIN_METRIC,
     name_statistic,
 )
+from fedcore.privacy.secure_aggregation.trust import decide_trust, log_trust
 from fedcore.protocol.auth.keys import create_site_key, read_site_key
-from fedcore.protocol.cohort import NOBODY, ORGANIZER, SUM_FORMAT, SumContext, hash_share
-from fedcore.protocol.groups import decide_members
+from fedcore.protocol.cohort import SUM_FORMAT, SumContext, hash_share
 from fedcore.protocol.messages import SumAnswer, SumStep, TaskKind, UpdateReport
 from fedcore.protocol.seeds import task_seed
 
@@ -133,10 +133,10 @@ class SecureAggregationClient(Protection):
             raise WorkerExitError.invalid(str(error)) from error
         self._history = _open_history(options, welcome, folder)
 
-        trust = _decide_trust(options, welcome, roster, coarse=self._needs_coarse_bins)
+        trust = decide_trust(options, welcome, roster, coarse=self._needs_coarse_bins)
         self._colluding = trust.colluding
         self._member = Member(welcome.index, key, trust, state, self._save, self._history)
-        _log_trust(trust, has_roster=roster is not None)
+        log_trust(trust, has_roster=roster is not None)
 
     # -- before the task runs ----------------------------------------------------------------------
 
@@ -423,54 +423,6 @@ def _open_history(options: WorkerOptions, welcome: Welcome, folder: Path) -> Sum
         welcome = welcome.model_copy(update={"run_id": ""})
     path = (options.site_dir or folder) / "sums.log"
     return SumHistory(path, f"{welcome.signed_terms} {welcome.index}")
-
-
-def _decide_trust(
-    options: WorkerOptions, welcome: Welcome, roster: dict[int, str] | None, *, coarse: bool
-) -> Trust:
-    """Return what this worker demands of a sum: the stricter of its own and the job's terms."""
-    terms = welcome.masking
-    assert terms is not None
-    if roster is None:
-        workers = welcome.replicas
-        sites = {}
-    else:
-        workers = len(roster)
-        # A slot that has a placeholder instead of a key is not a site's.
-        sites = {index: key for index, key in roster.items() if key not in {ORGANIZER, NOBODY}}
-    required = decide_members(options.members, sites, workers, terms.per_round)
-    if required.problem:
-        raise WorkerExitError.invalid(required.problem, PublicCause.POLICY)
-    # The default of --colluding does not apply to a worker without demands of its own, which trusts
-    # the coordinator.
-    colluding = options.colluding if options.has_demands else 0
-    return Trust(
-        workers=workers,
-        minimum_cohort=max(options.minimum_cohort, terms.minimum_cohort),
-        colluding=max(colluding, terms.colluding),
-        roster=roster,
-        draw=(terms.per_round, welcome.seed),
-        all_members=required.everyone,
-        coarse=coarse,
-    )
-
-
-def _log_trust(trust: Trust, *, has_roster: bool) -> None:
-    if has_roster:
-        adversary = "the coordinator"
-    else:
-        adversary = (
-            "a coordinator that is honest but curious and invents no workers, because there is no "
-            "--roster"
-        )
-    members = "all" if trust.all_members else "quorum"
-    log_event(
-        "updates_masked",
-        protects_against=adversary,
-        minimum_cohort=trust.minimum_cohort,
-        colluding=trust.colluding,
-        members=members,
-    )
 
 
 def _name_metrics(

@@ -13,7 +13,6 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Mapping  # noqa: TC003 - pydantic reads the annotations
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from cryptography.exceptions import InvalidTag
@@ -63,6 +62,7 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
     from fedcore.metrics.statistic import Statistic
+    from fedcore.privacy.secure_aggregation.trust import Trust
 
 
 class MemberState(Message):
@@ -90,52 +90,6 @@ class MemberState(Message):
     draws: Mapping[str, tuple[int | None, int]] = Field(default_factory=dict)
     """`Trust.draw` for each run. If it changed after a restart, the same update could end up in the
     sums of two groups."""
-
-
-@dataclass(frozen=True, slots=True)
-class Trust:
-    """What a worker requires, regardless of what the coordinator says.
-
-    Attributes
-    ----------
-    workers : int
-        Number of declared workers.
-    minimum_cohort : int
-        Minimum number of organizations in a sum.
-    colluding : int
-        Number of organizations that may collude with the coordinator.
-    roster : mapping or None
-        Public key of the organization at each index. Without it, a coordinator can invent members.
-    draw : (int or None, int)
-        Number of workers that a round samples, if not all, and the job's seed.
-    all_members : bool
-        Whether each sum, of updates or of a metric, must include the whole group.
-    coarse : bool
-        Whether histograms of scores must have coarse bins.
-    """
-
-    workers: int
-    minimum_cohort: int = 3
-    colluding: int = 1
-    roster: Mapping[int, str] | None = None
-    draw: tuple[int | None, int] = (None, 0)
-    all_members: bool = False
-    coarse: bool = False
-
-    @property
-    def min_organizations(self) -> int:
-        """Minimum number of organizations in a sum: at least two besides those that collude."""
-        return max(self.minimum_cohort, self.colluding + 2)
-
-    def organizations(self, members: Iterable[KeyOffer]) -> list[str]:
-        """Return the organization of each member."""
-        roster = self.roster or {}
-        organizations = []
-        for member in members:
-            # The organizer's slots count as one organization, whichever keys they sign with.
-            is_organizer = roster.get(member.index) == ORGANIZER
-            organizations.append(ORGANIZER if is_organizer else member.signer)
-        return organizations
 
 
 class Binning(NamedTuple):

@@ -5,9 +5,10 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Literal
 
-from fedcore.reporting.views.live_state import LiveState, WorkerState, describe_size
+from fedcore.reporting.views.live_state import LiveState, describe_size
 from fedcore.reporting.views.plain_view import PlainView
 from fedcore.reporting.views.terminal import can_draw, in_notebook
+from fedcore.reporting.views.worker_status import WorkerState
 from fedcore.version import RELEASE
 
 if TYPE_CHECKING:

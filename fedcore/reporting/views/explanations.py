@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from fedcore._util.text import count
+from fedcore.reporting.views.durations import span
 
 
 @dataclass(frozen=True, slots=True)
@@ -396,31 +397,6 @@ EXIT_CODES = {
     143: f"{SIGNAL_EXITS[143]} (SIGTERM)",
 }
 """Meaning of exit codes."""
-
-_MINUTE = 60
-_HOUR = 60 * _MINUTE
-_DAY = 24 * _HOUR
-_SECONDS_PER_UNIT = {"s": 1, "min": _MINUTE, "h": _HOUR, "d": _DAY}
-
-
-def span(seconds: float) -> str:
-    """Format a duration, for example ``1 h 30 min``."""
-    whole = int(seconds)
-    if whole >= _DAY:
-        return _in_two_units(whole, "d", "h")
-    if whole >= _HOUR:
-        return _in_two_units(whole, "h", "min")
-    if whole >= 2 * _MINUTE:
-        return _in_two_units(whole, "min", "s")
-    return f"{whole} s"
-
-
-def _in_two_units(seconds: int, unit: str, smaller_unit: str) -> str:
-    number, rest = divmod(seconds, _SECONDS_PER_UNIT[unit])
-    smaller_number = rest // _SECONDS_PER_UNIT[smaller_unit]
-    if smaller_number and number < 10:  # beyond that, the rest hardly matters
-        return f"{number} {unit} {smaller_number} {smaller_unit}"
-    return f"{number} {unit}"
 
 
 @dataclass

@@ -22,12 +22,13 @@ from fedcore.protocol.run_files import (
     UPDATES,
 )
 from fedcore.reporting.caveats import describe_best_coverage, describe_caveats
-from fedcore.reporting.intervals import limits
+from fedcore.reporting.interval_formatting import limits
 from fedcore.reporting.results_by_site import SiteResults
 from fedcore.reporting.shared_phrases import describe_phase, metric_source
 from fedcore.reporting.strategy_files import result_files, result_tables
 from fedcore.reporting.validation_table import validation_table
-from fedcore.reporting.views.explanations import ENDS, Sentences, reasoned, span
+from fedcore.reporting.views.durations import span
+from fedcore.reporting.views.explanations import ENDS, Sentences, reasoned
 from fedcore.reporting.views.terminal import align
 from fedcore.runs import worker_logs
 from fedcore.runs.event_reader import read_events

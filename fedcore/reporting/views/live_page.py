@@ -42,16 +42,16 @@ from fedcore.reporting.incidents import describe_incident
 from fedcore.reporting.results_by_site import comparison_tables, with_global_result
 from fedcore.reporting.shared_phrases import MetricSource, classify_metric, metric_source
 from fedcore.reporting.site_names import SiteNames
-from fedcore.reporting.views.explanations import active_limit, span, startup_limit
+from fedcore.reporting.views.durations import span
+from fedcore.reporting.views.explanations import active_limit, startup_limit
 from fedcore.reporting.views.final_message import explain_end, headline, short
 from fedcore.reporting.views.live_state import (
-    SIGNS,
     LiveState,
-    WorkerStatus,
     describe_clients,
     describe_exit,
     describe_size,
 )
+from fedcore.reporting.views.worker_status import SIGNS, WorkerStatus
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
 from fedcore.version import build_version
 

@@ -19,11 +19,13 @@ from rich.text import Text
 
 from fedcore._util.text import metric_value, printable
 from fedcore.protocol.events import Event, FaultInjected, Listening
-from fedcore.reporting.views.live_state import SIGNS, LiveState, WorkerStatus
+from fedcore.reporting.views.worker_status import SIGNS, WorkerStatus
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
 
 if TYPE_CHECKING:
     from rich.console import Console
+
+    from fedcore.reporting.views.live_state import LiveState
 
 _SHOWN_WORKERS = 20
 _REFRESH_SECONDS = 0.1

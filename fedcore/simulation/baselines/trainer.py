@@ -18,7 +18,7 @@ from fedcore.aggregation.tensors.request import RequestFile, model_file
 from fedcore.client.activity import Activity
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.task_runner import TaskRunner
-from fedcore.metrics.bootstrap import keeping_samples, paired_difference
+from fedcore.metrics.gain_interval import keeping_samples, paired_difference
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.protocol.messages import (
     MAX_METRICS,
@@ -29,8 +29,8 @@ from fedcore.protocol.messages import (
     WorkOrder,
 )
 from fedcore.protocol.seeds import task_seed
-from fedcore.tasks.progress import report_progress
-from fedcore.tasks.task import temporary_state_dir
+from fedcore.tasks.context import temporary_state_dir
+from fedcore.tasks.stall_clock_reset import report_progress
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -40,7 +40,8 @@ if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
     from fedcore.metrics.statistic import Statistic
     from fedcore.protocol.messages import BaselineOrder, UpdateReport, Welcome
-    from fedcore.tasks.task import Context, Task, Weights
+    from fedcore.tasks.context import Context
+    from fedcore.tasks.task import Task, Weights
 
 ComparisonWriter: TypeAlias = "Callable[[Path, str, BaselineOrder, list[ModelScore], str], None]"
 """Writes a worker's own report, given its state directory, its name, the order, the scores, and why

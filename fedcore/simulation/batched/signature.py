@@ -27,7 +27,7 @@ import torch
 from torch import Tensor, nn
 
 from fedcore.simulation.batched.errors import NotBatchableError
-from fedcore.tasks.task import Context
+from fedcore.tasks.context import Context
 from fedcore.tasks.torch.state import hash_tensors
 
 if TYPE_CHECKING:

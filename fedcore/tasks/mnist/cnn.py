@@ -20,8 +20,8 @@ from fedcore.tasks.torch.task import TorchTask
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from fedcore.tasks.context import Context
     from fedcore.tasks.mnist.dataset import Digits
-    from fedcore.tasks.task import Context
 
 
 @checked_by(check)

@@ -14,11 +14,12 @@ from fedcore.metrics import accuracy, mean
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.entrypoint import checked_by
 from fedcore.tasks.mnist.settings import MnistSettings, check, load_shares, read_settings
-from fedcore.tasks.task import Context, Evaluated, Trained, Weights, Work
+from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from fedcore.tasks.context import Context
     from fedcore.tasks.mnist.dataset import Digits
     from fedcore.tasks.private_steps import PrivateSteps
 

@@ -16,7 +16,7 @@ from fedcore.tasks.partition import Partition, evaluation_share, parse_partition
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from fedcore.tasks.task import Context
+    from fedcore.tasks.context import Context
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,12 +7,11 @@ share a machine.
 
 from __future__ import annotations
 
-import ctypes
 import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -22,12 +21,22 @@ from torch.utils.data import ConcatDataset, DataLoader
 
 from fedcore._util.process.log import log_event
 from fedcore.tasks.batches import Batches
+from fedcore.tasks.context import Context, current_context
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError
-from fedcore.tasks.progress import report_progress
 from fedcore.tasks.seeds import publicly_seeded, restore_secret_seed, seed_generators
-from fedcore.tasks.task import Context, Evaluated, Trained, Weights, Work, current_context
+from fedcore.tasks.stall_clock_reset import report_progress
+from fedcore.tasks.task import Evaluated, Trained, Weights, Work
+from fedcore.tasks.torch.batch_outputs import BatchOutput
 from fedcore.tasks.torch.data import Data, LazyData, TensorColumns, to_device
-from fedcore.tasks.torch.metrics import BatchMetrics, BatchOutput, MetricsOption
+from fedcore.tasks.torch.fedprox import add_proximal_gradient, proximal_anchors
+from fedcore.tasks.torch.memory import (
+    MAX_MMAP_THRESHOLD,
+    MIB,
+    borrow_memory,
+    placeholder,
+    set_mmap_threshold,
+)
+from fedcore.tasks.torch.metrics import BatchMetrics, MetricsOption
 from fedcore.tasks.torch.optimizer_state import restore_optimizer, save_optimizer
 from fedcore.tasks.torch.precision import MasterWeights
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing
@@ -49,12 +58,6 @@ if TYPE_CHECKING:
 _PERSONAL = "personal/"
 """Prefix of the names of personal tensors in ``context.state``."""
 _PERSONAL_FILE = "personal.pt"
-
-_MIB = 2**20
-# Options of glibc's `mallopt`.
-_M_TRIM_THRESHOLD = -1
-_M_MMAP_THRESHOLD = -3
-_MAX_MMAP_THRESHOLD = 32 * _MIB
 
 
 class Recipe(NamedTuple):
@@ -418,7 +421,7 @@ class TorchTask:
             if parameter.requires_grad
         }
         # FedProx pulls each parameter towards its anchor, which is its value in the global model.
-        anchors = _proximal_anchors(module, masters, weights) if self._proximal_mu else []
+        anchors = proximal_anchors(module, masters, weights) if self._proximal_mu else []
         optimizer = self._make_optimizer(trainable.values())
         initial_groups = [dict(group) for group in optimizer.param_groups]
         if self._keeps_optimizer:
@@ -437,7 +440,7 @@ class TorchTask:
                 _scale_learning_rates(optimizer, initial_rates, self._schedule(completed_rounds))
             masters.take_gradients()
             if anchors:
-                _add_proximal_gradient(anchors, self._proximal_mu)
+                add_proximal_gradient(anchors, self._proximal_mu)
             if self._clip_norm is not None:
                 nn.utils.clip_grad_norm_(trainable.values(), self._clip_norm)
             optimizer.step()
@@ -556,17 +559,17 @@ class TorchTask:
 
     def _new_module(self, seed: int) -> nn.Module:
         """Create a module whose memory is returned to the system when it is freed."""
-        _set_mmap_threshold(_MIB)
+        set_mmap_threshold(MIB)
         with publicly_seeded(seed):
             module = self._make_module()
 
         # From now on, keep freed memory for the next batch, except for the gradients of very large
         # parameters.
         largest = max((tensor.nbytes for tensor in module.parameters()), default=0)
-        if 16 * _MIB <= largest < _MAX_MMAP_THRESHOLD:
-            _set_mmap_threshold(largest)
+        if 16 * MIB <= largest < MAX_MMAP_THRESHOLD:
+            set_mmap_threshold(largest)
         else:
-            _set_mmap_threshold(_MAX_MMAP_THRESHOLD)
+            set_mmap_threshold(MAX_MMAP_THRESHOLD)
         return module
 
     @contextmanager
@@ -578,14 +581,14 @@ class TorchTask:
         """
         module = self._get_module()
         self._has_loaded_weights = True
-        borrowers = _borrow_memory(module, weights)
+        borrowers = borrow_memory(module, weights)
         try:
             self._sharing.load(weights, self._personal())
             yield module
         finally:
             # The arrays belong to the caller, so the module must not keep them alive.
             for parameter in borrowers:
-                parameter.data = _placeholder(parameter.dtype, parameter.shape)
+                parameter.data = placeholder(parameter.dtype, parameter.shape)
 
     def _sent_names(self) -> tuple[str, ...]:
         self._get_module()  # which divides the tensors
@@ -643,41 +646,6 @@ class TorchTask:
             report_progress()
 
 
-def _borrow_memory(module: nn.Module, weights: Weights) -> list[nn.Parameter]:
-    """Let the module's parameters on the CPU use the memory of their arrays, and return them."""
-    tensors = named_tensors(module)
-    borrowers = []
-    for name, array in weights.items():
-        parameter = tensors.get(name)
-        if not isinstance(parameter, nn.Parameter) or parameter.device.type != "cpu":
-            continue
-        if parameter.shape != array.shape:  # loading the weights reports this
-            continue
-        # PyTorch needs memory that is contiguous, aligned and writable.
-        memory = array if array.flags.carray else array.copy()
-        parameter.data = torch.from_numpy(memory).to(parameter.dtype)
-        borrowers.append(parameter)
-    return borrowers
-
-
-@cache
-def _placeholder(dtype: torch.dtype, shape: torch.Size) -> Tensor:
-    """Return a tensor of this shape that takes no memory."""
-    return torch.zeros((), dtype=dtype).expand(shape)
-
-
-def _set_mmap_threshold(size: int) -> None:
-    """Let glibc return freed blocks of at least ``size`` bytes to the system, and reuse the rest.
-
-    Without this, it keeps memory of a model that is no longer needed, and returns some of every
-    batch, which makes training slower.
-    """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None:  # other C libraries have none
-        mallopt(_M_MMAP_THRESHOLD, size)
-        mallopt(_M_TRIM_THRESHOLD, 64 * _MIB)
-
-
 def _trained_array(tensor: Tensor, original: NDArray[Any]) -> NDArray[Any]:
     """Return a trained tensor as an array that later training does not modify.
 
@@ -724,28 +692,6 @@ def _scale_learning_rates(
 ) -> None:
     for group, rate in zip(optimizer.param_groups, initial_rates, strict=True):
         group["lr"] = rate * factor
-
-
-def _proximal_anchors(
-    module: nn.Module, masters: MasterWeights, weights: Weights
-) -> list[tuple[nn.Parameter, Tensor]]:
-    """Return each trainable parameter of the global model, with a copy of its current value."""
-    # Compare by identity, because a tied parameter may be sent under another of its names.
-    shared_ids = {id(tensor) for name, tensor in named_tensors(module).items() if name in weights}
-    anchors = []
-    for parameter in module.parameters():
-        if parameter.requires_grad and id(parameter) in shared_ids:
-            optimized = masters.of(parameter)
-            anchors.append((optimized, optimized.detach().clone()))
-    return anchors
-
-
-def _add_proximal_gradient(anchors: Iterable[tuple[nn.Parameter, Tensor]], mu: float) -> None:
-    """Add the gradient of FedProx's term mu/2 * |w - w_global|^2."""
-    with torch.no_grad():
-        for parameter, global_value in anchors:
-            if parameter.grad is not None:
-                parameter.grad.add_(parameter - global_value, alpha=mu)
 
 
 def _parse_thread_count(text: str) -> int:

@@ -11,7 +11,7 @@ from fedcore._util.process.log import log_event
 from fedcore._util.text import one_line
 from fedcore.spec import API_VERSION, KIND
 from fedcore_operator.api.names import CONTROLLER_NAME
-from fedcore_operator.controller.admission import CreateResult, create_result
+from fedcore_operator.controller.api_responses import CreateResult, create_result
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -25,7 +25,7 @@ from kubernetes.aio.config.config_exception import ConfigException
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.federated_site import SITE_KIND
 from fedcore_operator.api.names import FIELD_MANAGER, GROUP, JOB_LABEL, PLURAL, SITES, VERSION
-from fedcore_operator.controller.admission import ApiStatus
+from fedcore_operator.controller.api_responses import ApiStatus
 from fedcore_operator.errors import NoClusterError
 
 if TYPE_CHECKING:

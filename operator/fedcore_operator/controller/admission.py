@@ -8,8 +8,6 @@ creation may still be refused, by a quota for example; it is then retried every
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 from fedcore._util.text import first_names
@@ -42,17 +40,6 @@ if TYPE_CHECKING:
     from fedcore_operator.controller.observation import Observation
 
 
-@dataclass(frozen=True, slots=True)
-class ApiStatus:
-    """Outcome of a request to the API server."""
-
-    code: int
-    """HTTP status; 0 if the server did not answer."""
-    message: str = ""
-    causes: tuple[str, ...] = ()
-    """Reasons in ``details.causes``."""
-
-
 def needs_dry_run(job: Job | RejectedJob, settings: OperatorSettings) -> TypeGuard[Job]:
     """Return whether to dry-run the job's pods: once for each spec, and again while the namespace
     or the settings do not admit them.
@@ -75,34 +62,6 @@ def needs_dry_run(job: Job | RejectedJob, settings: OperatorSettings) -> TypeGua
         Reason.NO_STORAGE_CLASS,
     }
     return accepted.reason in temporary | {Reason.NO_GANG_SCHEDULER}
-
-
-def dry_run_result(status: ApiStatus) -> DryRunResult | None:
-    """Interpret the outcome of a pod's dry run.
-
-    Return None if it is inconclusive and must be repeated.
-    """
-    match status.code:
-        case code if 200 <= code < 300:
-            return DryRunResult(Reason.VALID)
-        case 409:
-            # The name is taken; `create_result` finds out by whom.
-            return DryRunResult(Reason.VALID)
-        case 400 if "does not support dry run" in status.message:
-            # A webhook with side effects.
-            return DryRunResult(Reason.VALID_NOT_DRY_RUN, status.message)
-        case _ if _is_forbidden(status):
-            return DryRunResult(Reason.POD_FORBIDDEN, status.message)
-        case _ if _is_unknown_kind(status):  # all other kinds are built into Kubernetes
-            remedy = "install scheduler-plugins, or unset the chart's jobs.gangScheduler"
-            return DryRunResult(
-                Reason.NO_GANG_SCHEDULER,
-                f"the cluster has no podgroups.scheduling.x-k8s.io; {remedy}",
-            )
-        case 400 | 422:
-            return DryRunResult(Reason.INVALID_POD_TEMPLATE, status.message)
-        case _:
-            return None
 
 
 def storage_problem(job: Job, created: Mapping[str, Any]) -> DryRunResult | None:
@@ -137,32 +96,6 @@ def storage_problem(job: Job, created: Mapping[str, Any]) -> DryRunResult | None
             ),
         )
     return None
-
-
-def _is_unknown_kind(status: ApiStatus) -> bool:
-    """Return whether a CRD is missing.
-
-    The answer to a creation in a namespace that is gone has the same code, but names the namespace.
-    """
-    return status.code == 404 and (
-        "page not found" in status.message
-        or "could not find the requested resource" in status.message
-    )
-
-
-def _is_forbidden(status: ApiStatus) -> bool:
-    """Return whether a quota or policy forbids an object, or a webhook does not respond.
-
-    All of these may be temporary.
-    """
-    # Policies and webhooks may refuse with any code. The default is 422 for a CEL policy and 400
-    # for a webhook.
-    denied = "denied request" in status.message or "denied the request" in status.message
-    return (
-        denied
-        or status.code == 403
-        or (status.code == 500 and "failed calling webhook" in status.message)
-    )
 
 
 def set_accepted(
@@ -266,64 +199,3 @@ def is_accepted(status: Status, job: Job) -> bool:
         and accepted.status == "True"
         and accepted.observed_generation == job.generation
     )
-
-
-class CreateResult(Enum):
-    """Result of creating an object."""
-
-    CREATED = auto()
-    ALREADY_CREATED = auto()
-    """An earlier reconcile created it, and was interrupted after that."""
-    REFUSED = auto()
-    """By a quota, an admission policy, a webhook that does not answer, or for something in the
-    template that the dry run could not see."""
-    NAME_TAKEN = auto()
-    """The name is taken by an object that does not belong to a job of this name."""
-    BEING_DELETED = auto()
-    """The name is taken by an earlier job of this name, whose objects Kubernetes is deleting."""
-    NAMESPACE_GONE = auto()
-    """The namespace is being deleted: nothing is left to do."""
-    UNAVAILABLE = auto()
-    """The API server is overloaded or has failed."""
-
-
-def create_result(
-    status: ApiStatus, *, owner_uid: str | None, owner_is_job: bool, job_uid: str
-) -> CreateResult:
-    """Return what the outcome of a creation means.
-
-    Parameters
-    ----------
-    owner_uid : str or None
-        After a 409, the uid of the controller that owns the existing object; None if it has none.
-    owner_is_job : bool
-        Whether that controller is a FederatedJob of the same name.
-    job_uid : str
-        uid of the job that the object was created for.
-    """
-    match status.code:
-        case code if 200 <= code < 300:
-            return CreateResult.CREATED
-        case 409 if owner_uid == job_uid:
-            return CreateResult.ALREADY_CREATED
-        case 409:
-            return CreateResult.BEING_DELETED if owner_is_job else CreateResult.NAME_TAKEN
-        case 403 if "NamespaceTerminating" in status.causes:
-            return CreateResult.NAMESPACE_GONE
-        case code if code in {400, 422} or _is_forbidden(status) or _is_unknown_kind(status):
-            return CreateResult.REFUSED
-        case 404:
-            return CreateResult.NAMESPACE_GONE
-        case _:
-            return CreateResult.UNAVAILABLE
-
-
-def error_class(code: int) -> str:
-    """Return the label of a failed request in ``fedcore_operator_reconcile_errors_total``."""
-    match code:
-        case 0:
-            return "timeout"
-        case 429:
-            return "throttled"
-        case _:
-            return "api"

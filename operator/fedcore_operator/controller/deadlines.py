@@ -11,9 +11,9 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names
-from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.status import MESSAGE_CHARS, Ending
+from fedcore.supervision.restart_backoff import NON_RETRYABLE_EXIT_CODE
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_queued
 from fedcore_operator.controller.completion import fail
 from fedcore_operator.controller.exit_causes import has_ended

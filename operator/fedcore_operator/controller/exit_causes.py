@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE, Cause
 from fedcore.spec.status import COORDINATOR_EXIT_CHARS, WORKER_EXIT_CHARS, LastExit
+from fedcore.supervision.restart_backoff import NON_RETRYABLE_EXIT_CODE, Cause
 
 if TYPE_CHECKING:
     from datetime import datetime

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
     from datetime import datetime
 
-    from fedcore.protocol.progress import Progress
+    from fedcore.protocol.progress_response import Progress
 
 _MESSAGE_CHARS = 512
 _MAX_COUNT = 100_000

@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import one_line
-from fedcore.protocol.progress import BUCKET_UNAVAILABLE
+from fedcore.protocol.progress_response import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import Phase
 from fedcore.spec import format_indexes, parse_indexes
 from fedcore.spec.main_metric import leading_metric, main_first
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from fedcore.protocol.progress import Progress
+    from fedcore.protocol.progress_response import Progress
     from fedcore.spec import Status
     from fedcore_operator.api.job import Job, StoredJob
     from fedcore_operator.controller.observation import JobPod, Observation, ProgressPoll

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
-from fedcore.engine.restart_policy import Cause
 from fedcore.protocol.reasons import Phase
 from fedcore.spec.status import QuorumStatus
+from fedcore.supervision.restart_backoff import Cause
 from fedcore_operator.api.conditions import (
     ConditionType,
     Reason,
@@ -25,7 +25,7 @@ from fedcore_operator.resources.metadata import selector
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from fedcore.protocol.progress import Progress
+    from fedcore.protocol.progress_response import Progress
     from fedcore.spec import Status
     from fedcore_operator.api.conditions import State
     from fedcore_operator.api.job import Job

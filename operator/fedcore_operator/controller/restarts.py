@@ -1,9 +1,9 @@
 """Restarts: when a pod has ended, the process gets a new attempt, with backoff and within its
 budget.
 
-`fedcore.engine.restart_policy` has the rules; the status keeps the counts of the coordinator and of
-each worker that has ended before. An attempt is a pod with its own name, and attempts only ever
-increase.
+`fedcore.supervision.restart_backoff` has the rules; the status keeps the counts of the coordinator
+and of each worker that has ended before. An attempt is a pod with its own name, and attempts only
+ever increase.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
-from fedcore.engine.restart_policy import (
+from fedcore.protocol.reasons import EndReason
+from fedcore.spec import format_indexes, parse_indexes
+from fedcore.spec.status import CoordinatorStatus, LastExit, WorkerIndex
+from fedcore.supervision.restart_backoff import (
     NON_RETRYABLE_EXIT_CODE,
     Cause,
     GaveUp,
@@ -21,9 +24,6 @@ from fedcore.engine.restart_policy import (
     RestartPolicy,
     after_end,
 )
-from fedcore.protocol.reasons import EndReason
-from fedcore.spec import format_indexes, parse_indexes
-from fedcore.spec.status import CoordinatorStatus, LastExit, WorkerIndex
 from fedcore_operator.api import names
 from fedcore_operator.controller.completion import fail
 from fedcore_operator.controller.exit_causes import (

@@ -32,12 +32,8 @@ from fedcore_operator.controller.actions import (
     DeletePod,
     UpdateJobInput,
 )
-from fedcore_operator.controller.admission import (
-    ApiStatus,
-    CreateResult,
-    create_result,
-    describe_conflict,
-)
+from fedcore_operator.controller.admission import describe_conflict
+from fedcore_operator.controller.api_responses import ApiStatus, CreateResult, create_result
 from fedcore_operator.controller.events import create_failure_event
 from fedcore_operator.controller.observation import CreateFailure
 from fedcore_operator.errors import ApiRequestError

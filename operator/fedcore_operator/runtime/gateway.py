@@ -25,14 +25,8 @@ from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.process.log import log_event, log_repeated
 from fedcore._util.process.options import InvalidOptionsError
 from fedcore.federation.code_reports import CodeReports
-from fedcore.federation.offers import (
-    DELIVERING,
-    QUEUED,
-    Offer,
-    OfferedProject,
-    SiteReport,
-    sign_offers,
-)
+from fedcore.federation.hub_signatures import sign_offers
+from fedcore.federation.offers import DELIVERING, QUEUED, Offer, OfferedProject, SiteReport
 from fedcore.protocol.auth.keys import Challenger, claimed_site
 from fedcore.protocol.auth.tokens import read_key
 from fedcore.protocol.errors import InvalidXmlError, RpcFaultError

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import aiohttp
 
 from fedcore._util.process.addresses import host_port
-from fedcore.protocol.progress import Progress
+from fedcore.protocol.progress_response import Progress
 from fedcore_operator.api.names import METRICS_PORT
 from fedcore_operator.controller.observation import ProgressPoll
 

@@ -19,12 +19,8 @@ from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import RejectedJob, parse_job, with_sites
 from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.clients.event_recorder import EventRecorder
-from fedcore_operator.controller.admission import (
-    dry_run_result,
-    error_class,
-    needs_dry_run,
-    storage_problem,
-)
+from fedcore_operator.controller.admission import needs_dry_run, storage_problem
+from fedcore_operator.controller.api_responses import dry_run_result, error_class
 from fedcore_operator.controller.events import recent_events
 from fedcore_operator.controller.observation import JobPods, Observation, parse_pod
 from fedcore_operator.controller.progress import belongs_to, poll_address

@@ -17,8 +17,8 @@ from fedcore.analyses.statistics import task as statistics
 from fedcore.cli.site import app
 from fedcore.strategy import run_in_process
 from fedcore.tasks import Context, DatasetRules, DeclinedError, Work
-from fedcore.tasks.disclosure import find_disclosure
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from fedcore.tasks.job_disclosure_level import find_disclosure
 
 
 def patients(size=200):

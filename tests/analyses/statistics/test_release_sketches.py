@@ -6,7 +6,7 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.statistics.release_log import Release
+from fedcore.analyses.statistics.differencing import Release
 from fedcore.tasks import DatasetRules
 
 

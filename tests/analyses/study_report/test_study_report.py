@@ -16,7 +16,7 @@ from fedcore.analyses.study_report.methods import describe_test_data
 from fedcore.analyses.study_report.tripod import checklist
 from fedcore.cli.main import app
 from fedcore.protocol.auth.keys import public_text
-from fedcore.reporting.disclosure import list_protections
+from fedcore.reporting.disclosure_wording import list_protections
 from fedcore.reporting.write_report import read_summary
 from fedcore.spec import Spec
 from support.coordinator import FEDCORE

@@ -6,8 +6,9 @@ from datetime import UTC, datetime
 
 import pytest
 
+from fedcore.analyses.statistics.differencing import Release
 from fedcore.analyses.statistics.question import read_question
-from fedcore.analyses.statistics.release_log import Release, ReleaseLog
+from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.statistics.summary import summarize
 from fedcore.analyses.tables import read_table
 from fedcore.federation.console.request import JobRequest
@@ -16,7 +17,7 @@ from fedcore.federation.site.records import Sharing
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
-from fedcore.tasks.task import DatasetRules
+from fedcore.tasks.disclosure_thresholds import DatasetRules
 from support.console import approve
 from support.coordinator import until
 from tests.federation.console.served import RECEIPT, REQUEST, ROWS

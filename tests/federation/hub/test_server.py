@@ -16,7 +16,7 @@ from fedcore.client.transport.http import HttpClient
 from fedcore.federation.hub import scheduler as runner_module
 from fedcore.federation.hub.add_job import add_job
 from fedcore.federation.hub.server import open_hub
-from fedcore.federation.offers import read_offers
+from fedcore.federation.hub_signatures import read_offers
 from fedcore.federation.site.identity import prove_identity
 from fedcore.federation.site.joining import join_federation
 from fedcore.http_server import limits

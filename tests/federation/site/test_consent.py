@@ -22,7 +22,8 @@ from fedcore.federation.site.steward_warnings import describe_withheld
 from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
 from fedcore.shipping.archive import MAX_BYTES, MAX_UNPACKED_BYTES, pack_files
 from fedcore.supervision.supervisor import Exited
-from fedcore.tasks.task import Context, DatasetRules
+from fedcore.tasks.context import Context
+from fedcore.tasks.disclosure_thresholds import DatasetRules
 from tests.federation.site.conftest import HUB
 
 OTHER_HUB = {

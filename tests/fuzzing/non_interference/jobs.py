@@ -15,7 +15,7 @@ from fedcore.analyses.statistics import task as statistics
 from fedcore.analyses.statistics.strategy import PooledStatistics
 from fedcore.strategy import in_process
 from fedcore.tasks import Context
-from fedcore.tasks.task import DatasetRules
+from fedcore.tasks.disclosure_thresholds import DatasetRules
 from tests.fuzzing.coordinator import fast_folder
 from tests.fuzzing.non_interference.tasks import make_model, make_table
 

@@ -17,7 +17,8 @@ from fedcore.federation.site.approved_files import ApprovedFiles
 from fedcore.federation.site.gate import gate
 from fedcore.integrations.scripts import loop
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat
-from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
+from fedcore.privacy.secure_aggregation.member import Member, MemberState
+from fedcore.privacy.secure_aggregation.trust import Trust
 from fedcore.protocol.auth.keys import public_text, sign
 from fedcore.protocol.cohort import MAX_EXPONENT, SumCohort, SumContext
 from fedcore.protocol.errors import RpcFaultError

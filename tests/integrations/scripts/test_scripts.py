@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from fedcore.federation.site.policy import JobRule
+from fedcore.federation.site.policy_job_rules import JobRule
 from fedcore.integrations.scripts.task import load_script
 from fedcore.spec import Spec
 from fedcore.tasks import Context, Work

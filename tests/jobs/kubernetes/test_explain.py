@@ -10,16 +10,18 @@ from pathlib import Path
 import pytest
 
 from fedcore.client.exit_status import ExitReason, after_fault
-from fedcore.engine.restart_policy import NON_RETRYABLE_EXIT_CODE
-from fedcore.jobs.kubernetes.explain import explain, named
+from fedcore.jobs.kubernetes.explain import explain
+from fedcore.jobs.kubernetes.explain_pods import named
 from fedcore.jobs.kubernetes.pods import IMAGE_PULL_FAILED
 from fedcore.jobs.kubernetes.watch import closing_lines
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
-from fedcore.reporting.views.explanations import CONDITIONS, ENDS, EXIT_CODES, EXITS, WAITS, span
+from fedcore.reporting.views.durations import span
+from fedcore.reporting.views.explanations import CONDITIONS, ENDS, EXIT_CODES, EXITS, WAITS
+from fedcore.supervision.restart_backoff import NON_RETRYABLE_EXIT_CODE
 from fedcore_operator.api.conditions import ConditionType, Reason
-from fedcore_operator.controller.admission import ApiStatus, dry_run_result
+from fedcore_operator.controller.api_responses import ApiStatus, dry_run_result
 from fedcore_operator.controller.exit_causes import DISRUPTION_REASONS, OWN_LIMITS
 from fedcore_operator.controller.pending_pods import IMAGE_PULL_ERRORS
 from support.fedjob_objects import (

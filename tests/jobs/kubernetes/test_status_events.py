@@ -13,7 +13,8 @@ from fedcore.jobs.kubernetes.status_events import current_reason, events_between
 from fedcore.jobs.kubernetes.watch import closing_lines
 from fedcore.protocol.events import QuorumLost
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
-from fedcore.reporting.views.live_state import LiveState, WorkerState, WorkerStatus
+from fedcore.reporting.views.live_state import LiveState
+from fedcore.reporting.views.worker_status import WorkerState, WorkerStatus
 from support.fedjob_objects import (
     NOW,
     VALID,

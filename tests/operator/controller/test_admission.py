@@ -3,14 +3,13 @@
 import pytest
 
 from fedcore_operator.api.conditions import condition
-from fedcore_operator.controller.admission import (
+from fedcore_operator.controller.admission import needs_dry_run, set_accepted
+from fedcore_operator.controller.api_responses import (
     ApiStatus,
     CreateResult,
     create_result,
     dry_run_result,
     error_class,
-    needs_dry_run,
-    set_accepted,
 )
 from fedcore_operator.controller.observation import CreateFailure, DryRunResult
 from support.operator_objects import NOW, SETTINGS, make_job, make_status, observe

@@ -3,7 +3,7 @@
 import pytest
 
 from fedcore.client.exit_status import ExitReason
-from fedcore.engine.restart_policy import Cause
+from fedcore.supervision.restart_backoff import Cause
 from fedcore.supervision.supervisor import RUN_DIRECTORY_LOCKED
 from fedcore_operator.controller import exit_causes
 from fedcore_operator.controller.exit_causes import attempt_end, has_ended

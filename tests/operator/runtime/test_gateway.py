@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 from fedcore.client.transport.http import HttpClient
-from fedcore.federation.offers import read_offers
+from fedcore.federation.hub_signatures import read_offers
 from fedcore.protocol.auth.keys import (
     Challenger,
     check_challenge,

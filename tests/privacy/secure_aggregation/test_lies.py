@@ -13,12 +13,13 @@ from fedcore.privacy.secure_aggregation.errors import (
     Violation,
 )
 from fedcore.privacy.secure_aggregation.history import SumHistory
-from fedcore.privacy.secure_aggregation.member import Member, MemberState, Trust
+from fedcore.privacy.secure_aggregation.member import Member, MemberState
 from fedcore.privacy.secure_aggregation.metrics import (
     name_statistic,
     unmask_metric,
     unmask_statistic,
 )
+from fedcore.privacy.secure_aggregation.trust import Trust
 from fedcore.protocol.auth.keys import public_text
 from support.masked_sums import AGREED, Members, context, make_cohort
 

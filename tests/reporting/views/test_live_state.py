@@ -6,7 +6,8 @@ from datetime import timedelta
 
 import pytest
 
-from fedcore.reporting.views.live_state import LiveState, WorkerState, WorkerStatus
+from fedcore.reporting.views.live_state import LiveState
+from fedcore.reporting.views.worker_status import WorkerState, WorkerStatus
 from support.events import START, make_event
 
 

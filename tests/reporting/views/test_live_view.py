@@ -6,8 +6,9 @@ from datetime import UTC, datetime, timedelta
 
 from rich.console import Console
 
-from fedcore.reporting.views.live_state import LiveState, WorkerState, WorkerStatus
+from fedcore.reporting.views.live_state import LiveState
 from fedcore.reporting.views.live_view import LiveView, render, sparkline
+from fedcore.reporting.views.worker_status import WorkerState, WorkerStatus
 from support.events import make_event
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)

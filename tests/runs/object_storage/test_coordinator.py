@@ -21,7 +21,7 @@ from fedcore.coordinator.job_file import read_job_input
 from fedcore.coordinator.storage import bucket_storage, bucket_wait
 from fedcore.federation.coordinator_api import SiteApi
 from fedcore.http_server.server import HttpServer
-from fedcore.protocol.progress import Progress
+from fedcore.protocol.progress_response import Progress
 from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.manifest import MANIFEST, PARTS, Manifest

@@ -20,8 +20,8 @@ from fedcore.tasks import (
     from_state,
     to_state,
 )
+from fedcore.tasks.context import creating_task
 from fedcore.tasks.errors import NotPrivateError
-from fedcore.tasks.task import creating_task
 from support.noise import RecordedNoise
 
 pytestmark = pytest.mark.torch

@@ -31,7 +31,8 @@ from fedcore.federation.site.gate.audit import (
     write_audit,
 )
 from fedcore.federation.site.gate.request_record import RequestRecord, Ticket
-from fedcore.federation.site.policy import REFUSED, MethodLimits, read_policy
+from fedcore.federation.site.policy import REFUSED, read_policy
+from fedcore.federation.site.policy_job_rules import MethodLimits
 from fedcore.metrics.pooling import without_histograms
 from fedcore.protocol.causes import is_permanently_declined
 from fedcore.protocol.messages import TaskKind, UpdateReport

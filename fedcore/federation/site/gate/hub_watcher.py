@@ -13,15 +13,8 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from fedcore._util.process.log import log_repeated
 from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
-from fedcore.federation.offers import (
-    DELIVERING,
-    MAX_RESULTS_BYTES,
-    QUEUED,
-    Offer,
-    SiteReport,
-    read_offers,
-    read_results,
-)
+from fedcore.federation.hub_signatures import read_offers, read_results
+from fedcore.federation.offers import DELIVERING, MAX_RESULTS_BYTES, QUEUED, Offer, SiteReport
 from fedcore.federation.site.identity import prove_identity
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, FaultCode

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from fedcore.analyses.regression.blocks import Matrix, RowIndex
     from fedcore.analyses.regression.formula import FormulaVariable, Levels, ModelFormula
     from fedcore.analyses.tables.categories import Treatment
-    from fedcore.tasks.task import DatasetRules
+    from fedcore.tasks.disclosure_thresholds import DatasetRules
 
 MAX_LEVELS = 40
 """Maximum number of categories of a factor, and of strata, at a site with a policy."""

@@ -20,7 +20,7 @@ from fedcore.coordinator.metrics.counters import Counters
 from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
 from fedcore.coordinator.result import ResultWriter, repeat_end
 from fedcore.coordinator.runtime import Runtime
-from fedcore.coordinator.storage.recovery import append_missing_events, recover
+from fedcore.coordinator.storage.lost_work import append_missing_events, recover
 from fedcore.coordinator.storage.run_storage import RunStorage
 from fedcore.coordinator.storage.spool import Spool
 from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.status_endpoint import OptionalView
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
     from fedcore.coordinator.storage.held_sums import HeldSums
-    from fedcore.coordinator.storage.recovery import Recovery
+    from fedcore.coordinator.storage.lost_work import Recovery
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.engine.engine import Engine
     from fedcore.privacy.client_level.curator import Curator

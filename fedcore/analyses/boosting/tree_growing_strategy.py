@@ -14,7 +14,7 @@ from fedcore._util.text import count as pluralize
 from fedcore.analyses.boosting import bins
 from fedcore.analyses.boosting.export import to_xgboost
 from fedcore.analyses.boosting.options import BoostingOptions
-from fedcore.analyses.boosting.splits import SplitFinder
+from fedcore.analyses.boosting.split_candidates import SplitFinder
 from fedcore.analyses.boosting.task import summary_reply
 from fedcore.analyses.boosting.trees import join_nodes, new_nodes
 from fedcore.analyses.categories import SALTS, decode_categories, table_shape

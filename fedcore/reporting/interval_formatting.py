@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import first_names, metric_value
-from fedcore.protocol.intervals import ConfidenceInterval, NoInterval
+from fedcore.protocol.interval_types import ConfidenceInterval, NoInterval
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-    from fedcore.protocol.intervals import Uncertainty
+    from fedcore.protocol.interval_types import Uncertainty
 
 
 def limits(interval: Uncertainty | None) -> str:

@@ -14,8 +14,8 @@ if TYPE_CHECKING:
 
     from fedcore.protocol.disclosure import Level
     from fedcore.spec import Spec
+    from fedcore.tasks.disclosure_thresholds import DatasetRules
     from fedcore.tasks.entrypoint import Entrypoint
-    from fedcore.tasks.task import DatasetRules
 
 ANALYSES = ("fedcore.analyses.", "fedcore.analyses:")
 """The modules that a site imports before it has approved a job. An analysis that is reached in

@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from fedcore.jobs.local.resume import resume_command, save_command
+from fedcore.jobs.local.resume_command import resume_command, save_command
 
 FLAGS = ["my job.yaml", "--simulate", "--set", 'spec.task.parameters["a b"]=$1']
 

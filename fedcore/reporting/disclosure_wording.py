@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.tasks.disclosure import job_disclosure
+from fedcore.tasks.job_disclosure_level import job_disclosure
 
 if TYPE_CHECKING:
     from fedcore.spec import Spec

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.metrics.intervals import MIN_SAMPLES
+from fedcore.metrics.interval_formulas import MIN_SAMPLES
 from fedcore.metrics.registry import KINDS, MEANS, ONE, SampleTerms
 from fedcore.metrics.statistic import MAX_TERMS, Statistic
-from fedcore.protocol.intervals import ConfidenceInterval, NoInterval
+from fedcore.protocol.interval_types import ConfidenceInterval, NoInterval
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
     from fedcore.metrics.registry import Resampler
-    from fedcore.protocol.intervals import Uncertainty
+    from fedcore.protocol.interval_types import Uncertainty
 
 RESAMPLES = 1000
 _MAX_UNDEFINED = 25

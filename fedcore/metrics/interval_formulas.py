@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore.protocol.intervals import ConfidenceInterval
+from fedcore.protocol.interval_types import ConfidenceInterval
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from numpy.typing import NDArray
 
-    from fedcore.protocol.intervals import IntervalMethod
+    from fedcore.protocol.interval_types import IntervalMethod
 
 MIN_SAMPLES = 10
 """Approximations are not trusted below this."""

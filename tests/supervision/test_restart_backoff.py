@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedcore.engine.restart_policy import (
+from fedcore.supervision.restart_backoff import (
     MAX_BACKOFF_SECONDS,
     STABLE_SECONDS,
     Cause,

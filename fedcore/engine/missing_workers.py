@@ -13,7 +13,7 @@ from fedcore.engine.round import Answered
 from fedcore.engine.slots import sites_by_slot
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.protocol.causes import DepartureCause
-from fedcore.protocol.progress import MAX_MISSING, Missing
+from fedcore.protocol.progress_response import MAX_MISSING, Missing
 
 if TYPE_CHECKING:
     from fedcore.engine.dispatcher import Dispatcher

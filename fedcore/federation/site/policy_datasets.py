@@ -1,0 +1,95 @@
+"""The datasets in a site's policy, with the rules for every job that uses them."""
+
+from __future__ import annotations
+
+from pathlib import Path  # noqa: TC003 - pydantic reads the annotations at run time
+from typing import Literal, Self
+
+from pydantic import Field, model_validator
+
+from fedcore._util.files.strict_model import Model
+from fedcore.protocol.disclosure import Level  # noqa: TC001 - as above
+from fedcore.protocol.messages import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
+from fedcore.tasks.disclosure_thresholds import DatasetRules
+
+_DEFAULTS = DatasetRules()
+
+
+class PrivacyCeiling(Model):
+    """The total privacy budget of a dataset, across all jobs."""
+
+    ledger: Path | None = None
+    """File that records the budget spent. By default, it is in the site's directory and is named
+    after the dataset."""
+    epsilon: float = Field(gt=0)
+    """Maximum total epsilon of all jobs in the ledger."""
+    delta: float = Field(DEFAULT_DELTA, ge=MIN_DELTA, le=MAX_DELTA)
+    """Delta at which the epsilon limit applies."""
+    unit: Literal["record", "patient"] = "record"
+    """What the limit protects. Jobs with another ``privacy.unit`` are refused."""
+
+
+class SiteDataset(Model):
+    """Data of the site, and the rules for every job that uses it.
+
+    Relative paths are resolved against the policy file.
+    """
+
+    path: Path | None = None
+    """File or folder that is passed to the task. If the site has only one dataset, the default is
+    ``FEDCORE_DATA``."""
+    person: str | None = Field(None, min_length=1)
+    """Column that identifies a person. Thresholds count its distinct values, and it is never sent.
+    If unset, each row is one person."""
+    columns: tuple[str, ...] | None = Field(None, min_length=1)
+    """Columns that jobs may use. If unset, all but ``person``."""
+    allow: Level | None = None
+    """The highest disclosure level of a job. If unset, ``noisy`` with ``privacy``, and otherwise
+    ``aggregate``."""
+    min_count: int = Field(_DEFAULTS.min_count, ge=1)
+    """Minimum number of people behind a statistic, and of samples behind a metric or a model
+    update."""
+    min_samples: int | None = Field(None, ge=1)
+    """Minimum number of samples to take part in a job at all, and behind each reply."""
+    min_category_count: int = Field(_DEFAULTS.min_category_count, ge=1)
+    """Decline a regression if one of the site's categories has fewer people
+    (docs/reference/analyses.md)."""
+    max_parameter_ratio: float = Field(_DEFAULTS.max_parameter_ratio, gt=0)
+    """Decline a regression that has more parameters per person."""
+    privacy: PrivacyCeiling | None = None
+    """Allow only jobs with differential privacy, and only up to this total
+    (docs/guides/differential-privacy.md)."""
+
+    @model_validator(mode="after")
+    def _consistent(self) -> Self:
+        if self.person in (self.columns or ()):
+            raise ValueError(
+                f"{self.person} identifies a person, so it cannot be among the columns"
+            )
+        if (
+            self.person is not None
+            and self.privacy is not None
+            and "unit" not in self.privacy.model_fields_set
+        ):
+            raise ValueError(
+                "a person may have several records, so set privacy.unit to patient, or to record "
+                "if that is enough"
+            )
+        if self.privacy is not None and self.allow not in {None, "noisy"}:
+            raise ValueError(
+                f"a privacy budget bounds nothing with allow: {self.allow}; remove one of the two"
+            )
+        return self
+
+    @property
+    def rules(self) -> DatasetRules:
+        """The rules as a task gets them, at the highest level that is allowed."""
+        level = self.allow or ("aggregate" if self.privacy is None else "noisy")
+        return DatasetRules(
+            self.person,
+            self.columns,
+            level,
+            self.min_count,
+            self.min_category_count,
+            self.max_parameter_ratio,
+        )

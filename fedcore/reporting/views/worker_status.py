@@ -1,0 +1,113 @@
+"""What the live views show of one worker: its state, and the sign for that."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import IntEnum
+from typing import TYPE_CHECKING
+
+from fedcore.protocol.site_labels import site_of_label
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+
+class WorkerState(IntEnum):
+    """State of a worker, worst first."""
+
+    GONE = 0
+    EXITED = 1
+    LOST = 2
+    WAITING = 3
+    TRAINING = 4
+    IDLE = 5
+    READY = 6
+    IN = 7
+
+
+SIGNS = {
+    WorkerState.GONE: ("✕", "gone", "red"),
+    WorkerState.EXITED: ("✕", "lost", "red"),
+    WorkerState.LOST: ("✕", "lost", "red"),
+    WorkerState.WAITING: ("◌", "waiting", "yellow"),
+    WorkerState.TRAINING: ("◐", "training", "cyan"),
+    WorkerState.IDLE: ("○", "idle", "dim"),
+    WorkerState.READY: ("●", "ready", "green"),
+    WorkerState.IN: ("●", "done", "green"),
+}
+"""Symbol, label and color of each state. The color names are built into the terminal and defined by
+the live page."""
+
+
+@dataclass(slots=True)
+class WorkerStatus:
+    """What a view shows of one worker."""
+
+    name: str
+    state: WorkerState = WorkerState.IDLE
+    since: datetime | None = None
+    """Time at which the state began."""
+    round_trip_s: float | None = None
+    epochs: float | None = None
+    epsilon: float | None = None
+    late_in: int | None = None
+    note: str = ""
+    attempt: int = 0
+    """The worker's latest registered incarnation. A supervisor may still report the exit of an
+    older one."""
+    evaluates_only: bool = False
+    is_absent: bool = True
+    """Whether it has not registered yet, or has left or was lost since."""
+    site: str = ""
+    """Its name as a site's worker (`fedcore.spec.Workers.display_name`), or empty."""
+
+    @property
+    def label(self) -> str:
+        """The name to show."""
+        return self.site or self.name
+
+    @property
+    def site_name(self) -> str:
+        """The name of its site, without the number that a site with several workers gives it."""
+        return site_of_label(self.site)
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether it cannot take a task, because it is gone, lost, or has not started yet."""
+        return self.state <= WorkerState.WAITING
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether it has fallen silent, or its process has ended."""
+        return self.state <= WorkerState.LOST
+
+    def was_late_since(self, round_number: int) -> bool:
+        """Return whether it was late in this round or a later one."""
+        return self.late_in is not None and self.late_in >= round_number
+
+    def change(self, state: WorkerState, note: str) -> None:
+        """Enter a state, with a note that explains it."""
+        self.state = state
+        self.note = note
+
+    def work(self, now: datetime) -> list[str]:
+        """Return the duration and size of the latest task and the privacy budget spent, if known.
+
+        Empty if the worker is missing.
+        """
+        if self.is_missing:
+            return []
+        if self.evaluates_only:
+            return ["only evaluates"]
+        seconds = self.round_trip_s
+        if self.state is WorkerState.TRAINING and self.since is not None:
+            seconds = (now - self.since).total_seconds()
+        parts = []
+        if seconds is not None:
+            parts.append(f"{seconds:.2f} s")
+        if self.epochs is not None:
+            decimal = f"{self.epochs:.2f}"
+            parts.append(f"{decimal} epochs")  # not `count`: even "1.00" takes the plural
+        if self.epsilon is not None:
+            parts.append(f"epsilon {self.epsilon:.2f}")
+        return parts

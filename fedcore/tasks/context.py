@@ -1,0 +1,111 @@
+"""The context of a task: its worker, its parameters, its data and its state."""
+
+from __future__ import annotations
+
+import atexit
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator, Mapping  # noqa: TC003 - users may read the type hints of this interface at run time
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from fedcore.tasks.disclosure_thresholds import DatasetRules  # noqa: TC001 - users may read the type hints of this interface at run time
+from fedcore.tasks.task import Weights  # noqa: TC001 - users may read the type hints of this interface at run time
+
+
+def temporary_state_dir() -> Path:
+    """Create a folder that is removed when this process ends."""
+    path = Path(tempfile.mkdtemp(prefix="fedcore-state-"))
+    atexit.register(shutil.rmtree, path, ignore_errors=True)
+    return path
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """Argument of an entrypoint: the worker for which it creates the task.
+
+    Attributes
+    ----------
+    index : int
+        Index of this worker, 0 to ``replicas - 1``; determines its partition of the data.
+    replicas : int
+        Number of workers that train, in the job file when this one registered.
+    seed : int
+        ``spec.seed``. Partition a shared dataset by (index, replicas, seed) only, so that the
+        partitions are consistent.
+    parameters : mapping of str to str
+        ``spec.task.parameters``; `fedcore.tasks.Parameters` converts and checks them.
+    data_dir : Path or None
+        Folder or file with the dataset, from the site's policy or ``FEDCORE_DATA``.
+    state_dir : Path
+        This worker's private folder, readable only by its user. It survives restarts, for example
+        to keep optimizers and scalers. A `Context` created without it, as in tests, gets a
+        temporary folder.
+    dataset : DatasetRules or None
+        The site's rules for this data; None if the worker has no policy.
+    log : callable (str) -> None
+        Writes one line to the worker's log. ``fedcore run`` repeats lines that start with
+        ``warning: `` at the end of the run.
+    private : bool, default False
+        Whether the job has ``spec.privacy`` for records or patients; also on a worker that only
+        evaluates, although it adds no noise.
+    state : dict of str to ndarray
+        Arrays of any shape by name that this client carries from round to round, such as personal
+        layers or control variates. Changes made in ``train`` are kept, also across restarts, only
+        if that update counts; other changes are discarded. The dict is refilled before each call,
+        so read it there instead of keeping its arrays. What the entrypoint puts into it is the
+        state before the first round.
+    job_dir : Path or None
+        Folder of the job file, if it is on this machine, as with ``fedcore run``.
+    planned_epochs : float or None
+        For a script: the job's rounds times its maximum number of epochs per round, when this
+        worker registered.
+    is_baseline : bool, default False
+        Whether this task trains a baseline (``evaluation.baselines``) after the job's own task has
+        finished. It has its own ``state_dir``, and should not overwrite the other task's files.
+    """
+
+    index: int
+    replicas: int
+    seed: int
+    parameters: Mapping[str, str] = field(default_factory=dict)
+    data_dir: Path | None = None
+    state_dir: Path = field(default_factory=temporary_state_dir)
+    dataset: DatasetRules | None = None
+    log: Callable[[str], None] = print
+    private: bool = False
+    state: Weights = field(default_factory=dict)
+    job_dir: Path | None = None
+    planned_epochs: float | None = field(default=None, kw_only=True)
+    is_baseline: bool = field(default=False, kw_only=True)
+
+    @property
+    def evaluate_only(self) -> bool:
+        """Whether this worker evaluates without training (``workers.evaluators``).
+
+        Its index is then ``replicas`` or more.
+        """
+        return self.index >= self.replicas
+
+
+_current: ContextVar[Context | None] = ContextVar("fedcore_context", default=None)
+
+
+@contextmanager
+def creating_task(context: Context) -> Iterator[None]:
+    """Make the context known to `current_context` while the entrypoint runs."""
+    token = _current.set(context)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+def current_context() -> Context | None:
+    """Return the context of the task that is being created; None outside of an entrypoint.
+
+    Classes such as `TorchTask` use it, so that users need not pass the context on.
+    """
+    return _current.get()

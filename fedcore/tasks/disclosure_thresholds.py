@@ -1,0 +1,44 @@
+"""The disclosure thresholds and allowed columns that a site sets for a dataset, with defaults."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path  # noqa: TC003 - users may read the type hints of this interface at run time
+
+from fedcore.protocol.disclosure import Level  # noqa: TC001 - as above
+
+
+@dataclass(frozen=True, slots=True)
+class DatasetRules:
+    """The rules that a site has set for the dataset of a job.
+
+    Built-in analyses enforce them; other tasks should follow them.
+
+    Attributes
+    ----------
+    person : str or None
+        Column that identifies a person. Thresholds count its distinct values, and it is never sent.
+        None if each row is one person.
+    columns : tuple of str, or None
+        Columns that may be used. None allows all but ``person``.
+    disclosure : {"noisy", "aggregate", "detailed"}
+        The level at which the site has admitted this job.
+    min_count : int
+        Minimum number of people behind a statistic.
+    min_category_count : int
+        Minimum number of people in each category of a regression. This default and the next are
+        those of DataSHIELD.
+    max_parameter_ratio : float
+        Maximum number of parameters of a regression per person.
+    releases : Path or None
+        Folder that records what all jobs have released about the dataset. None if the worker has no
+        ``--site-dir``.
+    """
+
+    person: str | None = None
+    columns: tuple[str, ...] | None = None
+    disclosure: Level = "aggregate"
+    min_count: int = 10
+    min_category_count: int = 3
+    max_parameter_ratio: float = 0.33
+    releases: Path | None = None

@@ -1,0 +1,101 @@
+"""Retry a worker's requests after a lost connection: the backoff, and when to give up.
+
+A request that fails temporarily is retried with jittered exponential backoff until the coordinator
+has not responded for `WorkerOptions.unreachable_seconds`.
+"""
+
+from __future__ import annotations
+
+import time
+from random import SystemRandom
+from typing import TYPE_CHECKING, TypeVar
+
+from tenacity import RetryCallState, Retrying, retry_if_exception_type, wait_exponential
+from tenacity.nap import sleep_using_event
+
+from fedcore._util.process.log import log_event
+from fedcore.client.errors import WorkerExitError
+from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus
+from fedcore.client.transport.errors import TransientError
+
+if TYPE_CHECKING:
+    import threading
+    from collections.abc import Callable
+
+    from fedcore.client.options import WorkerOptions
+    from fedcore.worker.readiness import ReadinessFile
+
+T = TypeVar("T")
+
+_BACKOFF = wait_exponential(multiplier=0.1, max=5.0)
+
+
+class Retries:
+    """Repeats the requests of a session; several threads may use it.
+
+    Once ``stopping`` is set, nothing is retried. ``ready`` may expire during an outage.
+    """
+
+    def __init__(
+        self, options: WorkerOptions, stopping: threading.Event, ready: ReadinessFile
+    ) -> None:
+        self._options = options
+        self._stopping = stopping
+        self._ready = ready
+        self._answered_at = time.monotonic()
+        self._retrying = Retrying(
+            retry=retry_if_exception_type(TransientError),
+            wait=_pause_seconds,
+            stop=self._should_give_up,
+            sleep=sleep_using_event(self._stopping),
+            before_sleep=self._log_outage,
+            reraise=True,
+        )
+
+    def run(self, attempt: Callable[[], T]) -> T:
+        """Repeat an attempt for as long as it raises `TransientError`.
+
+        Raises
+        ------
+        WorkerExitError
+            The coordinator has not responded for too long, or the worker was asked to stop.
+        """
+        try:
+            return self._retrying(attempt)
+        except TransientError as error:
+            if self._stopping.is_set():
+                raise WorkerExitError(ASKED_TO_STOP) from error
+            seconds = self._silent_seconds()
+            message = f"no answer from {self._options.coordinator} for {seconds:.0f} s: {error}"
+            raise WorkerExitError(ExitStatus(ExitReason.UNREACHABLE, message)) from error
+
+    def note_answer(self) -> None:
+        """Note that the coordinator has responded, so that the time to give up starts again."""
+        self._answered_at = time.monotonic()
+
+    def _should_give_up(self, _state: RetryCallState) -> bool:
+        return self._stopping.is_set() or self._silent_seconds() > self._options.unreachable_seconds
+
+    def _silent_seconds(self) -> float:
+        return time.monotonic() - self._answered_at
+
+    def _log_outage(self, state: RetryCallState) -> None:
+        self._ready.expire()
+        # Attempts 1, 2, 4, 8...: a long outage is a few lines.
+        if state.attempt_number.bit_count() == 1:
+            error = state.outcome.exception() if state.outcome is not None else None
+            log_event(
+                "coordinator_unreachable",
+                error=str(error),
+                attempts=state.attempt_number,
+                silent_s=round(self._silent_seconds(), 1),
+            )
+
+
+def _pause_seconds(state: RetryCallState) -> float:
+    """Return the time that the coordinator has asked to wait, plus jittered exponential backoff."""
+    error = state.outcome.exception() if state.outcome is not None else None
+    requested = error.retry_after_seconds if isinstance(error, TransientError) else 0.0
+    # Tenacity's own jitter draws from the global generator, which the task may be using in another
+    # thread.
+    return requested + SystemRandom().uniform(0, _BACKOFF(state))
