@@ -184,8 +184,8 @@ class Dispatcher:
 
         waits = [state.rejoin_until, self.evaluators.awaited_until]
         waits += self.final.return_deadlines()
-        if state.open_round is not None and state.open_round.grace_at is not None:
-            waits.append(state.open_round.grace_at)
+        if state.open_round is not None and state.open_round.grace_ends_at is not None:
+            waits.append(state.open_round.grace_ends_at)
         # The times in `waits` stay set after they have passed, so only future ones may cause a
         # tick.
         return deadlines + [until for until in waits if until > self._now]

@@ -275,9 +275,9 @@ class Engine:
             state.emit(msg.RenewRequest(self._checkpoint(self.version)))
         elif self.members.live_count >= self.required:
             self._open_round(now)
-        elif state.armed_at is None:
+        elif state.timer_started_at is None:
             # Too few workers are live to open the round, but its time limit starts now.
-            state.armed_at = now
+            state.timer_started_at = now
         elif state.is_overdue(now):
             state.miss_deadline(self.version + 1, accepted=0, now=now)
 

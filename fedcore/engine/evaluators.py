@@ -99,7 +99,7 @@ class Evaluators:
         restarted_by = self._sessions.lost_at.get(index, self._started_at) + RETURN_SECONDS
         worker = state.members.at(index)
         if worker is not None and worker.preparing:
-            return max(worker.silent_at, restarted_by)
+            return max(worker.silence_deadline, restarted_by)
         return restarted_by
 
     def check_limits(self) -> EndRequest | None:

@@ -211,7 +211,7 @@ class FinalTasks:
         # A worker that is still loading its data is awaited as long as it sends signs of life.
         loaded_by = -math.inf
         if worker is not None and worker.preparing:
-            loaded_by = worker.silent_at  # when it counts as lost, unless it is heard from
+            loaded_by = worker.silence_deadline  # when it counts as lost, unless it is heard from
 
         # Also allow time for a restart in two cases: every worker should get the final model, and a
         # stalled worker is known to be restarting.
@@ -265,7 +265,7 @@ class FinalTasks:
         members = state.members
         # A missing answer is a failure only if the task has a `finish` method.
         if self._sessions.can_finish:
-            stage_began_at = state.armed_at or now
+            stage_began_at = state.timer_started_at or now
             waited = now - stage_began_at
             ever_registered = members.names.keys()
             for index in ever_registered & self._awaited_workers:

@@ -72,7 +72,7 @@ class Worker:
         return samples == 0
 
     @property
-    def silent_at(self) -> float:
+    def silence_deadline(self) -> float:
         """The time at which the worker counts as lost unless it is heard from."""
         return self.last_heard + MISSED_HEARTBEATS * self.interval
 

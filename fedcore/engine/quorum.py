@@ -40,7 +40,7 @@ def closing_outcome(
     ``allows_long_grace``, it keeps waiting for those that cannot be given less work, because they
     would miss every round.
     """
-    is_grace_over = current.grace_at is not None and now >= current.grace_at
+    is_grace_over = current.grace_ends_at is not None and now >= current.grace_ends_at
     for worker in live:
         participant = current.participants.get(worker.index)
         # Only a participant that is waited for and has not answered can keep the round open.

@@ -71,7 +71,7 @@ class Round:
     """Indexes of the workers with an accepted update, in order of arrival."""
     first_accepted_at: float | None = None
     quorum_at: float | None = None
-    grace_at: float | None = None
+    grace_ends_at: float | None = None
     """When the usual grace period ends; None before the quorum is reached."""
     results: dict[int, ClientMetrics] = field(default_factory=dict)
     """Samples and training metrics of each accepted update, by index of the worker."""
@@ -132,7 +132,7 @@ class Round:
         """Accept an update."""
         participant = self.participants[index]
         participant.answered = Answered.ACCEPTED
-        participant.is_late = self.grace_at is not None and now > self.grace_at
+        participant.is_late = self.grace_ends_at is not None and now > self.grace_ends_at
         self.counted.append(index)
         self.results[index] = training
         if self.first_accepted_at is None:
@@ -149,4 +149,4 @@ class Round:
         """Forget when the first update and the quorum arrived, and the grace period after it."""
         self.first_accepted_at = None
         self.quorum_at = None
-        self.grace_at = None
+        self.grace_ends_at = None

@@ -138,7 +138,7 @@ class Sessions:
 
     def _note_live(self, worker: Worker, kind: str) -> None:
         """Watch a worker for silence, and record that it is there."""
-        heapq.heappush(self._timeouts, (worker.silent_at, worker.session))
+        heapq.heappush(self._timeouts, (worker.silence_deadline, worker.session))
         self._state.record(
             WorkerRegistered(
                 worker=worker.name, attempt=worker.attempt, kind=kind, samples=worker.samples
@@ -213,9 +213,9 @@ class Sessions:
             if isinstance(worker, msg.Fault) or not worker.live:
                 # The worker has left, or is lost already.
                 heapq.heappop(self._timeouts)
-            elif worker.silent_at > timeout:
+            elif worker.silence_deadline > timeout:
                 # It has been heard from since this entry was made.
-                heapq.heapreplace(self._timeouts, (worker.silent_at, session))
+                heapq.heapreplace(self._timeouts, (worker.silence_deadline, session))
             else:
                 return timeout
         return None

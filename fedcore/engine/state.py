@@ -145,7 +145,7 @@ class SharedState:
         self.trips = RoundTripTimer()
         self.quorum = QuorumMet()
         self.rejoin_until = now  # after a restart, workers do not count as lost until this time
-        self.armed_at: float | None = None
+        self.timer_started_at: float | None = None
         """When the time limit of the current stage started; None if it has none."""
         self.time_limit: int | None = None
         """If set, the stage's time limit in seconds, which overrides
@@ -234,10 +234,13 @@ class SharedState:
 
     # -- stages and their deadlines ----------------------------------------------------------------
 
-    def enter(self, stage: Stage, armed_at: float | None = None) -> None:
-        """Change the stage. Its time limit starts at ``armed_at``; by default it has none."""
+    def enter(self, stage: Stage, timer_started_at: float | None = None) -> None:
+        """Change the stage.
+
+        Its time limit starts at ``timer_started_at``; by default it has none.
+        """
         self.stage = stage
-        self.armed_at = armed_at
+        self.timer_started_at = timer_started_at
         self.changed = True
 
     def stop(self, ending: EndRequest) -> None:
@@ -257,7 +260,9 @@ class SharedState:
     @property
     def deadline(self) -> float | None:
         """Deadline of the current stage; None if it has no time limit."""
-        return None if self.armed_at is None else self.armed_at + self.timeout_seconds
+        return (
+            None if self.timer_started_at is None else self.timer_started_at + self.timeout_seconds
+        )
 
     def is_overdue(self, now: float) -> bool:
         """Return whether the deadline has passed."""
@@ -269,7 +274,7 @@ class SharedState:
 
     def miss_deadline(self, round_number: int, accepted: int, now: float) -> None:
         """Record that the deadline has passed without a quorum, and set the next one."""
-        self.armed_at = now
+        self.timer_started_at = now
         self.record(
             RoundDeadlineMissed(round=round_number, accepted=accepted, required=self.required)
         )

@@ -393,7 +393,7 @@ class TrainingRounds:
             # Cancel any grace period: the round may have had a quorum before the required number
             # was raised.
             current.quorum_at = None
-            current.grace_at = None
+            current.grace_ends_at = None
 
         # A missed deadline does not end the round: `miss_deadline` sets the next one. Participants
         # that have failed in the round may try again.
@@ -427,8 +427,8 @@ class TrainingRounds:
             waited = now - (current.first_accepted_at or now)
             state.record(QuorumReached(round=current.number, wait_s=rounded(waited)))
         grace = grace_seconds(state.spec.quorum, current.quorum_at - current.opened_at)
-        # `grace_at` is when the grace period ends, at the latest at the round's deadline.
-        current.grace_at = min(current.quorum_at + grace, state.deadline or now)
+        # `grace_ends_at` is when the grace period ends, at the latest at the round's deadline.
+        current.grace_ends_at = min(current.quorum_at + grace, state.deadline or now)
 
         # Workers that cannot be given less work get a long grace, which lasts until the round's
         # deadline. A job that sets graceSeconds allows no long grace.

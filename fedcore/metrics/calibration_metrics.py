@@ -15,7 +15,7 @@ from fedcore.metrics import interval_formulas, recalibration
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.inputs import class_logits, flatten, sigmoid
 from fedcore.metrics.means import average
-from fedcore.metrics.registry import KINDS, ONE, StatisticKind, read_entries, read_reals
+from fedcore.metrics.registry import FIXED_POINT_ONE, KINDS, StatisticKind, read_entries, read_reals
 from fedcore.metrics.statistic import FAILED, Statistic, from_numbers
 from fedcore.protocol.interval_types import NoInterval
 
@@ -272,7 +272,7 @@ def _calibration_curve(entries: Entries, _classes: int) -> dict[str, Any] | None
         "kind": "calibration",
         "x": [round(row.probability_sum / row.samples, 4) for row in rows],
         "y": [round(row.positives / row.samples, 4) for row in rows],
-        "counts": [row.samples // ONE for row in rows],
+        "counts": [row.samples // FIXED_POINT_ONE for row in rows],
     }
 
 
@@ -291,11 +291,11 @@ KINDS["calibration"] = StatisticKind(
 
 def _count_logits(entries: Entries, _classes: int) -> float:
     count_indexes = range(0, recalibration.POSITIVES, recalibration.MOMENTS)
-    return sum(entries.get(index, 0) for index in count_indexes) / ONE
+    return sum(entries.get(index, 0) for index in count_indexes) / FIXED_POINT_ONE
 
 
 def _count_rarer_label(entries: Entries, classes: int) -> float:
-    positives = entries.get(recalibration.POSITIVES, 0) / ONE
+    positives = entries.get(recalibration.POSITIVES, 0) / FIXED_POINT_ONE
     negatives = _count_logits(entries, classes) - positives
     return min(positives, negatives)
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore.metrics.interval_formulas import MIN_SAMPLES
-from fedcore.metrics.registry import KINDS, MEANS, ONE, SampleTerms
+from fedcore.metrics.registry import FIXED_POINT_ONE, KINDS, MEANS, SampleTerms
 from fedcore.metrics.statistic import MAX_TERMS, Statistic
 from fedcore.protocol.interval_types import ConfidenceInterval, NoInterval
 
@@ -151,8 +151,8 @@ def _make_resampler(statistic: Statistic, terms: SampleTerms) -> Resampler:
         sums = np.bincount(positions, weights=drawn_terms.ravel())
         nonzero = sums.nonzero()
         if kind.is_real:
-            # Real entries are stored in fixed point, with the scale `ONE`.
-            values = [int(number * ONE) for number in sums[nonzero].tolist()]
+            # Real entries are stored in fixed point, with the scale `FIXED_POINT_ONE`.
+            values = [int(number * FIXED_POINT_ONE) for number in sums[nonzero].tolist()]
         else:
             values = sums[nonzero].astype(int).tolist()
         entries = dict(zip(indexes[nonzero].tolist(), values, strict=True))

@@ -15,7 +15,7 @@ import numpy as np
 from fedcore.metrics import interval_formulas
 from fedcore.metrics.gain_interval import with_terms
 from fedcore.metrics.inputs import to_array
-from fedcore.metrics.registry import KINDS, ONE, StatisticKind, read_entries
+from fedcore.metrics.registry import FIXED_POINT_ONE, KINDS, StatisticKind, read_entries
 from fedcore.metrics.statistic import Statistic, from_numbers
 
 if TYPE_CHECKING:
@@ -131,12 +131,14 @@ def quotient(entries: Entries, _classes: int) -> float:
 
 def count_values(entries: Entries, _classes: int) -> float:
     """Return the number of values in a mean."""
-    return entries.get(1, 0) / ONE
+    return entries.get(1, 0) / FIXED_POINT_ONE
 
 
 def mean_and_error(entries: Entries) -> tuple[float, float]:
     """Return a mean and its standard error. Raise `ArithmeticError` if the error is unknown."""
-    value_sum, count, squares = (Fraction(entry, ONE) for entry in read_entries(entries, 0, 3))
+    value_sum, count, squares = (
+        Fraction(entry, FIXED_POINT_ONE) for entry in read_entries(entries, 0, 3)
+    )
     variation = squares - value_sum**2 / count
     is_capped = squares >= _MAX_SQUARES
     is_constant = variation < _ROUNDING * squares
@@ -146,7 +148,7 @@ def mean_and_error(entries: Entries) -> tuple[float, float]:
 
 
 def _first_entry(entries: Entries, _classes: int) -> float:
-    return entries.get(0, 0) / ONE
+    return entries.get(0, 0) / FIXED_POINT_ONE
 
 
 def _mean_interval(entries: Entries, classes: int) -> Uncertainty:

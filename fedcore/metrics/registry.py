@@ -4,7 +4,7 @@ Each family of metrics registers its kinds when it is imported, and the package 
 families. docs/reference/protocol.md lists the entries of each kind.
 
 Entries are integers, so their sum does not depend on the order of batches or sites. Real numbers
-are stored in fixed point, as multiples of ``1 / ONE``.
+are stored in fixed point, as multiples of ``1 / FIXED_POINT_ONE``.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Resampler: TypeAlias = "Callable[[NDArray[np.intp]], float]"
 """Takes how often a bootstrap has drawn each sample, and returns the metric or NaN."""
 
 FRACTION_BITS = 192
-ONE: int = 2**FRACTION_BITS
+FIXED_POINT_ONE: int = 2**FRACTION_BITS
 """The entry that stands for the real number 1."""
 _REAL_BYTES = 64
 _COUNT_BYTES = 6
@@ -100,4 +100,4 @@ def read_entries(entries: Entries, start: int, count: int) -> list[int]:
 
 def read_reals(entries: Entries, count: int) -> list[float]:
     """Return the first ``count`` entries as real numbers."""
-    return [entry / ONE for entry in read_entries(entries, 0, count)]
+    return [entry / FIXED_POINT_ONE for entry in read_entries(entries, 0, count)]

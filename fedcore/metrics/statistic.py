@@ -12,7 +12,7 @@ import numpy as np
 
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.interval_formulas import MIN_PER_CLASS
-from fedcore.metrics.registry import FRACTION_BITS, KINDS, ONE, StatisticKind
+from fedcore.metrics.registry import FIXED_POINT_ONE, FRACTION_BITS, KINDS, StatisticKind
 from fedcore.protocol.interval_types import NoInterval
 
 if TYPE_CHECKING:
@@ -253,7 +253,7 @@ def from_numbers(kind: str, *numbers: float | Fraction) -> Statistic:
 
 def _to_fixed_point(number: float | Fraction) -> int:
     if isinstance(number, Fraction):
-        return round(number * ONE)
+        return round(number * FIXED_POINT_ONE)
     return round(math.ldexp(number, FRACTION_BITS))
 
 

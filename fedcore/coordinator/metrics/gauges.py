@@ -215,7 +215,7 @@ def read_workers(
     readings: dict[str, WorkerReading] = {}
     for worker in workers:
         # A worker that was lost long ago no longer has a series.
-        if not worker.live and now >= worker.silent_at + KEPT_SECONDS:
+        if not worker.live and now >= worker.silence_deadline + KEPT_SECONDS:
             continue
         # A name has one series. If several workers have had it, a live one wins.
         if worker.name in readings and readings[worker.name].live:

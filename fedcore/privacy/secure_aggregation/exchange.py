@@ -164,7 +164,7 @@ class MaskedExchange(WorkerExchange):
                 # If the uploads have used up the time, the members need more to unmask the sum.
                 if self._state.is_overdue(now):
                     # This restarts the round's deadline.
-                    self._state.armed_at = now
+                    self._state.timer_started_at = now
             case SumProgress.CANNOT_BE_OPENED:
                 self._fail(current)
             case SumProgress.IS_OPEN:
@@ -181,11 +181,11 @@ class MaskedExchange(WorkerExchange):
         grace_seconds = state.spec.quorum.grace_seconds
         is_uploading = masked.step is SumStep.UPLOAD
         has_quorum = is_uploading and masked.are_enough(set(masked.uploaded), state.required)
-        if has_quorum and grace_seconds is not None and current.grace_at is None:
-            current.grace_at = now + grace_seconds
+        if has_quorum and grace_seconds is not None and current.grace_ends_at is None:
+            current.grace_ends_at = now + grace_seconds
 
         is_overdue = state.is_overdue(now)
-        is_grace_over = current.grace_at is not None and now >= current.grace_at
+        is_grace_over = current.grace_ends_at is not None and now >= current.grace_ends_at
         in_time = not is_overdue and not is_grace_over
         progress = masked.progress(state.members.live_indexes(), state.required, in_time=in_time)
         if progress is not SumProgress.WAITS or not is_overdue:
@@ -228,7 +228,7 @@ class MaskedExchange(WorkerExchange):
         if len(masked.counted) < len(current.counted):
             self._outcome = Outcome.QUORUM
         current.counted = list(masked.counted)
-        current.grace_at = None
+        current.grace_ends_at = None
 
         updates = []
         for index in masked.counted:

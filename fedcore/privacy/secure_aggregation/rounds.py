@@ -309,7 +309,7 @@ class SecureRounds(RoundProtocol):
     def conclude(self, current: Round, outcome: Outcome) -> MaskedExchange:
         """Begin the sum of the workers that have offered keys."""
         offers = {index: self._offers[index] for index in current.counted}
-        current.grace_at = None  # the uploads get a grace period of their own
+        current.grace_ends_at = None  # the uploads get a grace period of their own
         return MaskedExchange(self.state, self._begin_sum(offers), offers, outcome, self._rollbacks)
 
     def combine_evaluations(self, offers: Mapping[int, SumAnswer]) -> MaskedExchange:
