@@ -20,7 +20,7 @@ from fedcore._util.files.project import is_code
 from fedcore.tasks.errors import EntrypointError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Collection, Sequence
     from importlib.machinery import ModuleSpec
 
 FLOWER_ENTRYPOINTS = "fedcore.integrations.flower."
@@ -119,7 +119,7 @@ def find_project(entrypoint: str, search_dir: Path | None = None) -> Project | N
     # A package has folders, and a module has a file. A built-in module has neither.
     paths: list[Path] = []
     for spec in specs:
-        locations = spec.submodule_search_locations or [spec.origin]
+        locations: Sequence[str | None] = spec.submodule_search_locations or [spec.origin]
         for location in locations:
             if not location:
                 continue
