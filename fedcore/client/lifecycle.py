@@ -182,6 +182,7 @@ class Client:
 
         # Save the client's state before the update is sent, because the update may count at once.
         report = self._save_state(order, update.state, report)
+        # `weights` is the update before encoding, which the site needs for its own records.
         if isinstance(encoded, SealedUpdate):
             return Contribution(report, sealed=encoded, weights=file.body)
         compression = codec.name if codec.compresses else ""

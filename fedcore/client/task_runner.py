@@ -395,7 +395,7 @@ class TaskRunner:
                 reason = str(error)
                 log_event("declined", at="warning", round=order.round, method=method, reason=reason)
                 declined = Decline.permanent(reason).text
-                return None, _report(order, None, samples=0, declined=declined)
+                return None, _report(order, evaluated=None, samples=0, declined=declined)
         slowdown.wait()  # pauses only if a slow machine is simulated
         seconds = time.monotonic() - began
 

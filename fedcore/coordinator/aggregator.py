@@ -213,7 +213,7 @@ class Aggregator:
             memory=upload.file.memory,
         )
         self._queue.append(_AcceptedUpdate(upload, file))
-        if plan.budget is not None:
+        if plan.budget is not None:  # it limits the memory that the round's sum may take
             plan.budget.add(upload.checked)
 
         # Small updates stay queued until together they are worth a handoff to the thread. Masked
@@ -317,7 +317,8 @@ class Aggregator:
         UnmaskingError
             The masks cannot be removed.
         """
-        # Take the queue before the coroutine starts, or `_drain_queue` would empty it first.
+        # This method is not async, so that the queue is taken at once, before `_drain_queue` can
+        # empty it. These last updates are added in the same pass that writes the model.
         queued = self._take_queue()
 
         def write() -> CheckpointResult:

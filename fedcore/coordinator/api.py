@@ -225,10 +225,11 @@ class Api:
 
     async def _register(self, hello: Hello, waiting: Waiting) -> dict[str, Any]:
         """Check a worker's token, and ask the engine to register the worker."""
+        # There is no identity if the token is wrong, or if the job requires no tokens.
         identity = self._identify(hello.token) if self._token_key else None
         try:
             if self._token_key:
-                hello = _with_proven_identity(hello, identity)
+                hello = _with_proven_identity(hello, identity)  # refuses a wrong token
             # Mark a site's token as used, because it is valid only once.
             if self._challenger is not None and hello.token.startswith(SITE):
                 self._challenger.accept(hello.token)

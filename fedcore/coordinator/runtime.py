@@ -143,12 +143,13 @@ class Runtime:
         """At most one entry: the number of the latest round, and when it was opened."""
         # After a restart, take that time from the log. Each event replaces the one before it.
         for event in event_log.past(RoundOpened):
-            if isinstance(event, RoundOpened):
+            if isinstance(event, RoundOpened):  # always true; it narrows the type
                 self._opened_at = {event.round: event.time}
         self._result_writer = result_writer
         self._commit_end = commit_end
         self._end_committed: asyncio.Future[None] | None = None
         self._round_trips: dict[str, _RoundTrip] = {}
+        """The round trip of each worker's latest update, by the name of the worker."""
         self._start_file: Upload | None = None
         self._ended_by_bug = False
         """Whether a bug has ended the job, so that the engine must get no more inputs."""

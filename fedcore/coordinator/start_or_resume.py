@@ -163,8 +163,8 @@ class RunOpener:
         end = read_end(self._run_dir)
         event_log = EventLog(self._run_dir, self._options.events_fd)
 
-        # If the log knows a later model than the newest intact checkpoint, the final model is lost,
-        # and an earlier model is no substitute for it.
+        # If the log knows a later model than the newest intact checkpoint, `recover` reports a
+        # rollback. The final model is then lost, and an earlier model is no substitute for it.
         recovery = recover(RunState.of(event_log.past()), versions.damage, final, sums=None)
         losses = [event.problem for event in recovery.events if isinstance(event, RolledBack)]
         if losses or final is None or end is None:

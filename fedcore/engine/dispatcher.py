@@ -204,7 +204,7 @@ class Dispatcher:
         # Stop the workers whose tasks are no longer needed.
         for session, call in polls.waiting(PollKind.HEARTBEAT):
             worker = state.members.find(session)
-            if isinstance(worker, msg.Fault) or not self._keeps_task(worker, call.round):
+            if isinstance(worker, msg.Fault) or not self._keep_or_supersede(worker, call.round):
                 polls.take(session, PollKind.HEARTBEAT)  # removes the poll
                 state.answer(call.ticket, SUPERSEDED)
 
@@ -351,7 +351,7 @@ class Dispatcher:
         worker = self.sessions.hear_from(heartbeat.session, now, heartbeat.ticket)
         if worker is None:  # `hear_from` has answered the call with a fault
             return
-        if not self._keeps_task(worker, heartbeat.round):
+        if not self._keep_or_supersede(worker, heartbeat.round):
             state.answer(heartbeat.ticket, SUPERSEDED)
             return
         self.training.note_progress(worker, heartbeat.done, now)
@@ -363,7 +363,7 @@ class Dispatcher:
         if replaced is not None:
             state.answer(replaced.ticket, self._continue_reply(now))
 
-    def _keeps_task(self, worker: Worker, round_number: int) -> bool:
+    def _keep_or_supersede(self, worker: Worker, round_number: int) -> bool:
         """Return whether the result of a worker's task can still be used.
 
         If not, the task counts as superseded, and the caller tells the worker to abandon it.

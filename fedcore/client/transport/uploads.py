@@ -50,7 +50,7 @@ class BodyLimit:
 
     max_bytes: int | None = None
 
-    def lower(self, refused_bytes: int) -> bool:
+    def try_lower_below(self, refused_bytes: int) -> bool:
         """Try the next power of two below a size that was refused.
 
         Return False if parts would be too small.
@@ -180,7 +180,7 @@ class OutgoingUpload:
             if not _is_too_large(error):
                 raise
             # A proxy has refused this size. Lower the limit, and give up if it cannot go lower.
-            if not limit.lower(size):
+            if not limit.try_lower_below(size):
                 raise self._blocked(error) from error
             log_event("upload_in_parts", refused_bytes=size, part_bytes=limit.max_bytes)
             return None  # the proxy may have forwarded some bytes, so the offset is unknown
@@ -228,7 +228,7 @@ class OutgoingUpload:
                 alternative = "update the coordinator, which cannot take uploads in parts"
                 raise self._blocked(error, alternative) from error
             # Lower the limit if that is possible, so that the next attempt sends parts.
-            if self._limit.lower(self._body.nbytes):
+            if self._limit.try_lower_below(self._body.nbytes):
                 raise TransientError(str(error)) from error
             raise self._blocked(error) from error
         # A reply with an upload id means that the body waits for its report, so a damaged body can

@@ -122,8 +122,10 @@ class MetricsPage:
 
         readings, counts = read_workers(engine, history, runtime.now(), time.time())
         yield from counts
-        # Choose the workers that get their own series. The choice is kept for a round.
-        selected = self._selection.among(spec.metrics.per_worker, readings, history.closed_rounds)
+        # Only some workers may get their own series.
+        selected = self._selection.choose_for_round(
+            spec.metrics.per_worker, readings, history.closed_rounds
+        )
         yield from worker_series(readings, selected)
 
 

@@ -75,7 +75,7 @@ class WorkerSelection:
         self._names: Collection[str] = frozenset()
         self._chosen_at: int | None = None
 
-    def among(
+    def choose_for_round(
         self, policy: Policy, workers: Sequence[WorkerReading], closed_rounds: int
     ) -> Collection[str]:
         """Return the names of the workers that get series. The choice is kept for a round."""

@@ -155,7 +155,7 @@ class TransferEndpoint:
                 400, f"this part ends at byte {end}, but {LENGTH_HEADER} is {total_bytes}"
             )
         base = header_text(request, "Fedcore-Base")
-        if not base and round_number:  # only initial weights have no base
+        if not base and round_number != 0:  # the initial weights, in round 0, have no base
             raise HttpError(
                 400,
                 "the header Fedcore-Base is missing: the ID of the global model that the update "
@@ -285,7 +285,7 @@ class TransferEndpoint:
 
         buffer = memoryview(bytearray(min(_PIECE_BYTES, size)))
         for offset in range(start, stop, _PIECE_BYTES):
-            piece = buffer[: stop - offset]
+            piece = buffer[: min(_PIECE_BYTES, stop - offset)]
             read_bytes = await asyncio.to_thread(os.preadv, descriptor, [piece], offset)
             if read_bytes < len(piece):
                 raise OSError(f"{model.path} has become shorter")

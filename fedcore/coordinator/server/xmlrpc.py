@@ -144,7 +144,7 @@ class RpcEndpoint:
 
                 # 3. Only a call with weights may be large, and only a few of them are read at a
                 #    time.
-                if needs_slot and parser.method:
+                if needs_slot and parser.method:  # the method's name has been parsed
                     _require_submit(parser.method, body.length)
                     if has_credential:
                         # The credential may have arrived only in this pass of the loop.

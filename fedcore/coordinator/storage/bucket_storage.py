@@ -66,7 +66,7 @@ class BucketStorage(RunStorage):
     def open(self) -> None:
         """Take over the run, and restore the run directory."""
         self._held_termination_file.unlink(missing_ok=True)
-        with self._committing():
+        with self._commit_guard():
             self._working_copy.take_over(self._input.job, self._attempt, self._code)
         manifest = self._working_copy.manifest
         uid = self._input.uid
@@ -90,12 +90,12 @@ class BucketStorage(RunStorage):
     def checkpoints(self, keep: int) -> CheckpointStore:
         """Return a store that commits each global model."""
         return _CommittedCheckpoints(
-            self._run_dir / VERSIONS, keep, self._working_copy, self._committing
+            self._run_dir / VERSIONS, keep, self._working_copy, self._commit_guard
         )
 
     def held_sums(self) -> HeldSums:
         """Return a store that commits each sum."""
-        return _CommittedSums(self._run_dir / SUM, self._working_copy, self._committing)
+        return _CommittedSums(self._run_dir / SUM, self._working_copy, self._commit_guard)
 
     def commit_start(self) -> None:
         """Commit the whole run directory."""
@@ -116,7 +116,7 @@ class BucketStorage(RunStorage):
 
         async def end() -> None:
             try:
-                # Commit if this process has run the job, or if the results are still unpublished.
+                # A process that only repeats an end that is already published skips the commit.
                 if self._started or not self._working_copy.manifest.published:
                     await asyncio.to_thread(self._commit_all)
                 committed.set_result(None)
@@ -155,7 +155,7 @@ class BucketStorage(RunStorage):
             raise self._error
 
     def _commit_all(self) -> None:
-        with self._committing():
+        with self._commit_guard():
             self._working_copy.commit(
                 STORED,
                 uid=self._input.uid,
@@ -169,7 +169,7 @@ class BucketStorage(RunStorage):
         Nothing depends on this commit, so an outage is only logged: it may be over before the next
         checkpoint.
         """
-        with suppress(BucketError), self._committing():
+        with suppress(BucketError), self._commit_guard():
             try:
                 self._working_copy.commit(())
             except (BucketUnavailableError, OSError) as error:
@@ -178,7 +178,7 @@ class BucketStorage(RunStorage):
     def _publish(self) -> None:
         """Publish the results, and only then hand the termination message to the supervisor."""
         if not self._working_copy.manifest.published:
-            with self._committing():
+            with self._commit_guard():
                 self._working_copy.publish()
         if self._supervisor_file is None:
             return
@@ -191,7 +191,7 @@ class BucketStorage(RunStorage):
             log_event("termination_message_failed", error=str(error))
 
     @contextmanager
-    def _committing(self) -> Iterator[None]:
+    def _commit_guard(self) -> Iterator[None]:
         """Guard a commit: if it fails, wake `watch`, and refuse all later commits.
 
         This is safe to use from any thread.
@@ -221,11 +221,11 @@ class _CommittedCheckpoints(CheckpointStore):
         folder: Path,
         keep: int,
         copy: WorkingCopy,
-        committing: Callable[[], AbstractContextManager[None]],
+        commit_guard: Callable[[], AbstractContextManager[None]],
     ) -> None:
         super().__init__(folder, keep)
         self._working_copy = copy
-        self._committing = committing
+        self._commit_guard = commit_guard
 
     def commit(
         self,
@@ -240,15 +240,15 @@ class _CommittedCheckpoints(CheckpointStore):
         def write_and_upload(write: Write, write_state: Write) -> CheckedLayout:
             def write_both(piece: memoryview) -> None:
                 write(piece)
-                with self._committing():
+                with self._commit_guard():
                     upload.write(piece)
 
             return write_body(write_both, write_state)
 
         stored = super().commit(version, write_and_upload, state, sync_also)
-        with self._committing():
+        with self._commit_guard():
             self._working_copy.commit(
-                (VERSIONS, RESULTS), {f"{VERSIONS}/{stored.path.name}": upload}
+                entries=(VERSIONS, RESULTS), uploads={f"{VERSIONS}/{stored.path.name}": upload}
             )
         return stored
 
@@ -258,14 +258,14 @@ class _CommittedSums(HeldSums):
         self,
         folder: Path,
         copy: WorkingCopy,
-        committing: Callable[[], AbstractContextManager[None]],
+        commit_guard: Callable[[], AbstractContextManager[None]],
     ) -> None:
         super().__init__(folder)
         self._working_copy = copy
-        self._committing = committing
+        self._commit_guard = commit_guard
 
     def write(self, pieces: Iterable[memoryview], state: Mapping[str, Any]) -> None:
         """Replace the stored sum, and commit it."""
         super().write(pieces, state)
-        with self._committing():
+        with self._commit_guard():
             self._working_copy.commit((SUM,))

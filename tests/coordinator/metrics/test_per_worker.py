@@ -68,16 +68,16 @@ def test_unknown_trips_are_the_least_telling():
 
 def test_choice_among_many_holds_until_the_next_close():
     choice = WorkerSelection()
-    first = choice.among("auto", workers(300, slow=range(100, 150)), 1)
-    assert choice.among("auto", workers(300, slow=range(200, 250)), 1) == first
-    assert numbers(choice.among("auto", workers(300, slow=range(200, 250)), 2)) == list(
+    first = choice.choose_for_round("auto", workers(300, slow=range(100, 150)), 1)
+    assert choice.choose_for_round("auto", workers(300, slow=range(200, 250)), 1) == first
+    assert numbers(choice.choose_for_round("auto", workers(300, slow=range(200, 250)), 2)) == list(
         range(200, 250)
     )
 
 
 def test_few_workers_are_shown_as_they_come():
     choice = WorkerSelection()
-    assert len(choice.among("auto", workers(3), 0)) == 3
-    assert len(choice.among("auto", workers(4), 0)) == 4
-    assert len(choice.among("auto", workers(201), 0)) == 50
-    assert len(choice.among("always", workers(201), 0)) == 201
+    assert len(choice.choose_for_round("auto", workers(3), 0)) == 3
+    assert len(choice.choose_for_round("auto", workers(4), 0)) == 4
+    assert len(choice.choose_for_round("auto", workers(201), 0)) == 50
+    assert len(choice.choose_for_round("always", workers(201), 0)) == 201
