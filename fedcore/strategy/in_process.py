@@ -185,6 +185,7 @@ def _run_round(
         metrics=combine(reports).values_or_nan,
         client_metrics=tuple(report.values_or_nan for report in reports),
     )
+    # Only replies that are to be concatenated may differ in length.
     is_concatenated = blank_reply.layout.any_length
     if is_concatenated:
         aggregate = blank_reply  # a placeholder: the next step concatenates the replies itself

@@ -94,7 +94,7 @@ def encode_request(
         and not request.config
         and not notes.needs_all
         and len(tensors) > 0
-        and reply == _describe_reply(Request(), tensors)
+        and reply == _describe_reply(Request(), tensors)  # the reply of a default request
     )
     call_tensors: Weights = {}
     if not is_plain_training:
@@ -302,7 +302,7 @@ def _plan_round(
         # A request without weights has no model to evaluate.
         evaluate=bool(evaluate and request.weights),
         clients=clients,
-        # This means all clients of the job, so it never holds if the request selects some.
+        # A request that selects some clients never needs all clients of the job.
         needs_all=clients is None and not is_quorum_enough,
     )
 

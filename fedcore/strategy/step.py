@@ -174,13 +174,12 @@ def _next_state(
                 strategy.context.roles[name] = str(role)
 
     method: Any
-    # The first step starts the strategy. A step that only renews the request, after the code has
-    # changed, restores the state from before the old request. Any other step updates the state with
-    # the clients' replies.
     if state_file is None:
+        # Only the first step has no state yet.
         method = strategy.start
         state = strategy.start(model)
     elif order.renews_request:
+        # The code has changed, so go back to the state from before the old request.
         method = strategy.request
         state = decode_original_state(state_file, model)
         # ``update`` does not run again, so keep its metrics, which the order repeats.
