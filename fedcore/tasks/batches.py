@@ -48,7 +48,7 @@ class Batches:
         has_single_leftover = len(starts) > 1 and samples - starts[-1] == 1
         if has_single_leftover and batch_size > 1:
             starts.pop()
-        self._starts = starts
+        self._batch_starts = starts
         self._samples = samples
         self._seed = seed
         # The tolerance keeps a rounding error from adding a batch, as in 0.1 epochs of 10 batches.
@@ -72,8 +72,8 @@ class Batches:
             # One epoch, or the first batches of the last one.
             order = np.arange(self._samples, dtype=np.int64)
             generator.shuffle(order)
-            bounds = pairwise([*self._starts, self._samples])
+            bounds = pairwise([*self._batch_starts, self._samples])
             for start, stop in islice(bounds, remaining):
                 yield order[start:stop]
-            remaining -= len(self._starts)
+            remaining -= len(self._batch_starts)
         _IDLE_GENERATORS.append(generator)

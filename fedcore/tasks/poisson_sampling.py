@@ -92,12 +92,13 @@ def _settle_gap(leading: int, rate: float, limit: int, source: Callable[[int], b
         exact = decimal.Context(prec=bits + _MAX_FLOAT_DIGITS)
         rounded = decimal.Context(prec=bits)
         margin = Fraction(1, 2**bits)
-        # The gap is ln U / ln(1 - rate), so the lowest possible U gives the longest gap.
+        # The gap is ln U / log_miss, where log_miss = ln(1 - rate). Both logarithms are negative,
+        # so the lowest possible U gives the longest gap.
         log_miss = Fraction(rounded.ln(exact.subtract(1, decimal.Decimal(rate))))
         longest = Fraction(rounded.ln(exact.divide(leading, 2**bits))) / log_miss
         shortest = Fraction(rounded.ln(exact.divide(leading + 1, 2**bits))) / log_miss
 
-        gap = min(int(shortest * (1 - margin)), limit)
+        lower_bound = min(int(shortest * (1 - margin)), limit)
         upper_bound = min(int(longest * (1 + margin)), limit)
-        if gap == upper_bound:
-            return gap
+        if lower_bound == upper_bound:
+            return lower_bound

@@ -117,25 +117,25 @@ class DigitsPerceptron:
             batches = work.private
 
         loss_sum = 0.0
-        samples = 0
-        for done, indices in enumerate(batches, 1):
+        samples_seen = 0
+        for batches_done, indices in enumerate(batches, 1):
             images = self._images[indices]
             labels = self._labels[indices]
             if work.private is None:
                 loss, gradients = _gradients(trained, images, labels)
                 loss_sum += loss * len(indices)
-                samples += len(indices)
+                samples_seen += len(indices)
             else:
                 gradients = _private_gradients(trained, images, labels, work.private)
             self._step(trained, velocity, gradients, global_weights=weights)
-            work.report(done / len(batches))
+            work.report(batches_done / len(batches))
             if work.superseded():
                 break
 
         # The loss has no noise, so private training does not report it.
         if work.private is not None:
             return Trained(trained, self.samples())
-        return Trained(trained, self.samples(), _finite(loss_sum / samples))
+        return Trained(trained, self.samples(), _finite_or_none(loss_sum / samples_seen))
 
     def _step(
         self, weights: Weights, velocity: Weights, gradients: Weights, global_weights: Weights
@@ -282,5 +282,5 @@ def _squared_norms(inputs: Floats, errors: Floats) -> NDArray[Any]:
     return squares
 
 
-def _finite(value: float) -> float | None:
+def _finite_or_none(value: float) -> float | None:
     return value if np.isfinite(value) else None

@@ -125,7 +125,8 @@ class OuterProducts:
 
         Both are float64 of shape (n,).
         """
-        # The norm of an outer product is the product of the norms of its factors.
+        # The norm of an outer product is the product of the norms of its factors. These norms have
+        # the shape (n, t). If nothing cancels, the norms of a record's t outer products add up.
         input_norms = torch.linalg.vector_norm(self._inputs, dim=2).clamp_min(_MIN_NORM)
         output_norms = torch.linalg.vector_norm(self._outputs, dim=2).clamp_min(_MIN_NORM)
         uncancelled = (input_norms * output_norms).sum(1).square()
@@ -134,6 +135,7 @@ class OuterProducts:
             return uncancelled, uncancelled
 
         # The squared norm of a sum of outer products is the inner product of two Gram matrices.
+        # Each has the shape (n, t, t).
         input_gram = self._inputs @ self._inputs.mT
         output_gram = self._outputs @ self._outputs.mT
         squares = (input_gram * output_gram).sum((1, 2))
@@ -268,8 +270,8 @@ class LayerCalls(TorchFunctionMode):
     ) -> RawGradients:
         """Run the forward and the backward pass of one record.
 
-        ``parameters`` have the shapes of the module's, and ``zero`` is a scalar. Both must require
-        gradients.
+        ``parameters`` have the shapes of the module's, and ``zero`` is the scalar 0 from which the
+        probes below are made. Both must require gradients.
         """
         self._parameter_positions = {
             id(parameter): index for index, parameter in enumerate(parameters)

@@ -108,26 +108,26 @@ class BatchMetrics:
                 self._additive[name] = self._resolve(metric)
         # `of_record` treats the built-in AUC specially, but not another metric of that name. The
         # built-in one may be given by its name or as a function.
-        auc = named["roc_auc"] if "roc_auc" in self._additive else None
-        self._is_built_in_auc = auc in ("roc_auc", metrics.roc_auc)
+        metric_named_auc = named["roc_auc"] if "roc_auc" in self._additive else None
+        self._is_built_in_auc = metric_named_auc in ("roc_auc", metrics.roc_auc)
 
     def compute(self, batches: Iterable[BatchOutput]) -> dict[str, Any]:
         """Return the metrics of all batches together."""
         if self._single_function is not None:
-            outputs = [copy_to_cpu(batch) for batch in batches]
-            if not outputs:
+            cpu_batches = [copy_to_cpu(batch) for batch in batches]
+            if not cpu_batches:
                 return {}
-            return _read_function_result(self._single_function(*join_batches(outputs)))
+            return _read_function_result(self._single_function(*join_batches(cpu_batches)))
 
-        outputs = []
+        cpu_batches = []
         sums = _RunningSums()
         for batch in batches:
             sums.add(self._of_batch(batch))
             if self._torchmetrics:
-                outputs.append(copy_to_cpu(batch))
+                cpu_batches.append(copy_to_cpu(batch))
         results: dict[str, Any] = sums.totals()
-        if outputs:
-            output, target = join_batches(outputs)
+        if cpu_batches:
+            output, target = join_batches(cpu_batches)
             for name, metric in self._torchmetrics.items():
                 results[name] = _compute_torchmetric(metric, output, target)
         return results

@@ -135,8 +135,8 @@ class RecordGradients(nn.Module):
         # Turn vmap on even if the trial below fails, because the first record must not decide how
         # the other records are treated.
         self._uses_vmap = True
-        first_record = np.array([0], np.int64)
-        trial = self._try_vmap(first_record, records=None)
+        first_index = np.array([0], np.int64)
+        trial = self._try_vmap(first_index)
         if trial is None:
             return 1
         gradient_values = sum(gradients.stored_values for gradients in trial.by_parameter.values())
@@ -174,7 +174,7 @@ class RecordGradients(nn.Module):
             parameter.grad = mean.reshape(parameter.shape).to(parameter)
 
     def _add_with_vmap(
-        self, sums: Sequence[Tensor], indices: NDArray[np.int64], records: Any
+        self, sums: Sequence[Tensor], indices: NDArray[np.int64], records: Any = None
     ) -> None:
         """Add the clipped gradients of a microbatch to ``sums``; load ``records`` if they are None.
 
@@ -191,18 +191,21 @@ class RecordGradients(nn.Module):
             # are then computed one by one.
             too_inexact = self._add_clipped(sums, indices, gradients.by_parameter)
             for batch_of_one in too_inexact.reshape(-1, 1):
-                self._add_without_vmap(sums, batch_of_one, record=None)
+                self._add_without_vmap(sums, batch_of_one)
         elif len(indices) > 1:
             # One record may have caused the failure, which must not affect the others.
             for batch_of_one in indices.reshape(-1, 1):
-                self._add_with_vmap(sums, batch_of_one, records=None)
+                self._add_with_vmap(sums, batch_of_one)
         else:
-            self._add_without_vmap(sums, indices, record=None)
+            self._add_without_vmap(sums, indices)
 
     def _add_without_vmap(
-        self, sums: Sequence[Tensor], index: NDArray[np.int64], record: Any
+        self, sums: Sequence[Tensor], index: NDArray[np.int64], record: Any = None
     ) -> None:
-        """Add the clipped gradient of one record, or skip the record if it raises an error."""
+        """Add the clipped gradient of one record, or skip the record if it raises an error.
+
+        ``index`` has the shape (1,). The record is loaded unless it is given.
+        """
         try:
             if record is None:
                 record = self._load(index)
@@ -212,10 +215,13 @@ class RecordGradients(nn.Module):
         else:
             self._add_clipped(sums, index, gradients)
 
-    def _try_vmap(self, indices: NDArray[np.int64], records: Any) -> _MicrobatchGradients | None:
+    def _try_vmap(
+        self, indices: NDArray[np.int64], records: Any = None
+    ) -> _MicrobatchGradients | None:
         """Return the gradients of a microbatch, or None if loading it or vmap fails.
 
-        If vmap refuses the model, the shapes of the records are noted, and not tried again.
+        The records are loaded unless they are given. If vmap refuses the model, their shapes are
+        noted, and not tried again.
         """
         shapes = None
         try:
@@ -248,10 +254,10 @@ class RecordGradients(nn.Module):
 
         # 2. Compute the factors that clip the gradients. If a record's terms are far larger than
         # their sum, its rounding errors could exceed what the noise allows for, so it gets the
-        # factor 0.
-        too_inexact = uncancelled_norms / self._max_cancellation > np.maximum(
-            norms, self._steps.clip
-        )
+        # factor 0. After clipping, its terms add up to uncancelled_norm / max(norm, clip) clipping
+        # norms, and `_max_cancellation` is the limit of that ratio.
+        norms_or_clip = np.maximum(norms, self._steps.clip)
+        too_inexact = uncancelled_norms / self._max_cancellation > norms_or_clip
         usable = ~too_inexact
         factors = np.zeros(len(indices))
         factors[usable] = self._steps.clip_factors(norms[usable], indices[usable])

@@ -236,7 +236,8 @@ class _RecordLoader(Dataset):  # type: ignore[type-arg]  # its items are batches
         to_yield, to_load = tee(microbatches)
         loaded: Iterable[Any]
         if workers and not self._in_memory:
-            # The items of this dataset are whole batches, so the loader must not collate them.
+            # This object is the dataset: `self[indices]` is a whole batch, which the loader must
+            # not collate.
             loaded = DataLoader(
                 self,
                 batch_size=None,

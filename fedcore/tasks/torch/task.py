@@ -376,8 +376,9 @@ class TorchTask:
         ``unbatchable`` names an option that rules out training in a batch, if there is one.
         """
         data = self._train_data.get()
+        # Report a size only if batches are sliced from tensors, without any code of the user.
         data_bytes = data.nbytes if self._can_slice_batches(data) else None
-        shared = None if self._share == "all" else self._sent_names()
+        names_if_partly_shared = None if self._share == "all" else self._sent_names()
         unbatchable = ""
         if self._keeps_optimizer:
             unbatchable = f"keep_optimizer_state={self._keeps_optimizer}"
@@ -395,7 +396,7 @@ class TorchTask:
             clip_norm=self._clip_norm,
             proximal_mu=self._proximal_mu,
             device=self._device,
-            shared=shared,
+            shared=names_if_partly_shared,
             personal=self._personal(),
             samples=len(data),
             data_bytes=data_bytes,
@@ -406,11 +407,12 @@ class TorchTask:
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
         """Train a module into which ``weights`` have been loaded, for one round."""
         # 1. Seed the generators again. Creating the module draws random numbers in the first round
-        # only, which must not affect training. If the worker has a secret seed,
-        # `restore_secret_seed` applies it. Private training has put its own secret into
-        # ``work.seed``.
-        has_secret_seed = work.private is None and restore_secret_seed()
-        if not has_secret_seed:
+        # only, which must not affect training. Use the worker's secret seed if it has one, except
+        # in private training, where ``work.seed`` is a secret already.
+        is_seeded = False
+        if work.private is None:
+            is_seeded = restore_secret_seed()
+        if not is_seeded:
             seed_generators(work.seed)
 
         # 2. Create the optimizer. It updates float32 copies of half-precision parameters.
