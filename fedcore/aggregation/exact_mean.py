@@ -316,13 +316,14 @@ class ExactMean:
         # A value that no worker changes must stay bit-identical, but the sums turn negative zero,
         # infinity and NaN into 0. So if the mean has zeros, restore these from the global model.
         if dtype.kind is DtypeKind.FLOAT and np.count_nonzero(out) < out.size:
-            base = self._base.copy_values(tensor, part.start, out.size)
+            base_bits = self._base.copy_values(tensor, part.start, out.size)
             negative_zero = dtype.sign  # only the sign bit is set
-            keeps_base = (out == 0) & (base == negative_zero)
-            # `constants` flags the values that were infinity or NaN in an update.
+            keeps_base = (out == 0) & (base_bits == negative_zero)
+            # `constants` flags the values that were infinity or NaN in an update. Validation
+            # accepts such a value only if it is unchanged from the global model.
             if part.sum.constants is not None:
                 keeps_base |= part.sum.constants.ravel()[: out.size]
-            np.copyto(out, base, where=keeps_base)
+            np.copyto(out, base_bits, where=keeps_base)
 
     def _pieces(self, last: Sequence[UpdateFile]) -> Iterator[MeanPiece]:
         """Add the updates in ``last``, and yield the mean, with double buffering.

@@ -145,7 +145,7 @@ class ExactSum:
         # 3. Add the wide blocks to the planes. Infinity and NaN are only marked, and count as 0.
         values = _blocks_of(raw, wide)
         _, high = exponents
-        has_constants = np.any(high[wide] == NO_EXPONENT)
+        has_constants = np.any(high[wide] == NO_EXPONENT)  # such a block has no upper bound
         if has_constants:
             values = self._extract_constants(values, wide)
         # A 64-bit integer is split into two float64 summands. Other dtypes give one.
@@ -513,19 +513,23 @@ def _leading_bits(digits: Integers) -> tuple[NDArray[np.uint64], NDArray[np.int6
         if not starts_here.any():
             continue
 
-        # 2. Join two digits, shift out their leading zeros, and fill up from the third digit.
+        # 2. Take 64 bits from the three leading digits, beginning at the first bit that is set.
         third, second, first = words[position - 2 : position + 1]
+        # The exponent that `frexp` returns for a positive integer is its number of bits.
         _, bit_length = np.frexp(first.astype(np.float64))
-        shift = (PLANE_BITS - bit_length).astype(np.uint64)
-        head = (((first << digit_bits) | second) << shift) | (third >> (digit_bits - shift))
+        leading_zeros = (PLANE_BITS - bit_length).astype(np.uint64)
+        two_digits = (first << digit_bits) | second
+        top_of_third = third >> (digit_bits - leading_zeros)
+        head = (two_digits << leading_zeros) | top_of_third
 
         # 3. Collect all bits below the head for the sticky bit.
-        dropped = (third << shift) & np.uint64(_DIGIT_MASK)
+        dropped = (third << leading_zeros) & np.uint64(_DIGIT_MASK)
         for lower_digit in words[_PADDING_DIGITS : position - 2]:
             dropped |= lower_digit
         np.copyto(heads, head | (dropped != 0), where=starts_here)
-        second_exponent = PLANE_BITS * (position - 1)
-        np.copyto(exponents, second_exponent - shift.astype(np.int64), where=starts_here)
+        # The head ends `leading_zeros` bits below the last bit of the digit `second`.
+        exponent = PLANE_BITS * (position - 1) - leading_zeros.astype(np.int64)
+        np.copyto(exponents, exponent, where=starts_here)
     return heads, exponents
 
 

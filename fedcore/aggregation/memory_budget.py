@@ -101,6 +101,7 @@ class MemoryBudget:
         # if every block needed as many planes as the widest block.
         low, high = round_range
         widest_bits = int((high - low).max(initial=0)) + _SAMPLE_COUNT_BITS
+        # One plane for all blocks takes as much memory as the accumulators.
         worst_case_bytes = ceil_div(widest_bits, PLANE_BITS) * self._accumulator_bytes
         if worst_case_bytes <= self._update_limit:
             return None

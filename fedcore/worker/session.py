@@ -198,6 +198,7 @@ class Session:
 
         wait = self._poll_seconds()
         began = time.monotonic()
+        # The coordinator gets `wait` as an argument, and the transport adds it to its timeout.
         order = self._call(
             TaskOrder, "fedcore.next_task", wait, wait_seconds=wait, interruptible=True
         )
@@ -474,26 +475,26 @@ class Session:
 
     def _call(
         self,
-        reply: type[Reply],
+        reply_type: type[Reply],
         method: str,
         *params: Any,
         wait_seconds: float = 0.0,
         interruptible: bool = False,
     ) -> Reply:
-        """Call a method within the session, with retries, and parse its result as a ``reply``."""
+        """Call a method within the session, with retries, and return its parsed result."""
         session = self.id
 
         def attempt() -> Reply:
             result = self._client.call(
                 method, (session, *params), wait_seconds=wait_seconds, interruptible=interruptible
             )
-            return _parse(reply, result)
+            return _parse(reply_type, result)
 
         try:
             answer = self._retry(method_label(method), attempt)
         except RpcFaultError as fault:
             if fault.code == FaultCode.UNKNOWN_SESSION:
-                raise self._lost(session) from fault
+                raise self._note_lost_session(session) from fault
             raise WorkerExitError(after_fault(fault)) from fault
         except HttpStatusError as error:
             raise self._error_for_status(error, session) from error
@@ -554,7 +555,7 @@ class Session:
     ) -> SessionLostError | WorkerExitError:
         """Return the exception that the worker raises for an HTTP error status."""
         if error.status == HTTPStatus.UNAUTHORIZED and session:
-            return self._lost(session)
+            return self._note_lost_session(session)
         if error.status in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}:
             return WorkerExitError(ExitStatus(ExitReason.UNAUTHORIZED, str(error)))
         message = (
@@ -563,7 +564,7 @@ class Session:
         )
         return WorkerExitError.invalid(message)
 
-    def _lost(self, session: str) -> SessionLostError:
+    def _note_lost_session(self, session: str) -> SessionLostError:
         self._observer.disconnected()
         return SessionLostError(session)
 

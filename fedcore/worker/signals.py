@@ -103,7 +103,7 @@ class SignalHandler:
             if deadline is not None and time.monotonic() >= deadline:
                 log_event("drain_overdue", after_s=self._drain_seconds)
                 self._on_overdue()
-                os._exit(0)
+                os._exit(0)  # the worker was asked to stop, so this is no failure
 
 
 class SignalPipes:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 FIRST_SECONDS = 86_400.0
 MIN_SECONDS = 60.0
 FACTOR = 10.0
-MAX_STEP_SECONDS = 0.5
+MAX_TICK_SECONDS = 0.5
 """The most that the clock advances between two checks of the watchdog. A longer gap means that the
 watchdog was suspended, and probably the worker too.
 """
@@ -150,7 +150,8 @@ class StallTimer:
         """
         shared = self._shared
         record = self._records.get(action, StallRecord())
-        self._save()  # the watchdog may have noted a kill
+        # The watchdog records a kill only in shared memory, so write the records to the file now.
+        self._save()
         began = shared.clock
         shared.progress_at = began
         shared.action = action.encode()
@@ -192,11 +193,11 @@ class StallTimer:
         Return a description of the stall if the limit is exceeded, else "".
         """
         shared = self._shared
-        shared.clock += min(seconds, MAX_STEP_SECONDS)
+        shared.clock += min(seconds, MAX_TICK_SECONDS)
         limit = shared.limit
-        # Allow one extra step, because the clock that the worker read may have been that far
+        # Allow one extra tick, because the clock that the worker read may have been that far
         # behind.
-        if not limit or shared.clock - shared.progress_at <= limit + MAX_STEP_SECONDS:
+        if not limit or shared.clock - shared.progress_at <= limit + MAX_TICK_SECONDS:
             return ""
         return f"its {shared.action.decode()} made no progress for {limit:.0f} s"
 

@@ -179,7 +179,7 @@ def train_briefly(
         round=1,
         base=Base(id="", version=0, href="", bytes=len(file.body)),
         work=WorkOrder(epochs=amount, deadline_seconds=0),
-        seed=task_seed(welcome.seed, 0, 1),
+        seed=task_seed(welcome.seed, index=0, round_number=1),
     )
     began = time.monotonic()
     report = runner.train(order, file, Activity(1), request)

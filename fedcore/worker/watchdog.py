@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.process.log import log_event
 from fedcore.client.exit_status import DRAIN_OVERDUE, write_termination
 from fedcore.worker.signals import EXIT_KILLED, STOP_SIGNALS, SignalPipes
-from fedcore.worker.stalls import MAX_STEP_SECONDS, StallTimer
+from fedcore.worker.stalls import MAX_TICK_SECONDS, StallTimer
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -97,6 +97,7 @@ class _Watchdog:
     def fork(self) -> int | None:
         """Fork a child. Return None in the parent, and the read end of the lifeline in the child.
 
+        The lifeline is a pipe that closes when the parent dies, which tells the child to exit.
         The child starts with `STOP_SIGNALS` blocked, until it installs its own handlers.
         """
         parent = os.getpid()
@@ -134,7 +135,7 @@ class _Watchdog:
         # The description of the child's stall; empty as long as it has not stalled.
         stall = ""
         while (code := self._reap()) is None:
-            stop_signals = pipes.wait(MAX_STEP_SECONDS / 2)
+            stop_signals = pipes.wait(MAX_TICK_SECONDS / 2)
             if pipes.parent_has_ended:
                 return self._kill_at_once()
             for number in stop_signals:

@@ -74,7 +74,7 @@ def run(command: Command, path: list[str], user_modules: set[str]) -> None:
         Names of the user's modules. If the server has imported one of these names, this fork turns
         into a new interpreter.
     """
-    # Undo what the fork has inherited from the server.
+    # Leave the server's process group, and replace its streams and its handling of signals.
     os.setpgid(0, 0)
     _redirect_streams(command)
     for number in SIGNALS.values():

@@ -124,10 +124,10 @@ def _quantize(delta: NDArray[np.float64], kind: Compression) -> bytes:
     # 2. Scale each block so that its largest magnitude becomes 127. A block of zeros stays 0.
     scales = (np.abs(blocks).max(axis=1) / _MAX_INT8).astype(np.float32)
     divisors = scales[:, None]
-    steps = np.divide(blocks, divisors, out=np.zeros_like(blocks), where=divisors != 0)
+    scaled = np.divide(blocks, divisors, out=np.zeros_like(blocks), where=divisors != 0)
     # 3. Round. A non-finite value is not lost here: it makes its scale non-finite, and with it the
     # unpacked weights, which the coordinator rejects.
-    rounded = np.nan_to_num(np.rint(steps)).clip(-_MAX_INT8, _MAX_INT8).astype(np.int8)
+    rounded = np.nan_to_num(np.rint(scaled)).clip(-_MAX_INT8, _MAX_INT8).astype(np.int8)
     return bytes(scales.tobytes() + rounded.reshape(-1)[: delta.size].tobytes())
 
 
@@ -352,7 +352,7 @@ class StepRounder:
 
 
 def apply_step(
-    before: Layout,
+    base_layout: Layout,
     base: memoryview,
     step: memoryview,
     kind: Compression,
@@ -360,8 +360,8 @@ def apply_step(
 ) -> bytearray:
     """Return the file of the next global model, given the previous file and the delta ``step``.
 
-    ``base`` is the previous file, and ``before`` its layout. The result is written to ``spare`` if
-    that has the right size.
+    ``base`` is the previous file, and ``base_layout`` its layout. The result is written to
+    ``spare`` if that has the right size.
 
     Raises
     ------
@@ -370,7 +370,7 @@ def apply_step(
     """
     header = bytes(step[: header_size(step)])
     layout = Layout.from_header(header)
-    has_same_tensors = _trained_tensors(layout) == _trained_tensors(before)
+    has_same_tensors = _trained_tensors(layout) == _trained_tensors(base_layout)
     if not has_same_tensors or step.nbytes != len(header) + packed_size(layout, kind):
         raise InvalidHeaderError("the delta does not fit the previous global model")
 
@@ -385,8 +385,8 @@ def apply_step(
         new = piece.view(layout, memoryview(file))
         if piece.packed:
             # The previous file may store its tensors in another order.
-            old_piece = piece.find_in(target=before, source=layout)
-            old = old_piece.view(before, base)
+            old_piece = piece.find_in(target=base_layout, source=layout)
+            old = old_piece.view(base_layout, base)
             with np.errstate(all="ignore"):
                 new[:] = _apply_delta(old, sent, piece, kind)
         else:

@@ -176,6 +176,7 @@ class Layout:
         all_names = [tensor.name for tensor in placed]
         header_order = tuple(dict.fromkeys(listed_names + all_names))  # without the repetitions
 
+        # The header's length is known only once it is encoded, so it is 0 at first.
         layout = Layout(tuple(placed), 0, end, self.roles, header_order, self.any_length)
         return replace(layout, header_bytes=len(layout.encode()))
 

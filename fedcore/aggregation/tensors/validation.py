@@ -99,7 +99,7 @@ class UpdateValidator:
             self._max_header_bytes = min(MAX_HEADER_BYTES, allowed_bytes)
         self._header = bytearray()
         self._header_bytes = PREFIX_BYTES
-        """Length of the header. Until its prefix has arrived, only that is counted."""
+        """Length of the header, or just of its prefix until the prefix has arrived."""
         self._received = 0
         self._layout: Layout | None = None
         self._dtypes: list[Dtype] = []
@@ -261,6 +261,7 @@ class UpdateValidator:
         # Reject values that have grown far beyond the global model's. The limit is never below
         # `MAX_GROWTH_BITS`, so comparing with that first usually saves computing the limit.
         elif high > MAX_GROWTH_BITS and high > self._exponent_limit():
+            # The largest value is at least ``2**(high - 1)``.
             power_of_ten = int((high - 1) * math.log10(2))
             problem = (
                 f"has a value above 1e{power_of_ten}, far from the global model; has training "
