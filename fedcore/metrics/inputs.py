@@ -74,7 +74,7 @@ def _flatten_predictions(truth: NDArray[Any], predicted: NDArray[Any]) -> NDArra
 
     # One prediction for each label.
     if scores.shape == label_shape:
-        has_several_columns = truth.ndim == 2 and len(label_shape) == 2
+        has_several_columns = truth.ndim == 2 and truth.shape[1] != 1
         if has_several_columns and scores.dtype.kind == "f":
             raise MetricInputError(
                 f"targets of shape {label_shape} are one-hot or multilabel; pass class labels, or "

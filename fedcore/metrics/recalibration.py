@@ -91,6 +91,8 @@ def recalibrate(sums: NDArray[np.float64], *, estimate_slope: bool) -> Recalibra
 
     def fit_two_points(upper_share: NDArray[np.float64]) -> Recalibration:
         """Fit to two points per bin with its mean and variance; the upper one has this share."""
+        # With the share p, the points lie sqrt(p / (1 - p)) standard deviations below the mean,
+        # and sqrt((1 - p) / p) above it.
         skew = np.sqrt(upper_share / (1 - upper_share))
         logits = np.append(means - spreads * skew, means + spreads / skew)
         weights = np.append(counts * (1 - upper_share), counts * upper_share)
@@ -132,6 +134,7 @@ def _fit(
     observed = label_sums[:parameters]
 
     def log_likelihood(coefficients: NDArray[np.float64]) -> float:
+        # The sum of label * predictor - ln(1 + exp(predictor)) over the samples, up to a constant.
         predictors = design @ coefficients + offset
         return float(observed @ coefficients - weights @ np.logaddexp(0, predictors))
 
@@ -145,7 +148,8 @@ def _fit(
         gradient = observed - design.T @ (weights * risks)
         step = covariance @ gradient
 
-        # 2. Stop if it is tiny. The coefficient that was asked for is the last one.
+        # 2. Stop if the step is tiny, unless all risks are near 0 or 1, where the fit diverges.
+        # The coefficient that was asked for is the last one.
         if np.abs(step).max() < _CONVERGED_STEP and variances.sum() > _MIN_INFORMATION:
             return Recalibration(float(coefficients[-1] + step[-1]), math.sqrt(covariance[-1, -1]))
 

@@ -197,19 +197,21 @@ def _deltas(
     """
     from scipy.special import ndtr
 
-    # 1. Collect terms, so that the integrand is ``plus * N(1) - minus * N(0)`` or its mirror image.
+    # 1. Collect terms, so that the integrand is ``plus * N(1) - minus * N(0)``. If a unit is added,
+    # N(0) and N(1) change places, which by symmetry gives the same integral.
     exp_epsilons = np.exp(epsilons)
     if rate == 1:
         plus = np.ones_like(exp_epsilons)
         minus = exp_epsilons
     elif remove:
         plus = np.full_like(exp_epsilons, rate)
-        minus = np.expm1(epsilons) + rate
+        minus = np.expm1(epsilons) + rate  # exp(epsilon) - (1 - rate)
     else:
-        plus = -np.expm1(epsilons + math.log1p(-rate))
+        plus = -np.expm1(epsilons + math.log1p(-rate))  # 1 - (1 - rate) * exp(epsilon)
         minus = rate * exp_epsilons
 
-    # 2. The integrand is positive on one side of a cutoff, so the integral consists of two tails.
+    # 2. The integrand is positive for outputs above 0.5 - noise * cutoff, so the integral consists
+    # of the tails of N(1) and N(0) from there. `ndtr` is the standard normal distribution function.
     with np.errstate(divide="ignore", invalid="ignore"):
         cutoff = noise * np.log(plus / minus)
     deltas = plus * ndtr(cutoff + 0.5 / noise) - minus * ndtr(cutoff - 0.5 / noise)

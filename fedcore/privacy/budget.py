@@ -179,7 +179,7 @@ class PrivacyBudget:
             steps=steps,
         )
         with open_ledger(self._path) as ledger:
-            if not self._approve_charge(ledger.charges, entry):
+            if not self._count_if_affordable(ledger.charges, entry):
                 return None
             ledger.charge(entry)
         return PrivateSteps(
@@ -236,7 +236,7 @@ class PrivacyBudget:
                 model=model,
                 metrics=metrics,
             )
-            if not self._approve_charge(ledger.charges, entry):
+            if not self._count_if_affordable(ledger.charges, entry):
                 return {}
             ledger.charge(entry)
         self._warn_of_missing(values, metrics)
@@ -275,7 +275,7 @@ class PrivacyBudget:
             **more,
         )
 
-    def _approve_charge(self, charges: list[Charge], entry: Charge) -> bool:
+    def _count_if_affordable(self, charges: list[Charge], entry: Charge) -> bool:
         """Return whether one more charge fits into the job's budget and the ceiling.
 
         If so, count it in `epsilon`. The caller has to write it to the ledger.

@@ -190,9 +190,10 @@ def _try_candidates(candidates: int, scale: float, source: RandomBytes) -> NDArr
     u_bits = words[0] & (2**53 - 1)
     v_bits = words[1] >> 11
     u = np.maximum(u_bits * 2.0**-53, 2.0**-53)
-    z = v_bits * (_MAX_V * 2.0**-52) / u
+    z = v_bits * (_MAX_V * 2.0**-52) / u  # v / u, since v_bits runs from -2^52 to 2^52
 
-    # 2. In floating point, test whether z^2 <= -4 ln u, and round.
+    # 2. In floating point, test whether z^2 <= -4 ln u, and round. The z that pass this test are
+    # standard normal (the ratio of uniforms of Kinderman and Monahan).
     excess = z * z + 4 * np.log(u)
     accepted = excess < 0
     scaled = z * scale

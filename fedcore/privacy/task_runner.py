@@ -135,7 +135,8 @@ class PrivateTaskRunner(TaskRunner):
         if trained is None:  # the task has declined
             return report
 
-        # A task that has not drawn any noise may only return the model as it was.
+        # A task that has not drawn any noise may only return the model as it was. Superseded work
+        # is exempt, because its update is never sent.
         with self._user_code("training"):
             lacks_noise = not steps.released and not activity.superseded.is_set()
             if lacks_noise and xxh3_128_digest(file.body) != digest_before:

@@ -66,7 +66,7 @@ class _ServerAppStrategy(Strategy):
             run_config = project.run_config(context.task_parameters)
             self.run = ServerRun(project, run_config, context.clients, initial)
             self.run.server_evaluations.update(evaluations)
-            settings = self.run.begin()
+            settings = self.run.begin()  # the app runs until it starts its strategy
             summary = settings.summarize(context.clients, needs_each_reply=self.needs_each_reply)
             # The job recorded a summary of the settings when it was created from the app.
             if summary != context.parameters.get("settings"):
@@ -74,7 +74,7 @@ class _ServerAppStrategy(Strategy):
                     "the job does not match the ServerApp's strategy, rounds or samples; create "
                     "it from the app again"
                 )
-            return self._advance(None)
+            return self._advance(replies=None)  # there is no exchange to answer yet
 
     def _advance(self, replies: list[Message] | None) -> Exchange | Finished:
         """Continue the app with the replies to its open exchange, if any; report its metrics."""
@@ -299,11 +299,13 @@ class AnyStrategy(_ServerAppStrategy):
 
     def request(self, state: Any, round: int) -> Request:  # noqa: A002, ARG002 - the signature of the method
         """Send the app's messages. Arrays that several of them have are sent once."""
-        self._adopt_run_or_fail(state)
+        self._find_running_app_or_fail(state)
         exchange = self._exchange
+        # The first arrays of the first message count as the global model, which all nodes download.
+        # The packer refers to them instead of sending them again.
         record = _model_arrays(exchange)
         model = to_weights(record)
-        # A global model must be finite. Other arrays travel as blobs, like the rest of a message.
+        # A global model must be finite. If these arrays are not, they travel as blobs instead.
         if not all(np.isfinite(array).all() for array in model.values()):
             record = ArrayRecord()
             model = {}
@@ -325,11 +327,11 @@ class AnyStrategy(_ServerAppStrategy):
 
     def update(self, state: Any, replies: Replies) -> Any:
         """Give the app each reply, in the order of the nodes."""
-        self._adopt_run_or_fail(state)
+        self._find_running_app_or_fail(state)
         event = self._advance(self._unpack(replies))
         return self._state(event)
 
-    def _adopt_run_or_fail(self, state: Any) -> None:
+    def _find_running_app_or_fail(self, state: Any) -> None:
         if not self._adopt_current_run(state["exchanges"]):
             raise FlowerAppError(
                 "a Flower strategy other than stock FedAvg cannot resume after a restart; start a "
@@ -352,7 +354,9 @@ class AnyStrategy(_ServerAppStrategy):
                 else:
                     body = Error(answer["code"], answer["reason"])
                 unpacked.append(Message(body, reply_to=message))
-        if rest.size:  # so that no node can answer for the next one
+        # Bytes are left over if a node has appended a second reply, to pass it off as that of the
+        # next node.
+        if rest.size:
             raise FlowerAppError("the reply of a node is malformed")
         return unpacked
 

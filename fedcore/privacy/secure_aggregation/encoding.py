@@ -318,6 +318,8 @@ def _exact_words(dtype: Dtype, raw: Raw, weight: int, digits: int) -> Words:
     # lie beyond the element, and is then 0. `words` has a spare last column to receive it.
     first_digit = (shift // DIGIT_BITS).astype(np.intp)
     bit_shift = shift & (DIGIT_BITS - 1)
+    # The low `DIGIT_BITS` bits of piece k are digit k of ``magnitude << bit_shift``. That may
+    # exceed 64 bits, so each piece is shifted out of `magnitude` directly.
     pieces = (
         magnitude << bit_shift,
         magnitude >> (DIGIT_BITS - bit_shift),

@@ -165,9 +165,9 @@ class MaskedExchange(WorkerExchange):
                 if self._state.is_overdue(now):
                     # This restarts the round's deadline.
                     self._state.timer_started_at = now
-            case SumProgress.CANNOT_BE_OPENED:
+            case SumProgress.CANNOT_BE_UNMASKED:
                 self._fail(current)
-            case SumProgress.IS_OPEN:
+            case SumProgress.CAN_BE_UNMASKED:
                 return Conclusion(self._outcome, self.sum)
         return None
 
@@ -332,7 +332,8 @@ def _as_evaluations(
             if value is not None:
                 evaluation.metrics[name] = value
             statistics = dict(evaluation.statistics or {})
-            statistics[name] = statistic.to_text() if position == 0 else f"{statistic.shape}/"
+            empty_text = f"{statistic.shape}/"  # the kind and the classes, without any entries
+            statistics[name] = statistic.to_text() if position == 0 else empty_text
             evaluations[index] = evaluation._replace(statistics=statistics)
 
     # 3. A failure stays with its worker.

@@ -443,12 +443,13 @@ def _to_sum_state(dtype: Dtype, words: Words) -> SumState:
     # elements count in the dtype's lowest bit, which lies `shift` bits above the unit of a plane.
     used = np.flatnonzero(digits.any(axis=0))
     first_plane, shift = divmod(lowest_bit(dtype), DIGIT_BITS)
+    plane_digits = (digits[:, used] << shift).T  # of shape (planes, values of the wide blocks)
     return SumState(
         integers,
         units,
         planes=np.repeat(used + first_plane, wide.size),
         blocks=np.tile(wide, used.size),
-        digits=(digits[:, used] << shift).T.reshape(-1, BLOCK_VALUES),
+        digits=plane_digits.reshape(-1, BLOCK_VALUES),
         constants=non_finite_indices,
     )
 
@@ -464,6 +465,7 @@ def _narrow(
     """
     value_count, digit_count = words.shape
     blocks = count_blocks(value_count)
+    # For float64, a `SumState` has no rows in `integers`, and holds everything in planes.
     integer_blocks = 0 if dtype.code == "F64" else blocks
     integers = np.zeros((integer_blocks, BLOCK_VALUES), np.int64)
     shifts = np.zeros(blocks, np.int64)

@@ -674,7 +674,8 @@ class Member:
     def _receive(self, member: KeyOffer, encrypted_shares: Mapping[int, str]) -> _Received | None:
         """Decrypt what a member has sent.
 
-        Return None if that fails, or if its exponents are not those that it committed to.
+        Return None if that fails, or if its exponents are not those that it committed to. There is
+        one exponent for each scaled tensor: the order of magnitude of its largest weighted delta.
         """
         key = self._share_key(member, sender=member.index, receiver=self._index)
         try:
@@ -694,6 +695,7 @@ class Member:
         commitment = member.scales  # the hash of its salt and exponents
         if hashlib.sha256(content[salt_start:]).hexdigest() != commitment:
             return None
+        # `NO_CHANGE`, the lowest exponent, stands for a tensor whose deltas are all zero.
         if not all(NO_CHANGE <= exponent <= MAX_EXPONENT for exponent in exponents):
             return None
         return _Received(content[:KEY_BYTES], content[KEY_BYTES:salt_start], exponents)

@@ -342,7 +342,9 @@ class SecureRounds(RoundProtocol):
         held.round.forget_times()
         held.sum.held = True  # it is on disk, so members may sign it
         state.round = held.round
-        state.exchange = MaskedExchange(state, held.sum, {}, held.outcome, self._rollbacks)
+        state.exchange = MaskedExchange(
+            state, held.sum, offers={}, outcome=held.outcome, rollbacks=self._rollbacks
+        )
         state.enter(Stage.SUMMING, now)
 
         updates = [

@@ -74,9 +74,9 @@ class SumProgress(Enum):
     """The remaining members must start over."""
     IS_COMPLETE = auto()
     """All updates that count are in the sum, which has to be made durable."""
-    IS_OPEN = auto()
+    CAN_BE_UNMASKED = auto()
     """Enough members have revealed their shares to unmask it."""
-    CANNOT_BE_OPENED = auto()
+    CANNOT_BE_UNMASKED = auto()
     """Too many members have lost their keys."""
 
 
@@ -549,8 +549,8 @@ class SecureSum:
             has_closed_group = len(self.opened) < len(self.parts)
             if has_closed_group and self.missing and in_time:
                 return SumProgress.WAITS
-            return SumProgress.IS_OPEN
+            return SumProgress.CAN_BE_UNMASKED
         # Absent members count, because they may return with their keys.
         if self._can_open(self.members - set(self.unable)):
             return SumProgress.WAITS
-        return SumProgress.CANNOT_BE_OPENED
+        return SumProgress.CANNOT_BE_UNMASKED

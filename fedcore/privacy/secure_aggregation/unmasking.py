@@ -85,7 +85,8 @@ def _recover(
     # A share may be wrong. If there are spare ones, rotating the list leaves out each in turn.
     for first in range(len(shares)):
         rotated = shares[first:] + shares[:first]
-        secret = Secret.from_number(combine(dict(rotated[: cohort.threshold])))
+        chosen_shares = dict(rotated[: cohort.threshold])
+        secret = Secret.from_number(combine(chosen_shares))
         if secret.public == public_key:
             return secret
     raise UnmaskingError(f"{failure}: a share is wrong")
