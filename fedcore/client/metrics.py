@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
+from fedcore._util.process.notes import leave_note
 from fedcore.metrics.gain_interval import keep_evaluation
 from fedcore.metrics.pooling import LOSS, ClientMetrics
 from fedcore.metrics.registry import KINDS
@@ -125,3 +126,4 @@ def _is_name(name: str) -> bool:
 
 def _warn(name: str, why: str) -> None:
     log_event("metric_dropped", at="warning", name=name[:_MAX_NAME_CHARS], why=why)
+    leave_note("metric_dropped", name[:_MAX_NAME_CHARS])

@@ -13,6 +13,7 @@ import numpy as np
 
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.log import log_event, log_failure
+from fedcore._util.process.notes import leave_note
 from fedcore.aggregation.tensors.errors import WeightsMismatchError
 from fedcore.aggregation.tensors.request import RequestFile, model_file, model_tensors
 from fedcore.aggregation.tensors.weights_file import WeightsFile
@@ -187,7 +188,7 @@ class TaskRunner:
             is_baseline=is_baseline,
             state_dir=state_dir,
             dataset=options.dataset,
-            log=lambda line: log_event("task", message=line),
+            log=log_task_line,
             private=private,
         )
 
@@ -597,3 +598,12 @@ def _make_callbacks(
         report_progress()
 
     return superseded, report
+
+
+def log_task_line(line: str) -> None:
+    """Write a line for `fedcore.tasks.Context.log`, and leave a note if it is a warning."""
+    log_event("task", message=line)
+    # A task marks a warning with this prefix. It may pass any object that can be printed.
+    text = str(line)
+    if text.startswith("warning: "):
+        leave_note("task_warning", text.removeprefix("warning: "))

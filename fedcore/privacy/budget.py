@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
+from fedcore._util.process.notes import leave_note
 from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_epsilon
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
@@ -263,6 +264,7 @@ class PrivacyBudget:
             else:
                 why = "too few validation records have it for this much noise"
             log_event("metric_dropped", at="warning", name=name, message=why)
+            leave_note("metric_dropped", name)
 
     def _make_charge(self, round_number: int, **more: Any) -> Charge:
         return Charge(

@@ -7,7 +7,7 @@
 - `summary`: summary.json
 - `csv_tables`, `csv_files`: the rows of rounds.csv and updates.csv, and their files
 - `model_files`: model.safetensors and best.safetensors
-- `worker_logs`: what only the logs of local workers record
+- `worker_notes`: the warnings and errors of local workers, which are not events
 - `object_storage`: a run in a bucket
 - `trackers`: send each round's metrics to services such as TensorBoard
 

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.process.launcher import importing, limit_threads
 from fedcore._util.process.log import log_event
+from fedcore._util.process.notes import leave_note
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import DRAIN_OVERDUE, write_termination
+from fedcore.client.exit_status import DRAIN_OVERDUE, ExitReason, write_termination
 from fedcore.client.transport.observer import Observer
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
@@ -100,4 +101,8 @@ def _end(options: WorkerOptions, status: ExitStatus) -> int:
         exit_code=status.exit_code,
         message=status.message_with_detail or None,
     )
+    if status.reason in {ExitReason.CRASHED, ExitReason.INVALID}:
+        leave_note("failed", status.message_with_detail)
+    else:
+        leave_note("ended")
     return status.exit_code

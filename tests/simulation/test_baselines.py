@@ -152,7 +152,9 @@ def personal_task(context):
     )
 
 
-def test_an_evaluator_warns_that_its_personal_layers_are_untrained(tmp_path, capsys):
+def test_an_evaluator_warns_that_its_personal_layers_are_untrained(tmp_path, capsys, monkeypatch):
+    notes = tmp_path / "worker-2.notes"
+    monkeypatch.setenv("FEDCORE_NOTES_FILE", str(notes))
     options = {
         "task.entrypoint": f"{__name__}:personal_task",
         "workers.evaluators": 1,
@@ -165,7 +167,7 @@ def test_an_evaluator_warns_that_its_personal_layers_are_untrained(tmp_path, cap
     ]
     assert "3.weight" in record
     (tmp_path / "run/logs").mkdir(exist_ok=True)
-    (tmp_path / "run/logs/worker-2.log").write_text(record)
+    notes.rename(tmp_path / "run/logs" / notes.name)
     assert "Warning worker-2 evaluated with untrained personal layers" in "".join(
         final_lines(RunSummary.from_json(summary), [])
     )

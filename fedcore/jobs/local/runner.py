@@ -18,6 +18,7 @@ from random import Random
 from typing import TYPE_CHECKING, Protocol, assert_never
 
 from fedcore._util.files.project import project_digest
+from fedcore._util.process.notes import NOTES_VARIABLE
 from fedcore._util.process.ports import LOOPBACK
 from fedcore.jobs.local.credentials import RunCredentials
 from fedcore.protocol.events import (
@@ -41,6 +42,7 @@ from fedcore.runs.event_reader import read_events
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.model_files import publish_best_version, publish_newest_version
 from fedcore.runs.summary import end_event, summarize
+from fedcore.runs.worker_notes import NOTES_SUFFIX
 from fedcore.spec import local_tls
 from fedcore.supervision.fault_injection import COORDINATOR, Faults
 from fedcore.supervision.monitor import ProcessMonitor
@@ -320,6 +322,7 @@ class _Runner:
         else:
             arguments = self._plan.worker_arguments(start.name, start.attempt)
             own["FEDCORE_DRAIN_SECONDS"] = str(_DRAIN_SECONDS)
+            own[NOTES_VARIABLE] = str((directory.logs / f"{start.name}{NOTES_SUFFIX}").absolute())
             if start.name in self._slow:
                 own["FEDCORE_SLOW"] = str(self._slow[start.name])
         log, termination = (

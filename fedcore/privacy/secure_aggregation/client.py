@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.files.slots import TwoSlotFile
 from fedcore._util.process.log import log_event
+from fedcore._util.process.notes import leave_note
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import PublicCause, needs_rollback, rollback_approval
 from fedcore.client.lifecycle import Contribution
@@ -437,6 +438,7 @@ def _name_metrics(
     problem = find_problem(report)
     if problem:
         log_event("metric_dropped", at="warning", name="all", why=problem)
+        leave_note("metric_dropped", "all")
         report = UpdateReport(
             base=report.base, samples=report.samples, train_loss=report.train_loss
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -30,8 +29,8 @@ from fedcore.reporting.validation_table import validation_table
 from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.explanations import ENDS, Sentences, reasoned
 from fedcore.reporting.views.terminal import align
-from fedcore.runs import worker_logs
 from fedcore.runs.event_reader import read_events
+from fedcore.runs.worker_notes import find_fatal_error, find_notes
 from fedcore.spec.main_metric import leading_metric, main_first
 
 if TYPE_CHECKING:
@@ -256,23 +255,24 @@ def _intervals(summary: RunSummary) -> list[str]:
 def _worker_warnings(logs: Path) -> list[str]:
     """Warn of dropped metrics and untrained layers, and repeat the first warnings of tasks."""
     warnings = []
-    dropped = worker_logs.find_dropped_metrics(logs)
+    dropped = find_notes(logs, "metric_dropped")
     if dropped:
-        names = {printable(name) for name in chain.from_iterable(dropped.values())}
+        workers = list(dict.fromkeys(note.worker for note in dropped))
+        names = {printable(note.text) for note in dropped}
         warnings.append(
-            f"{first_names(list(dropped), _FEW)} left out metrics at least once: "
+            f"{first_names(workers, _FEW)} left out metrics at least once: "
             f"{first_names(sorted(names), _FEW)}. The metric_dropped records in {short(logs)}/ "
             "say why"
         )
 
-    untrained = worker_logs.find_untrained_evaluators(logs)
+    untrained = [note.worker for note in find_notes(logs, "personal_untrained")]
     if untrained:
         warnings.append(
             f"{first_names(untrained, _FEW)} evaluated with untrained personal layers, so the "
             "test metrics are misleading"
         )
 
-    task_warnings = worker_logs.find_task_warnings(logs)
+    task_warnings = find_notes(logs, "task_warning")
     warnings += [f"{worker}: {printable(text)}" for worker, text in task_warnings[:_SEVERAL]]
     if len(task_warnings) > _SEVERAL:
         warnings.append(f"{len(task_warnings) - _SEVERAL} more are in {short(logs)}/")
@@ -281,7 +281,7 @@ def _worker_warnings(logs: Path) -> list[str]:
 
 def _task_error(logs: Path) -> list[str]:
     """Return the error that ended a worker, in full but on one line."""
-    error = worker_logs.find_fatal_error(logs)
+    error = find_fatal_error(logs)
     if error is None:
         return []
     return [f"  Error   {error.worker}: {' '.join(error.text.split())}"]

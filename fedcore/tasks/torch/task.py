@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.utils.data import ConcatDataset, DataLoader
 
 from fedcore._util.process.log import log_event
+from fedcore._util.process.notes import leave_note
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.context import Context, current_context
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError
@@ -552,6 +553,7 @@ class TorchTask:
             log_event(
                 "personal_untrained", at="warning", tensors=list_names(names), missing=str(exported)
             )
+            leave_note("personal_untrained")
         self._initial_personal = from_state(module, names)
 
     def _unused_module(self) -> nn.Module:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from fedcore._util.process.log import log_event
+from fedcore._util.process.notes import NOTES_VARIABLE, leave_note
+from fedcore.client.metrics import read_evaluation
+from fedcore.client.task_runner import log_task_line
 from fedcore.reporting.views.final_message import final_lines
 from fedcore.runs.summary import RunSummary
+from fedcore.tasks import Evaluated
 from tests.reporting.test_results_by_site import result
 
 SUMMARY = {
@@ -69,27 +72,21 @@ def test_a_run_that_failed(tmp_path):
     assert lines[3] == f"  Logs    {tmp_path}/logs/"
 
 
-@pytest.mark.parametrize(
-    "at_exit", ["", "tracker: run closed\n" * 1000], ids=["silent", "output at exit"]
-)
-@pytest.mark.parametrize("log_format", ["text", "json"])
-def test_a_run_that_failed_by_an_error_in_the_task(
-    tmp_path, monkeypatch, capsys, log_format, at_exit
-):
-    monkeypatch.setenv("FEDCORE_LOG_FORMAT", log_format)
-    log_event(
-        "worker_ended",
-        reason="crashed",
-        exit_code=1,
-        message="training failed: KeyError at task.py:3: '\"a\\b\"'\n" + "x" * 600,
-    )
+@pytest.fixture
+def act_as(tmp_path, monkeypatch):
+    """Return a function that makes this process leave its notes as a worker of the run."""
     (tmp_path / "logs").mkdir()
-    (tmp_path / "logs" / "worker-0.log").write_text(
-        '12:00:00 worker_ended reason=stopped exit_code=0 message="the job has ended"\n'
-    )
-    (tmp_path / "logs" / "worker-1.log").write_text(
-        "Traceback\n" + capsys.readouterr().err + at_exit
-    )
+    return lambda worker: monkeypatch.setenv(NOTES_VARIABLE, f"{tmp_path}/logs/{worker}.notes")
+
+
+def test_a_run_that_failed_by_an_error_in_the_task(tmp_path, act_as):
+    act_as("worker-0")
+    leave_note("failed", "an earlier attempt")
+    leave_note("ended")
+    act_as("worker-1")
+    leave_note("failed", "training failed: KeyError at task.py:3: '\"a\\b\"'\n" + "x" * 600)
+    with (tmp_path / "logs/worker-1.notes").open("a") as notes:
+        notes.write('{"kind": "en')  # the next attempt was killed
     failed = {
         "phase": "Failed",
         "reason": "TaskFailed",
@@ -137,25 +134,19 @@ def test_the_main_metric_is_first_with_its_best_round_and_each_metric_has_its_so
     ]
 
 
-@pytest.mark.parametrize("log_format", ["text", "json"])
-def test_a_metric_that_a_worker_left_out_is_named(tmp_path, monkeypatch, capsys, log_format):
-    monkeypatch.setenv("FEDCORE_LOG_FORMAT", log_format)
-    for name in ("auc", "my score", "auc"):
-        log_event("metric_dropped", at="warning", name=name, value=None)
-    (tmp_path / "logs").mkdir()
-    (tmp_path / "logs" / "worker-1.log").write_text(capsys.readouterr().err)
+def test_a_metric_that_a_worker_left_out_is_named(tmp_path, act_as):
+    act_as("worker-1")
+    read_evaluation(Evaluated(1, {"auc": None, "my score": None}))
+    read_evaluation(Evaluated(1, {"auc": None}))
     assert message_of({**SUMMARY, "run_dir": str(tmp_path)}, [])[1].startswith(
         "  Warning worker-1 left out metrics at least once: auc, my score."
     )
 
 
-@pytest.mark.parametrize("log_format", ["text", "json"])
-def test_the_warnings_of_a_task_are_shown_once(tmp_path, monkeypatch, capsys, log_format):
-    monkeypatch.setenv("FEDCORE_LOG_FORMAT", log_format)
+def test_the_warnings_of_a_task_are_shown_once(tmp_path, act_as):
+    act_as("worker-1")
     for line in ('warning: "age" is empty', "loaded 9 rows", 'warning: "age" is empty'):
-        log_event("task", message=line)
-    (tmp_path / "logs").mkdir()
-    (tmp_path / "logs" / "worker-1.log").write_text(capsys.readouterr().err)
+        log_task_line(line)
     lines = message_of({**SUMMARY, "run_dir": str(tmp_path)}, [])
     assert [line for line in lines if "Warning" in line] == ['  Warning worker-1: "age" is empty']
 
@@ -178,11 +169,9 @@ def test_personal_layers_fit_only_the_last_model(tmp_path, best_round, warns):
     )
 
 
-def test_an_interrupted_run_shows_why_a_worker_kept_crashing(tmp_path):
-    (tmp_path / "logs").mkdir()
-    (tmp_path / "logs/worker-0.log").write_text(
-        '12:00:00 worker_ended reason=crashed exit_code=1 message="no file a.csv"\n'
-    )
+def test_an_interrupted_run_shows_why_a_worker_kept_crashing(tmp_path, act_as):
+    act_as("worker-0")
+    leave_note("failed", "no file a.csv")
     lines = message_of(
         {**SUMMARY, "phase": "Interrupted", "reason": "Interrupted", "run_dir": str(tmp_path)}, []
     )
