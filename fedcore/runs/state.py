@@ -147,7 +147,7 @@ class RunState:
     traffic: Traffic = field(default_factory=Traffic)
     _stopped_workers: set[str] = field(default_factory=set)
     """Workers that have not registered again since the last continuation."""
-    _returned_workers: int = 0
+    _continued_worker_starts: int = 0
     _is_coordinator_stopped: bool = False
     _skipped_seconds: float = 0.0
     _active_seconds: float = 0.0
@@ -190,7 +190,7 @@ class RunState:
         """Number of worker starts that continued the run, even if they never registered."""
         replicas = 0 if self.size is None else self.size.workers
         declared = {worker_name(index) for index in range(replicas)}
-        return self._returned_workers + len(self._stopped_workers & declared)
+        return self._continued_worker_starts + len(self._stopped_workers & declared)
 
     @property
     def without_results(self) -> set[str]:
@@ -339,7 +339,7 @@ class RunState:
             if event.worker in self._stopped_workers:
                 # This is the worker's first start since the continuation. Its attempt number is
                 # ignored, because on a cluster, a continuation skips some numbers.
-                self._returned_workers += 1
+                self._continued_worker_starts += 1
                 self._stopped_workers.remove(event.worker)
             else:
                 previous_attempt = self.attempts.get(event.worker, 1)
@@ -420,7 +420,8 @@ class RunState:
         if len(self.with_quorum) < event.round:
             # The log lacks earlier rounds, because files were lost or restored. Assume that those
             # rounds had their quorum.
-            self.with_quorum = dict.fromkeys(range(1, event.round), True) | self.with_quorum
+            assumed = dict.fromkeys(range(1, event.round), True)
+            self.with_quorum = assumed | self.with_quorum
         self.contributors |= self._accepted_workers
         if self.evaluated is not None and self.evaluated.final:
             # A round after a final evaluation means that the run was continued. That evaluation is

@@ -411,6 +411,7 @@ def _add_sites(summary: RunSummary, state: RunState) -> None:
     undelivered = [site for site in away_at_end or () if site not in state.delivered]
     if undelivered:
         summary.sites_undelivered = undelivered
+    # Other sites may have taken part, and still be owed the results.
     without_results = state.without_results - set(undelivered)
     if without_results and summary.phase == Phase.SUCCEEDED:
         summary.sites_without_results = sorted(without_results)

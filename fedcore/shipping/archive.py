@@ -120,9 +120,9 @@ def pack(folder: Path, files: Iterable[Path]) -> ProjectArchive:
     executable = {name for name in contents if paths[name].stat().st_mode & stat.S_IXUSR}
     data = pack_files(contents, executable)
     if len(data) > MAX_BYTES:
-        packed_sizes = {name: sizes[name] for name in contents}
+        included_sizes = {name: sizes[name] for name in contents}
         raise _project_too_large(
-            f"{folder} has {len(data):,} bytes after compression", packed_sizes
+            f"{folder} has {len(data):,} bytes after compression", included_sizes
         )
     read_archive(data)  # tell the author now what a pod or a site would refuse
     return ProjectArchive(data, tuple(contents), tuple(secrets))

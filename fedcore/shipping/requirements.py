@@ -81,7 +81,7 @@ def _project_dependencies(path: Path) -> Iterator[tuple[Path, str]]:
             yield path, str(line)
         return
 
-    # Dependencies that only a build tool can read must not pass for none.
+    # Refuse dependencies that only a build tool can read, or the project would seem to have none.
     is_dynamic = "dependencies" in project.get("dynamic", ())
     if is_dynamic or "dependencies" in settings.get("tool", {}).get("poetry", {}):
         raise ProjectError(

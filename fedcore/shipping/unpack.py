@@ -86,6 +86,7 @@ def start(
     else:
         os.chdir(project)
         os.environ["FEDCORE_JOB_DIR"] = str(project)
+    # -P keeps the working directory off `sys.path`, so no file in it can shadow a module.
     os.execv(python, [str(python), "-P", "-m", "fedcore.cli.main", *command])  # noqa: S606 - our own interpreter
 
 

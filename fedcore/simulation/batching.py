@@ -84,7 +84,7 @@ class Batching:
             weights, extra = request.arguments()
             if extra or request.call.method != "train":
                 reason = "the strategy sends extra arrays, or calls a method other than train()"
-                self._report_unbatched(reason, None)
+                self._report_unbatched(reason, error=None)
                 yield from clients
                 return
         # Taking a client from the iterator creates it, and creating the first client calls `check`,

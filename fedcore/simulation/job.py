@@ -22,7 +22,8 @@ _MOVED_FIELDS = {
 def simulate(draft: Draft, processes: int) -> None:
     """Rewrite a draft so that its workers become clients of up to ``processes`` worker processes.
 
-    The draft is not validated yet, so any value may have the wrong type. Its errors are preserved.
+    The draft is not validated yet, so any value may have the wrong type. Such a value is left
+    for the validation to report.
 
     Deadlines and policies for slow workers are dropped, because a process's speed depends on its
     number of clients, and all clients are needed.
@@ -44,7 +45,7 @@ def simulate(draft: Draft, processes: int) -> None:
     # and keeps its clients.
     simulation = spec.get("simulation", {})
     if isinstance(simulation, dict) and simulation.keys() <= {"batched"}:
-        _turn_workers_into_clients(draft, evaluators)
+        _turn_workers_into_clients(draft, evaluators)  # sets spec["simulation"]
 
     trainers = _limit_processes(processes, spec["simulation"])
     spec["workers"] = {**workers, "replicas": trainers + evaluators, "sites": []}

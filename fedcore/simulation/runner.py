@@ -174,7 +174,8 @@ class SimulatedClients:
         self._discard_uncounted(order)
         self._trained_round = order.round
 
-        # 2. Train one client after the other, and add their updates in groups.
+        # 2. Train one client after the other. `results` collects a group of their updates, and
+        # `add_group` adds that group to the running sum.
         sampled = _parse_indexes(order.clients)
         running_sum = RunningSum(file, self._upload, self._sums, self._workspace)
         results = _RoundResults(running_sum, file.body.nbytes, partial(self._reject, order))
@@ -472,7 +473,8 @@ def _merge_reports(order: TaskOrder, reports: Collection[UpdateReport]) -> Updat
 
     Each mean is weighted by the samples of the clients that reported it.
     """
-    # Each evaluation counts as one client, so that their sum says how many clients evaluated.
+    # The report has two counts. `eval_clients`, which `evaluation_fields` supplies, adds up the
+    # 1 that each evaluation gets here. The report's `clients` includes those without an evaluation.
     evaluations = (
         ClientMetrics.of_evaluation(report)._replace(clients=1)
         for report in reports

@@ -39,6 +39,7 @@ class RunningSum:
         # not possible with a codec or with clipping, which need the separate tensors.
         file = base
         self._blocks_by_tensor: dict[str, slice] = {}
+        """Where each original tensor is in the joined one; empty if they are not joined."""
         has_codec_or_clipping = upload.needs_base or sums.clip
         if not has_codec_or_clipping:
             file, self._blocks_by_tensor = base.joined()

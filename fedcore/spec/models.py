@@ -551,7 +551,8 @@ class Spec(Model):
                 f"use at most {trainers // 2}, or remove it{_OR_TURN_OFF}",
             )
 
-        # Each group needs enough organizations to hide each other's updates.
+        # The workers of a round are split into groups, each with a masked sum of its own. Each
+        # group needs enough organizations to hide each other's updates.
         for group in groups:
             organizations = len(set(group.organisations.values()))
             if organizations >= group.minimum_cohort:

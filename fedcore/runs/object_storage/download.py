@@ -210,9 +210,9 @@ def _download_models(bucket: Bucket, manifest: Manifest, folder: Path) -> list[s
     summary = summarize(read_events(folder / EVENTS), run_dir=folder)
     # Choose the files to download: the newest checkpoint, and the weights of the best round, which
     # are either among the recent versions or among the retained ones.
-    state_name = newest_checkpoint_state(manifest)
-    weights_name = state_name.replace(".json", ".safetensors")
-    names = {state_name, weights_name} & manifest.files.keys()
+    json_name = newest_checkpoint_state(manifest)
+    weights_name = json_name.replace(".json", ".safetensors")
+    names = {json_name, weights_name} & manifest.files.keys()
     if summary.best is not None:
         best = checkpoint_name(summary.best.round)
         for name in (f"{VERSIONS}/{best}", f"{VERSIONS}/{RETAINED}/{best}"):

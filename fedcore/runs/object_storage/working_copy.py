@@ -210,7 +210,7 @@ class WorkingCopy:
                 continue
 
             # Claim the location. The write is refused if the manifest has changed since it was
-            # read, and the loop then tries again.
+            # read, and the loop then tries again. The epoch counts the takeovers.
             claimed = current.model_copy(
                 update={
                     "epoch": current.epoch + 1,
@@ -345,26 +345,26 @@ class WorkingCopy:
 
             # Start an upload for each file, unless its content is in the bucket or on its way.
             pending = dict(uploads or {})
-            checkpoint_uploads: dict[Fingerprint, FileUpload] = {}
+            upload_by_identity: dict[Fingerprint, FileUpload] = {}
             for name in stored_files(self._run_dir, scope):
                 # Only checkpoint files have an identity: they never change, so their fingerprint
                 # identifies their content.
                 identity = None
                 if entry_of(name) == VERSIONS:
                     identity = fingerprint(self._run_dir / name)
-                # Any other file has the identity None, which is in neither of the two dicts.
+                # None is never a key, so any other file skips the first two branches.
                 if identity in self._committed_checkpoints:
                     # It was committed before, maybe under another name, so reuse its parts.
                     stored_parts = self._committed_checkpoints[identity]
                     pending.setdefault(name, FileUpload(self._send, stored_parts))
-                elif identity in checkpoint_uploads:  # a hard link to a file of this commit
-                    pending[name] = checkpoint_uploads[identity]
+                elif identity in upload_by_identity:  # a hard link to a file of this commit
+                    pending[name] = upload_by_identity[identity]
                 elif name not in pending:
                     # A log that the caller has not listed is assumed to have only been appended to.
                     has_only_grown = name in LOGS and name not in entries
                     pending[name] = self._upload(name, has_only_grown=has_only_grown)
                 if identity is not None:
-                    checkpoint_uploads[identity] = pending[name]
+                    upload_by_identity[identity] = pending[name]
 
             # Wait for the uploads, then replace the manifest. Files outside the scope stay listed.
             files = {
@@ -379,7 +379,7 @@ class WorkingCopy:
             # are complete, so `finish` only returns their parts again.
             if VERSIONS in scope:
                 self._committed_checkpoints = {
-                    identity: upload.finish() for identity, upload in checkpoint_uploads.items()
+                    identity: upload.finish() for identity, upload in upload_by_identity.items()
                 }
             self._pruning.submit(self._prune, before.keys - self.manifest.keys)
 

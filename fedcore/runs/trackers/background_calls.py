@@ -100,7 +100,9 @@ class _Delivery:
         """None until its ``on_run_start`` has succeeded."""
         self._changed = threading.Condition()
         self._waiting: deque[tuple[str, Any]] = deque()
+        """The queued calls, each as the name of a tracker's method and its argument."""
         self._running_since: float | None = None
+        """When the running call began; None between calls."""
         self._is_overdue = False
         """Whether the running call has taken too long, and has been counted as failed."""
         self._errors = 0

@@ -131,7 +131,7 @@ class BaselineTrainer:
             folder = self._state_dir / ".fedcore" / "baseline"
         shutil.rmtree(folder, ignore_errors=True)
 
-        # The scores that are known before a failure are still reported.
+        # `_score_models` appends to this list, so the scores from before a failure are reported.
         scores: list[ModelScore] = []
         problem = federated.problem
         try:
@@ -166,10 +166,13 @@ class BaselineTrainer:
 
         Return why the pooled model is missing, if it is.
         """
-        # 1. The global model has been evaluated already.
+        # 1. The global model has been evaluated already. None as a client stands for all clients.
         for index, evaluation in federated.items():
             if evaluation.samples:
-                scores.append(_score("federated", None, index, evaluation))
+                score = _score(
+                    "federated", trained_on=None, evaluated_on=index, evaluation=evaluation
+                )
+                scores.append(score)
 
         # 2. Each of this worker's clients trains alone.
         runners = dict(self._create_runners(folder))
@@ -306,8 +309,9 @@ class BaselineTrainer:
         if is_simulation and scores:
             # Add up the clients' statistics, and then compute the metrics from those sums.
             together = combine(metrics for metrics in evaluations if not metrics.is_empty)
-            together = together._replace(metrics=together.pool().values)
-            scores.append(_score(kind, trained_on, None, together))
+            metrics_from_sums = together.pool().values
+            together = together._replace(metrics=metrics_from_sums)
+            scores.append(_score(kind, trained_on, evaluated_on=None, evaluation=together))
         return scores
 
 

@@ -129,10 +129,12 @@ class StackedAdam:
             largest = state[2]
             second_moment = torch.maximum(largest, second_moment, out=largest)
 
-        # Correct the bias of both moments towards their initial zeros, and take the step.
+        # Both moments are biased towards their initial zeros. The step subtracts
+        # `rates * m / (sqrt(v) + eps)`, where m and v are the first and the second moment, each
+        # divided by its bias correction `1 - beta**steps`.
         first_correction = 1 - beta1**steps
-        second_correction = _per_client(np.sqrt(1 - beta2**steps), values)
-        denominator = second_moment.sqrt().div_(second_correction).add_(self.eps)
+        sqrt_second_correction = _per_client(np.sqrt(1 - beta2**steps), values)
+        denominator = second_moment.sqrt().div_(sqrt_second_correction).add_(self.eps)
         direction = torch.div(first_moment, denominator, out=denominator)
         _add_scaled(values, direction, -rates / first_correction)
 

@@ -99,7 +99,7 @@ def isolated_copy(value: Any) -> Any:
     Unlike `copy.deepcopy`, it also copies what functions have captured.
     """
     # Find all that the value refers to.
-    describer = _Describer("")
+    describer = _Describer(subject="")
     describer.describe(value)
     objects = [item for _, item in describer.seen.values()]
     functions = [item for item in objects if isinstance(item, FunctionType)]

@@ -225,9 +225,10 @@ class BatchTrainer:
         """Yield the results of each batch of these clients, until one cannot be trained."""
         if not clients:
             return
+        network = kind.modules
         try:
-            traces = _cached(self._traces, (kind.modules, kind.losses), create=dict)
-            training = BatchTraining(kind.modules, dict(kind.optimizers), recipe, weights, traces)
+            traces = _cached(self._traces, (network, kind.losses), create=dict)
+            training = BatchTraining(network, dict(kind.optimizers), recipe, weights, traces)
             _check_against_witness(training, witness, kind, recipe)
 
             # Use as few batches as the memory allows, of about the same size. The first client is
@@ -247,13 +248,13 @@ class BatchTrainer:
                 self.seconds += time.monotonic() - began
                 _check_stateless(kind, recipe)
                 # A client without a result trains again in turn. Its NaN may not be its own: some
-                # kernels multiply the other clients' values by zero, which spreads one.
+                # kernels multiply the other clients' values by zero, and NaN times zero is NaN.
                 if None in results and not clients[0].work.superseded():
                     self._report_unbatched("their results in a batch were not finite", None)
                 yield results
         except Exception as error:  # noqa: BLE001 - as in `train`
             # A forward pass may have changed the shared module, so undo that.
-            kind.modules.reset()
+            network.reset()
             self._report_unbatched_by_error(error)
 
     def _report_unbatched_by_error(self, error: Exception) -> None:
@@ -314,7 +315,7 @@ class BatchTrainer:
             recipe.clip_norm,
             recipe.proximal_mu,
             recipe.device,
-            recipe.shared,
+            recipe.shared,  # the names of the tensors that are sent
         )
         return _Kind(network, losses, rules, settings), optimizer_context
 

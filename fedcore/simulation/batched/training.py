@@ -49,7 +49,7 @@ class _Progress:
     """A client's position in its batches."""
 
     def __init__(self, client: PendingClient) -> None:
-        """Plan the client's batches for this round, and load the first."""
+        """Plan the client's minibatches for this round, and load the first."""
         recipe = client.recipe
         work = client.work
         self.recipe = recipe
@@ -286,6 +286,7 @@ class BatchTraining:
         # keys of the ``state_dict``, of which a tied tensor has several.
         names = self._network.names
         arrays = {name: values.cpu().numpy() for name, values in stacks.tensors.items()}
+        # Only the tensors of the global model are sent, and frozen ones have no stack.
         shared_arrays = {key: arrays[names[key]] for key in self._weights if names[key] in arrays}
         loss_sums = stacks.loss_sums.tolist()
         results: list[TrainedAhead | None] = []

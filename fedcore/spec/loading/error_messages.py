@@ -99,7 +99,8 @@ def _describe_wrong_type(value: Any, expected: schema.Schema, text: str | None) 
         return f"{shown} is not a whole number"
     # The author may not know that YAML reads `off` as false, or `1.10` as a number.
     meaning = json.dumps(value) if isinstance(value, bool) else "a number"
-    if expected_type == "string" and shown != meaning:
+    is_meaning_obvious = shown == meaning  # it was written as `true` or `false`
+    if expected_type == "string" and not is_meaning_obvious:
         return f"{shown} is read as {meaning}"
     return f"{shown} is not {_TYPE_NOUNS.get(expected_type, 'allowed')}"
 
