@@ -84,7 +84,10 @@ def _about_sites(summary: RunSummary) -> Iterator[str]:
 
 
 def _about_missing_metrics(summary: RunSummary, omitted_metrics: Collection[str]) -> Iterator[str]:
-    """Warn of metrics that have no value, or that could not be compared between rounds."""
+    """Warn of metrics that have no value, or that could not be compared between rounds.
+
+    ``omitted_metrics`` were computed, but are withheld from this summary.
+    """
     if summary.main_metric and summary.best is None:
         reported = sorted(summary.metrics or summary.initial_metrics or ["none"])
         yield (
@@ -95,6 +98,7 @@ def _about_missing_metrics(summary: RunSummary, omitted_metrics: Collection[str]
     if summary.evaluators and summary.metrics is not None:
         names = [*summary.metrics, *omitted_metrics]
         if not any(name.startswith(TEST_PREFIX) for name in names):
+            # If the evaluators' sites are unknown, name the field of the job instead.
             sites = first_names(summary.validation_sites or ["workers.evaluators"], _MAX_NAMES)
             yield (
                 f"no worker of {sites} sent metrics for the final model, so there is no result on "

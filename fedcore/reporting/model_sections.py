@@ -104,6 +104,7 @@ def _headlines(summary: RunSummary, history: RunHistory) -> list[Headline]:
     best = history.best_round
     if best is not None and best != last and main in history.measured.get(best, {}):
         remark = f"{history.describe_source(main)}, round {best}"
+        # `coverage` is empty unless another evaluation covered more data than the best one.
         if summary.best is not None and summary.best.coverage:
             remark += ", on part of the data"
         value = metric_value(history.measured[best][main])
@@ -161,7 +162,7 @@ def _notes_on_coverage(summary: RunSummary, latest: VersionEvaluated | None) -> 
             holders = count(latest.clients, "simulated client")
         validation_samples = count(latest.samples, "validation sample")
         yield f"The last evaluation covers {validation_samples} from {holders}."
-        if summary.updates.get("empty"):
+        if summary.updates.get("empty"):  # updates of clients without training samples
             yield "Clients without training samples do not evaluate."
     for name, (samples, _total) in summary.metrics_partial.items():
         yield f"{name} covers only {count(samples, 'sample')}."

@@ -280,8 +280,10 @@ class SiteResults:
         sites = [site for site in candidates if _key_at_site("federated", site) in self._events]
         if not sites:
             return None
+        # The comparison of a single site already lists all its metrics. Without any metrics, there
+        # is no comparison.
         if self.compares_one_site and sites == self._compared_sites and self.metrics:
-            return None  # the comparison has the same numbers
+            return None
 
         formatter = _CellFormatter()  # it collects the cells' intervals for the note
         rows = []

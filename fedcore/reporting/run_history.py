@@ -104,6 +104,7 @@ class RunHistory:
     """Seconds lost to coordinator restarts: the time between the first and the last opening of a
     round."""
     declared: int | None = None
+    """Number of workers that the job declares."""
     restarts: Mapping[str, int] = field(default_factory=dict)
     """By worker."""
     trained: Mapping[str, Mapping[int, float]] = field(default_factory=dict)

@@ -22,7 +22,7 @@ def validation_table(events: Iterable[Event]) -> Table | None:
     result_by_site = {
         printable(event.site or ""): event
         for event in events
-        if isinstance(event, SiteEvaluated) and event.evaluator
+        if isinstance(event, SiteEvaluated) and event.evaluator  # the site only evaluates
     }
     if not result_by_site:
         return None

@@ -143,7 +143,8 @@ def _check_trains_further(before: Spec, spec: Spec, end: RunFinished, path: Path
         )
 
     strategy_notes = _read_latest_state(path).get(NOTES, {})
-    if strategy_notes.get("done") is not None:
+    final_message = strategy_notes.get("done")  # None until the strategy has finished
+    if final_message is not None:
         raise RunCompleteError(path, "a run that its strategy has completed")
 
     if end.reason in EARLY_STOPS:

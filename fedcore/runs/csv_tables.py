@@ -384,11 +384,11 @@ class Tables:
     def _receive_update(self, event: UpdateReceived) -> TableRow:
         """Count an update in its round, and return its row of updates.csv."""
         if event.result is Result.ACCEPTED:
-            current = self._rounds.get(event.round)
+            update_round = self._rounds.get(event.round)
             # Count the update only if the coordinator process that last opened the round received
             # it, because a restarted coordinator collects the updates of a round again.
-            if current is not None and event.resume == current.resume:
-                current.accept(event)
+            if update_round is not None and event.resume == update_round.resume:
+                update_round.accept(event)
         else:
             # Any other update counts in the round that was opened last, whichever round it is for.
             self._current.counts[_COUNT_COLUMN_BY_RESULT[event.result]] += 1

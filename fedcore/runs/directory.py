@@ -96,14 +96,14 @@ def open_run_directory(
         with ExitStack() as on_failure:
             lock = _create_and_lock(path)
             on_failure.callback(os.close, lock)
-            _wait_for_predecessor(path)
+            _wait_for_orphaned_coordinator(path)
             restore(path)
             check_same_run(job, path)
             reopen_run(path)
             _create_folders(path)
             attempts = _read_attempts(path)
             write_atomically(path / JOB, dump_job(job))
-            name_process(path, RUNNER_LOCK)
+            name_process(path, RUNNER_LOCK)  # writes this process's ID into the lock file
             # All steps have succeeded, so cancel the cleanup and keep the lock.
             on_failure.pop_all()
     except (RunDirectoryLockedError, RunMismatchError) as error:
@@ -142,7 +142,7 @@ def _create_and_lock(path: Path) -> int:
     return lock_run_dir(path, RUNNER_LOCK)
 
 
-def _wait_for_predecessor(path: Path) -> None:
+def _wait_for_orphaned_coordinator(path: Path) -> None:
     """Wait for the coordinator of a killed runner to exit.
 
     If it keeps running, it belongs to another run.

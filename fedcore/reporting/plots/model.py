@@ -84,7 +84,8 @@ def _curve(plot: ScoreDetail) -> Figure:
     if counts:
         # The area of a dot, in square points, grows with its number of samples. Negative counts,
         # which the noise of differential privacy can cause, are treated as 0.
-        areas = 12 + 110 * np.clip(counts, 0, None) / max(*counts, 1)
+        largest_count = max(*counts, 1)  # at least 1, to avoid a division by 0
+        areas = 12 + 110 * np.clip(counts, 0, None) / largest_count
         axes.scatter(
             x,
             y,
@@ -155,7 +156,7 @@ def _gains(plot: SiteGains) -> Figure:
                 markeredgewidth=edge_width,
                 label=model,
             )
-    axes.set_yticks(range(len(sites)), [style.literal(site, 16) for site in sites])
+    axes.set_yticks(range(len(sites)), [style.literal(site, width=16) for site in sites])
     axes.set_ylim(len(sites) - 0.5, -0.5)  # the first site at the top
     axes.set_xlabel(style.literal(plot.metric))
     axes.xaxis.set_major_locator(MaxNLocator(6))

@@ -244,9 +244,12 @@ def _draw_cells(
 
     values = cells_of(quantity.value)
     _, column_count = values.shape
+    # Rounds and rows are centered on whole numbers, so the edges of the image are at halves.
     left = round_numbers[0] - 0.5
     right = left + rounds_per_column * column_count
-    extent = (left, right, len(shown) - 0.5, -0.5)
+    top = -0.5
+    bottom = len(shown) - 0.5
+    extent = (left, right, bottom, top)
 
     # Paint the cells of all tasks gray, and then paint the values over them. NaN is transparent, so
     # the gray remains wherever a task has no value.

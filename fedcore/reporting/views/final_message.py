@@ -234,7 +234,7 @@ def _sources(summary: RunSummary) -> list[str]:
     ]
     if summary.metrics_clients:
         coverage = f"validated on {count(summary.metrics_clients, 'simulated client')}"
-        if summary.updates.get("empty"):
+        if summary.updates.get("empty"):  # updates of clients without training samples
             coverage += ", not on those without training samples"
         parts.append(coverage)
     return [f"  Metrics {' · '.join(parts)}"]

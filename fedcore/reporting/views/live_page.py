@@ -204,7 +204,7 @@ class LivePage:
         try:
             while True:
                 has_ended = self._finished is not None
-                content = self._latest()
+                content = self._refresh_content_if_stale()
                 changed = {
                     part: value
                     for part, value in content.items()
@@ -232,7 +232,7 @@ class LivePage:
         finally:
             self._end_waiters.discard(job_end)
 
-    def _latest(self) -> dict[str, Any]:
+    def _refresh_content_if_stale(self) -> dict[str, Any]:
         """Return the content shared by all viewers.
 
         It is cached for a second, or until the job ends.
@@ -426,7 +426,7 @@ def _round_row(event: RoundClosed) -> list[float]:
 def _worker_row(worker: WorkerStatus, now: datetime, completed: int) -> list[str]:
     notes = []
     if worker.was_late_since(completed) and not worker.is_missing:
-        notes.append(f"late in round {worker.late_in}")
+        notes.append(f"late in round {worker.last_late_round}")
     if worker.note:
         notes.append(worker.note)
     sign, state, color = SIGNS[worker.state]

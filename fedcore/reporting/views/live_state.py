@@ -153,7 +153,7 @@ class LiveState:
                 worker.change(WorkerState.IDLE, f"declined round {event.round}: {event.reason}")
                 self._participants.discard(name)
             case TaskSuperseded():
-                worker.late_in = event.round
+                worker.last_late_round = event.round
                 worker.round_trip_s = event.round_trip_s
             case WorkerTimed():
                 worker.round_trip_s = event.round_trip_s
@@ -311,7 +311,8 @@ class LiveState:
                 if absent:
                     yield f"{worker.label} is missing: {worker.note}"
             elif worker.was_late_since(self.completed):
-                yield f"{worker.label} was late in round {worker.late_in}{self._late(worker)}"
+                late_round = worker.last_late_round
+                yield f"{worker.label} was late in round {late_round}{self._late(worker)}"
         yield from self.site_notes()
 
     def _late(self, worker: WorkerStatus) -> str:
@@ -319,7 +320,7 @@ class LiveState:
         if (
             worker.round_trip_s is None
             or self._closed is None
-            or self._closed.round != worker.late_in
+            or self._closed.round != worker.last_late_round
         ):
             return ""
         return (
@@ -426,7 +427,7 @@ class LiveState:
             worker.round_trip_s = event.round_trip_s
             worker.epochs = event.epochs or worker.epochs
         elif event.result is Result.STALE:
-            worker.late_in = event.round
+            worker.last_late_round = event.round
             worker.round_trip_s = event.round_trip_s or worker.round_trip_s
         elif event.result is Result.REJECTED:
             worker.note = f"rejected: {event.reason}"
@@ -441,7 +442,7 @@ class LiveState:
         for name in self._participants - self._counted:
             worker = self.workers.get(name)  # it may have been removed by scaling down
             if worker is not None and not worker.is_lost:
-                worker.late_in = event.round
+                worker.last_late_round = event.round
 
 
 def _feed_process(event: Event, worker: WorkerStatus) -> None:

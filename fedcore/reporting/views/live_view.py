@@ -189,8 +189,8 @@ def _worker(worker: WorkerStatus, now: datetime, name_width: int) -> tuple[Text,
         return name, Text(worker.note)
     work = [part.rjust(width) for part, width in zip(worker.work(now), _WORK_WIDTHS, strict=False)]
     text = Text(" ".join(work))
-    if worker.late_in is not None:
-        text.append(f"   late in round {worker.late_in}", style="yellow")
+    if worker.last_late_round is not None:
+        text.append(f"   late in round {worker.last_late_round}", style="yellow")
     if worker.note:
         text.append(f"   {worker.note}", style="dim")
     return name, text

@@ -50,7 +50,7 @@ class WorkerStatus:
     round_trip_s: float | None = None
     epochs: float | None = None
     epsilon: float | None = None
-    late_in: int | None = None
+    last_late_round: int | None = None
     note: str = ""
     attempt: int = 0
     """The worker's latest registered incarnation. A supervisor may still report the exit of an
@@ -83,7 +83,7 @@ class WorkerStatus:
 
     def was_late_since(self, round_number: int) -> bool:
         """Return whether it was late in this round or a later one."""
-        return self.late_in is not None and self.late_in >= round_number
+        return self.last_late_round is not None and self.last_late_round >= round_number
 
     def change(self, state: WorkerState, note: str) -> None:
         """Enter a state, with a note that explains it."""
@@ -106,8 +106,8 @@ class WorkerStatus:
         if seconds is not None:
             parts.append(f"{seconds:.2f} s")
         if self.epochs is not None:
-            decimal = f"{self.epochs:.2f}"
-            parts.append(f"{decimal} epochs")  # not `count`: even "1.00" takes the plural
+            epochs_text = f"{self.epochs:.2f}"
+            parts.append(f"{epochs_text} epochs")  # always the plural, even after "1.00"
         if self.epsilon is not None:
             parts.append(f"epsilon {self.epsilon:.2f}")
         return parts

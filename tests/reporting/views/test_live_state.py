@@ -61,8 +61,8 @@ def test_a_round_from_opening_to_close(board):
     )
     close(board, 2, 1)
     assert (board.completed, board.opened) == (1, None)
-    assert board.workers["worker-1"].late_in == 1
-    assert board.workers["worker-0"].late_in is None
+    assert board.workers["worker-1"].last_late_round == 1
+    assert board.workers["worker-0"].last_late_round is None
 
 
 def test_a_killed_worker_until_it_is_back(board):
