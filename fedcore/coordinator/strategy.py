@@ -137,8 +137,8 @@ class StrategyProcess:
         with child_end:
             command = [
                 sys.executable,
-                "-P",
-                "-u",
+                "-P",  # do not put the working directory on the import path
+                "-u",  # do not buffer the output
                 "-m",
                 "fedcore.cli.main",
                 "strategy",
@@ -252,7 +252,8 @@ class StrategyAggregator(Aggregator):
         # Every round reuses the buffer, and overwrites it from its start.
         self._aggregate_buffer.seek(0)
         if plan.concatenates:
-            # Nothing is added up, so the blank reply stands in for the aggregate.
+            # Nothing is added up, so `plan.base`, the request's blank reply, stands in for the
+            # aggregate.
             self._append_to_aggregate(_read_into_memory(plan.base))
         else:
             plan.reducer.finish(self._append_to_aggregate, last=last_files)

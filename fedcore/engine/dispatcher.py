@@ -364,9 +364,9 @@ class Dispatcher:
             state.answer(replaced.ticket, self._continue_reply(now))
 
     def _keep_or_supersede(self, worker: Worker, round_number: int) -> bool:
-        """Return whether the result of a worker's task can still be used.
+        """Return whether a worker's task is still needed; if not, the caller has it abandoned.
 
-        If not, the task counts as superseded, and the caller tells the worker to abandon it.
+        While training goes on, a task that is not needed is also marked as superseded.
         """
         if self.initialization.expects(worker, round_number):
             return True

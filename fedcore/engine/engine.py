@@ -20,7 +20,7 @@ from fedcore.engine.evaluation import note_evaluation, summarize_evaluation
 from fedcore.engine.feature import RETAINED
 from fedcore.engine.membership import Members
 from fedcore.engine.missing_workers import find_missing
-from fedcore.engine.quorum import QuorumMet
+from fedcore.engine.quorum import QuorumState
 from fedcore.engine.saved_state import EngineState
 from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage
 from fedcore.protocol.events import SiteEvaluated, SpecChanged
@@ -127,7 +127,7 @@ class Engine:
         return self.state.members
 
     @property
-    def quorum(self) -> QuorumMet:
+    def quorum(self) -> QuorumState:
         """Whether there is a quorum."""
         return self.state.quorum
 
@@ -533,7 +533,7 @@ class Engine:
         state.expect_rejoin(now)
         if lost_seconds > 0:
             # The quorum stays lost for want of workers, and the time without it keeps adding up.
-            state.quorum = QuorumMet(short=True, since=now, carried=lost_seconds)
+            state.quorum = QuorumState(short=True, since=now, carried=lost_seconds)
 
         for feature in self.dispatcher.features:
             feature.restore(saved.model_extra or {})

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.engine.evaluation import evaluation_of
 from fedcore.engine.feature import features_for
-from fedcore.engine.quorum import QuorumMet
+from fedcore.engine.quorum import QuorumState
 from fedcore.engine.report_kinds import DeclinedTask, DeferredResult
 from fedcore.engine.slots import suspended_slots
 from fedcore.engine.state import FINAL_STAGES, Stage
@@ -72,7 +72,7 @@ class FinalTasks:
         state.exchange = None
         stage = Stage.EVALUATING if kind is TaskKind.EVALUATE else Stage.FINISHING
         state.enter(stage, now)
-        state.set_quorum(QuorumMet(), now)  # these stages need no quorum, so it counts as met
+        state.set_quorum(QuorumState(), now)  # these stages need no quorum, so it counts as met
 
         self._kind = kind
         self._unanswered = set(indexes)
@@ -122,6 +122,7 @@ class FinalTasks:
         if self._kind not in worker.kinds or state.model is None:
             return None
         self._order_sent_to.add(worker.index)
+        # Without an entry, the worker is to assume that all its updates were included.
         last_counted_round = state.counted.get(worker.index, state.model.version)
         return TaskOrder(
             kind=self._kind,

@@ -61,7 +61,7 @@ class Initialization:
         state = self._state
         capable = [worker.index for worker in state.members.live() if TaskKind.INIT in worker.kinds]
         if self._should_start_without_upload(capable):
-            self.adopt(upload="")
+            self.adopt(upload="")  # store version 0 without an upload
             return
 
         # After the deadline, it is the next worker's turn, and those that have declined get

@@ -71,7 +71,7 @@ def find_missing(state: SharedState, dispatcher: Dispatcher) -> list[Missing]:
         if site is None:
             name = state.members.names.get(index, f"worker-{index}")
         else:
-            name = workers.display_name(index, worker=None)
+            name = workers.display_name(index, worker=None)  # the site's name; needs no worker
 
         worker = state.members.live_at(index)
         if worker is None:

@@ -56,7 +56,7 @@ def closing_outcome(
 
 
 @dataclass(frozen=True, slots=True)
-class QuorumMet:
+class QuorumState:
     """Whether the job has a quorum, and if not, since when.
 
     The quorum is lost if too few workers are live (``short``), or if a round's deadline passes
@@ -79,19 +79,19 @@ class QuorumMet:
         """Whether there is a quorum."""
         return not (self.short or self.missed)
 
-    def with_shortage(self, *, short: bool, now: float) -> QuorumMet:
+    def with_shortage(self, *, short: bool, now: float) -> QuorumState:
         """Return the new state, given whether too few workers are live now."""
         if short == self.short:
             return self
         if short:
             return _with_clock(replace(self, short=True), now)
-        return QuorumMet()
+        return QuorumState()
 
-    def with_deadline_missed(self, now: float) -> QuorumMet:
+    def with_deadline_missed(self, now: float) -> QuorumState:
         """Return the state after a round deadline has passed without a quorum."""
         return _with_clock(replace(self, missed=True), now)
 
-    def with_round_closed(self, now: float) -> QuorumMet:
+    def with_round_closed(self, now: float) -> QuorumState:
         """Return the state after a round has closed."""
         return _with_clock(replace(self, missed=False), now)
 
@@ -106,10 +106,10 @@ class QuorumMet:
         return self.since + loss_grace_seconds - self.carried
 
 
-def _with_clock(quorum: QuorumMet, now: float) -> QuorumMet:
+def _with_clock(quorum: QuorumState, now: float) -> QuorumState:
     """Start the clock of a quorum that has just been lost, and reset that of one that is met."""
     if quorum.met:
-        return QuorumMet()
+        return QuorumState()
     if quorum.since is None:
         return replace(quorum, since=now)
     return quorum

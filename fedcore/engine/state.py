@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.membership import Members, silence_seconds
-from fedcore.engine.quorum import QuorumMet
+from fedcore.engine.quorum import QuorumState
 from fedcore.engine.repeated_failures import Failures
 from fedcore.engine.round_trips import RoundTripTimer
 from fedcore.engine.slots import sites_by_slot
@@ -113,8 +113,8 @@ class SharedState:
         self.counted: dict[int, int] = {}
         """For each worker index, the last round that included the worker's update. See
         `TaskOrder.counted`."""
-        self.metrics: dict[str, float] = {}
-        self.metrics_version: int | None = None
+        self.metrics: dict[str, float] = {}  # of the latest evaluation
+        self.metrics_version: int | None = None  # the version that `metrics` describes
         self.has_noisy_metrics = False
         """Whether the workers that train add noise to their validation metrics. Events label such
         metrics."""
@@ -143,7 +143,7 @@ class SharedState:
         again."""
         self.failures = Failures()
         self.trips = RoundTripTimer()
-        self.quorum = QuorumMet()
+        self.quorum = QuorumState()
         self.rejoin_until = now  # after a restart, workers do not count as lost until this time
         self.timer_started_at: float | None = None
         """When the time limit of the current stage started; None if it has none."""
@@ -296,7 +296,7 @@ class SharedState:
             return
         self.set_quorum(self.quorum.with_shortage(short=is_short, now=now), now)
 
-    def set_quorum(self, quorum: QuorumMet, now: float) -> None:
+    def set_quorum(self, quorum: QuorumState, now: float) -> None:
         """Change the state of the quorum, and record if it was lost or regained."""
         before = self.quorum
         self.quorum = quorum

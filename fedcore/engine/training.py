@@ -473,7 +473,7 @@ class TrainingRounds:
                 return
 
         # 3. Update the state that is saved with the new model.
-        self._note_counted()
+        self._update_last_counted_rounds()
         state.enter(Stage.CLOSING)
         state.set_quorum(state.quorum.with_round_closed(now), now)
         self._adjust_workload(now)
@@ -489,6 +489,7 @@ class TrainingRounds:
         # 4. Save the events with the model, so that a crash cannot keep one without the other.
         checkpoint = self._checkpoint(current.number)
         checkpoint["closed"] = [[event.event, event.fields()] for event in self._closing_events]
+        # If the protocol hides the updates, `opening` lets the aggregator decode their sum.
         state.emit(msg.AggregateRound(current.number, checkpoint, conclusion.opening))
         state.exchange = None
 
@@ -502,7 +503,7 @@ class TrainingRounds:
         )
         return [event]
 
-    def _note_counted(self) -> None:
+    def _update_last_counted_rounds(self) -> None:
         state = self._state
         current = self._round
         # Without an entry, a worker that took no part would assume that its update had counted.

@@ -44,7 +44,7 @@ def make_welcome(
         dataset=spec.task.dataset,
         disclosure=spec.task.disclosure,
         planned_epochs=spec.planned_epochs,
-        steps=bool(spec.download_compression) or None,
+        steps=bool(spec.download_compression) or None,  # whether models are downloaded as deltas
         methods=methods,
     )
     # An evaluator gets none of the terms for training.

@@ -138,7 +138,10 @@ class RequestBody:
                 ) from None
             raise
         self._budget.spend(clock() - began)
-        return chunk or self._connection.take_unread_at_close()
+        if chunk:
+            return chunk
+        # aiohttp has no more bytes, but some may have been unread when the connection closed.
+        return self._connection.take_unread_at_close()
 
 
 async def write_body(response: web.StreamResponse, data: bytes | memoryview) -> None:

@@ -290,7 +290,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         self._exchange = None
         self._is_arriving = False
         if self.is_lost:
-            self._stop_lingering()
+            self._stop_discarding_body()
             return
         if request.content.is_eof():
             readable_bytes = self.limits.head_bytes
@@ -350,7 +350,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         """Interrupt a route that waits, and keep what it has not read yet."""
         self._stream = None
         if self._exchange is None:
-            self._stop_lingering()
+            self._stop_discarding_body()
         else:
             self._salvage(self._exchange.request)
         super().connection_lost(error)
@@ -426,7 +426,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
             while chunk := request.content.read_nowait():
                 self._unread_at_close += chunk
 
-    def _stop_lingering(self) -> None:
+    def _stop_discarding_body(self) -> None:
         """End aiohttp's task, which would go on waiting for the rest of a refused body."""
         if self._aiohttp_task is not None:
             self._aiohttp_task.cancel()

@@ -167,7 +167,7 @@ class CheckpointStore:
                 self._rename_parts(number)
                 loaded = self._load(number)
             if isinstance(loaded, StoredVersion):
-                self._resume_from(loaded)
+                self._resume_from(loaded)  # also adds its damaged retained versions to `damage`
                 # Remove only unfinished versions. Damaged ones stay until `set_aside`.
                 self._remove_leftovers(after=max(numbers))
                 return loaded
@@ -280,7 +280,7 @@ class CheckpointStore:
             needed = retained | self._retained
             self._remove_retained(lambda number: number not in needed)
         self._retained = retained
-        self._checksums = checksums | {str(version): stored.base}
+        self._checksums = checksums | {str(version): stored.base}  # `base` is the file's checksum
         return stored
 
     def _link_retained(self, version: int, retained: set[int]) -> bool:
@@ -316,7 +316,7 @@ class CheckpointStore:
             closing(optimizer),
             self._part_path(version, ".json").open("wb", buffering=0) as state_file,
         ):
-            checked = write_body(model.write, optimizer.write)
+            model_layout = write_body(model.write, optimizer.write)
             model.wait_for_syncs()
             optimizer.wait_for_syncs()
 
@@ -335,7 +335,9 @@ class CheckpointStore:
             if optimizer.exists:
                 full_state["optimizer"] = optimizer.digest.hexdigest()
                 is_strategy = NOTES in state
-                optimizer_layout = _check_state(optimizer.descriptor, is_strategy=is_strategy)
+                optimizer_layout = _check_optimizer_file(
+                    optimizer.descriptor, is_strategy=is_strategy
+                )
                 descriptors.append(optimizer.descriptor)
             _write_all(state_file.fileno(), memoryview(dump_checked(full_state)))
             descriptors.append(state_file.fileno())
@@ -344,7 +346,7 @@ class CheckpointStore:
             self._sync(*file_syncs, *sync_also)
         path = self.path(version)
         return StoredVersion(
-            version, path, checksum, model.size_bytes, checked, full_state, optimizer_layout
+            version, path, checksum, model.size_bytes, model_layout, full_state, optimizer_layout
         )
 
     def _part_path(self, version: int, suffix: str) -> Path:
@@ -572,7 +574,7 @@ def _check(descriptor: int, problem: str, *, any_values: bool = False) -> Checke
     return checked
 
 
-def _check_state(descriptor: int, *, is_strategy: bool) -> CheckedLayout:
+def _check_optimizer_file(descriptor: int, *, is_strategy: bool) -> CheckedLayout:
     """Check the state of an optimizer.
 
     That of a strategy may have any values, and is never summed, so only its header is read.

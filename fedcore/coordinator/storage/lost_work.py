@@ -57,9 +57,9 @@ def recover(
     ``past`` is the state of the event log, ``damage`` lists the damaged checkpoints, and
     ``resumed`` is the newest intact one.
 
-    Whatever other code than ``code`` has prepared for the next round is not used. Checkpoints and
-    masked sums record their own code, so this also holds if the coordinator is restarted before it
-    has replaced them.
+    ``code`` identifies the job's current code. Whatever other code has prepared for the next round
+    is not used. Checkpoints and masked sums record their own code, so this also holds if the
+    coordinator is restarted before it has replaced them.
 
     Raises
     ------
@@ -72,10 +72,10 @@ def recover(
     # 1. Find what is lost after the checkpoint: later checkpoints, or the masked sum of the next
     #    round. Any such loss rolls the run back.
     losses = _lost_checkpoints(past, damage, version)
-    held = None
+    masked_sum = None
     if not losses and version is not None and sums is not None:
         try:
-            held = _read_usable_sum(sums, version + 1, past, code)
+            masked_sum = _read_usable_sum(sums, version + 1, past, code)
         except ValueError as error:
             losses.append(str(error))
 
@@ -109,7 +109,7 @@ def recover(
         events,
         rollbacks,
         evaluations,
-        held,
+        masked_sum,
         starts_over=has_code_changed and version == 0,
         is_request_outdated=has_code_changed and has_pending_request,
     )

@@ -44,6 +44,7 @@ def inspect_server_app(
         result = json.loads(file.read_bytes())
     if "error" in result:
         raise FlowerAppError(result["error"])
+    # JSON has turned each `NodeSampling` into a list of its fields.
     for method in ("train", "evaluate"):
         result[method] = NodeSampling(*result[method])
     return ServerSettings(**result)

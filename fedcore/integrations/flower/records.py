@@ -114,11 +114,11 @@ class RecordPacker:
 
     def __init__(self, model: ArrayRecord | None = None) -> None:
         self.blobs: Weights = {}
-        self._references: dict[bytes, dict[str, str]] = {}
+        self._reference_by_data: dict[bytes, dict[str, str]] = {}
         """What stands for the data that the receiver has or will get."""
         for name, array in (model or {}).items():
             if _from_flower_array(array) is not None:
-                self._references[array.data] = {"model": name}
+                self._reference_by_data[array.data] = {"model": name}
 
     def pack(self, content: RecordDict, *, by_name: bool = False) -> list[Any]:
         """Return the description of some records, in their order.
@@ -136,6 +136,7 @@ class RecordPacker:
         return packed
 
     def _pack_value(self, value: Any) -> Any:
+        """Return the JSON form of a value, and add a blob for bytes that the receiver lacks."""
         if isinstance(value, Array):
             return {
                 "dtype": value.dtype,
@@ -144,11 +145,11 @@ class RecordPacker:
                 "data": self._pack_value(value.data),
             }
         if isinstance(value, bytes):
-            if value not in self._references:
+            if value not in self._reference_by_data:
                 blob_name = str(len(self.blobs))
                 self.blobs[blob_name] = _as_bytes(value)
-                self._references[value] = {"blob": blob_name}
-            return self._references[value]
+                self._reference_by_data[value] = {"blob": blob_name}
+            return self._reference_by_data[value]
         if isinstance(value, list):
             return [self._pack_value(item) for item in value]
         return value

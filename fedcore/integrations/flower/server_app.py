@@ -111,7 +111,7 @@ class ServerRun:
         )
         self._replies: SimpleQueue[Sequence[Message] | None] = SimpleQueue()
         """None tells the app to end."""
-        _intercept_strategies()
+        _patch_flower_to_intercept_strategies()
         app = project.load("serverapp")
         if not isinstance(app, ServerApp):
             raise FlowerAppError(
@@ -369,7 +369,7 @@ def _start_legacy_strategy(**components: Any) -> None:
 
 
 @cache
-def _intercept_strategies() -> None:
+def _patch_flower_to_intercept_strategies() -> None:
     """Patch Flower, once, so that it starts strategies in the current run."""
     # The Message API: the strategies that exist, and those that the app will define.
     _intercept_start(FlowerStrategy)
