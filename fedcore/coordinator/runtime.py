@@ -119,6 +119,7 @@ class Runtime:
         self.attempt = attempt
         self._code = code
         self.generation = 0
+        """The generation of the job file that is in effect. Whoever reads that file sets it."""
         self.bytes_sent = 0
         self.bytes_received = 0
         self.uploads_in_flight = 0
@@ -148,12 +149,15 @@ class Runtime:
         self._result_writer = result_writer
         self._commit_end = commit_end
         self._end_committed: asyncio.Future[None] | None = None
+        """Done when the storage has the end of the run."""
         self._round_trips: dict[str, _RoundTrip] = {}
         """The round trip of each worker's latest update, by the name of the worker."""
         self._start_file: Upload | None = None
+        """The file of ``task.initialWeights``, if the job starts from one."""
         self._ended_by_bug = False
         """Whether a bug has ended the job, so that the engine must get no more inputs."""
         self._end_recorded = False
+        """Whether the event log has the ``run_finished`` event."""
 
     # -- inputs ------------------------------------------------------------------------------------
 

@@ -117,6 +117,7 @@ class FinalTasks:
         state = self._state
         if worker.index not in self._pending_workers:
             return None
+        # With secure aggregation, the workers have evaluated, and are now summing their metrics.
         if state.exchange is not None:
             return state.exchange.order_for(worker.index)
         if self._kind not in worker.kinds or state.model is None:

@@ -78,6 +78,7 @@ def calibration(
     # Probabilities are taken as given: rounding on the way through the logits could move a value
     # such as 0.3 into the next bin.
     if from_logits:
+        # Each column is the log-odds of one class against the rest, so no softmax is needed.
         judged_logits = logits.max(1)  # in a binary problem, the only column
         probabilities = sigmoid(judged_logits)
     elif scores.ndim == 1:  # only the probability of class 1 was given

@@ -180,7 +180,7 @@ class PrivacyBudget:
             steps=steps,
         )
         with open_ledger(self._path) as ledger:
-            if not self._count_if_affordable(ledger.charges, entry):
+            if not self._add_to_epsilon_if_affordable(ledger.charges, entry):
                 return None
             ledger.charge(entry)
         return PrivateSteps(
@@ -224,9 +224,12 @@ class PrivacyBudget:
             if rounds < 1:
                 return _recall_metrics(evaluations, version, model)
 
-            # `_metrics_noise` would spend the whole reserve. This evaluation may spend the share
-            # rounds / (slots * plan.rounds) of it, and the cost goes with 1 / noise^2.
-            noise = self._metrics_noise * math.sqrt(self._options.slots * plan.rounds / rounds)
+            # `_metrics_noise` would spend the whole part of the budget that is reserved for
+            # metrics. That part has to last for all rounds of all workers (slots) on this dataset.
+            # The cost is proportional to 1 / noise^2, so k times less cost needs sqrt(k) times
+            # more noise.
+            reserve_per_cost = self._options.slots * plan.rounds / rounds
+            noise = self._metrics_noise * math.sqrt(reserve_per_cost)
             bounds = {metric.name: (metric.min, metric.max) for metric in plan.metrics}
             metrics = noisy_metrics(values, patients, bounds, noise)
             entry = self._make_charge(
@@ -237,7 +240,7 @@ class PrivacyBudget:
                 model=model,
                 metrics=metrics,
             )
-            if not self._count_if_affordable(ledger.charges, entry):
+            if not self._add_to_epsilon_if_affordable(ledger.charges, entry):
                 return {}
             ledger.charge(entry)
         self._warn_of_missing(values, metrics)
@@ -277,7 +280,7 @@ class PrivacyBudget:
             **more,
         )
 
-    def _count_if_affordable(self, charges: list[Charge], entry: Charge) -> bool:
+    def _add_to_epsilon_if_affordable(self, charges: list[Charge], entry: Charge) -> bool:
         """Return whether one more charge fits into the job's budget and the ceiling.
 
         If so, count it in `epsilon`. The caller has to write it to the ledger.

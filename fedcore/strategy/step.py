@@ -102,6 +102,8 @@ def take_step(
 ) -> StepResult:
     """Call ``start`` in round 0 and ``update`` afterwards, and then ``request``.
 
+    In the last round, ``finish`` is called after ``update``, and may return the result itself.
+
     ``version`` has the initial weights, or the request of the round. ``replies`` has the aggregate
     of the clients' replies, followed by each client's reply if the strategy needs those. The new
     version may be written to the buffer ``spare``. With ``order.renews_request``, ``version`` and

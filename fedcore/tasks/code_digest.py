@@ -163,7 +163,10 @@ class _ProjectModules:
         return list(dict.fromkeys(folders))
 
     def _files_in(self, folder: Path, top_level: str, module: str) -> list[Path]:
-        """Return the files in a folder that count if the module is imported from there."""
+        """Return the files in a folder that count if the module is imported from there.
+
+        ``module`` is a path without a suffix, such as ``models/unet``.
+        """
         single_file = folder / f"{top_level}.py"
         if single_file.is_file():
             return [single_file]

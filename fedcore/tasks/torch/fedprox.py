@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 def proximal_anchors(
     module: nn.Module, masters: MasterWeights, weights: Weights
 ) -> list[tuple[nn.Parameter, Tensor]]:
-    """Return each trainable parameter of the global model, with a copy of its current value."""
+    """Return each trainable parameter of the global model, with a copy of its current value.
+
+    ``weights`` only names the shared tensors, which may have any shape and dtype.
+    """
     # Compare by identity, because a tied parameter may be sent under another of its names.
     shared_ids = {id(tensor) for name, tensor in named_tensors(module).items() if name in weights}
     anchors = []

@@ -23,7 +23,10 @@ MAX_MMAP_THRESHOLD = 32 * MIB
 
 
 def borrow_memory(module: nn.Module, weights: Weights) -> list[nn.Parameter]:
-    """Let the module's parameters on the CPU use the memory of their arrays, and return them."""
+    """Let the module's parameters on the CPU use the memory of their arrays, and return them.
+
+    An array must have the shape of its parameter. If its dtype differs, it is copied.
+    """
     tensors = named_tensors(module)
     borrowers = []
     for name, array in weights.items():
