@@ -5,9 +5,10 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, NamedTuple
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 from fedcore._util.process.notes import NoteKind  # noqa: TC001 - pydantic reads the annotations
 
@@ -60,7 +61,8 @@ def _read_file(file: Path) -> list[_WorkerNote]:
     notes = []
     for line in lines:
         try:
-            notes.append(_WorkerNote.model_validate_json(line))
-        except ValidationError:
+            # pydantic's own parser refuses the surrogates in the name of an undecodable file.
+            notes.append(_WorkerNote.model_validate(json.loads(line)))
+        except ValueError:
             continue  # the worker was killed while it wrote this line
     return notes

@@ -284,7 +284,8 @@ def _task_error(logs: Path) -> list[str]:
     error = find_fatal_error(logs)
     if error is None:
         return []
-    return [f"  Error   {error.worker}: {' '.join(error.text.split())}"]
+    text = printable(" ".join(error.text.split()))
+    return [f"  Error   {error.worker}: {text}"]
 
 
 def headline(phase: str, reason: str, completed: int, duration_s: float) -> str:

@@ -9,6 +9,7 @@ from fedcore.client.metrics import read_evaluation
 from fedcore.client.task_runner import log_task_line
 from fedcore.reporting.views.final_message import final_lines
 from fedcore.runs.summary import RunSummary
+from fedcore.runs.worker_notes import find_fatal_error
 from fedcore.tasks import Evaluated
 from tests.reporting.test_results_by_site import result
 
@@ -167,6 +168,12 @@ def test_personal_layers_fit_only_the_last_model(tmp_path, best_round, warns):
         )
         == warns
     )
+
+
+def test_an_error_may_name_a_file_that_is_not_utf_8(tmp_path, act_as):
+    act_as("worker-0")
+    leave_note("failed", "no file \udcff.csv")
+    assert find_fatal_error(tmp_path / "logs") == ("worker-0", "no file \udcff.csv")
 
 
 def test_an_interrupted_run_shows_why_a_worker_kept_crashing(tmp_path, act_as):
