@@ -1,7 +1,7 @@
 #!/bin/sh
 # obstore 0.12.1 (PyPI), seen on 2026-12-26: the result of a put cannot be passed as the `mode` of the next one if its version is None, as
 # it is in any bucket without versioning. UpdateVersion declares `version: str | None`, and its documentation says to keep both fields.
-# So fedcore/coordinator/object_storage/bucket.py passes only the ETag.
+# So fedcore/runs/object_storage/bucket.py passes only the ETag.
 # Needs python3. Prints what was seen; fails if the behaviour has changed.
 set -eu
 folder=$(mktemp -d)

@@ -103,7 +103,7 @@ def check_draft_and_entrypoint(
     draft : Draft
         Result of `fedcore.spec.loading.read_job`.
     search_dir : Path or None
-        Passed to `fedcore.tasks.entrypoint.check_entrypoint`.
+        Passed to `fedcore.tasks.entrypoint_check.check_entrypoint`.
     data_dir : Path or None
         Directory of the dataset, if the job will run with one.
     launcher : Launcher or None

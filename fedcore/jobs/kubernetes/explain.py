@@ -254,7 +254,7 @@ def _end(snapshot: Snapshot, now: datetime) -> Iterable[tuple[str, ...]]:
                 if reason == end.reason
             )
     else:
-        # `_exits` explains that
+        # `explain_pods._exits` explains that
         explanation = UNKNOWN if _is_prefix_in_use(snapshot) else ENDS.get(end.reason, UNKNOWN)
         yield (
             reasoned(

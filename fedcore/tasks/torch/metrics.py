@@ -427,6 +427,3 @@ def _is_zero_or_one(values: Tensor) -> bool:
 def _warns_of_absent_class(warning: warnings.WarningMessage) -> bool:
     # torchmetrics then reports the value 0, and only the text of its warning says why.
     return str(warning.message).startswith(("No positive samples", "No negative samples"))
-
-
-# The outputs of all batches at once
