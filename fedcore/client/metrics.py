@@ -42,7 +42,7 @@ def read_evaluation(
     for name, statistic in statistics.items():
         if _has_more_observations(statistic, independent_samples):
             statistics[name] = replace(statistic, dependent=True)
-    # This does nothing unless a caller collects the evaluations, see `fedcore.metrics.gain_interval`.
+    # This does nothing unless a caller collects the evaluations (`fedcore.metrics.gain_interval`).
     keep_evaluation(client, statistics)
 
     # Every entry that is not a valid statistic is read as a plain number, and may count as failed.
