@@ -178,7 +178,7 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
         ]
         for job in jobs:
             fedjob("submit", str(study.EXAMPLE / job.name.removeprefix("heart-")), "--detach")
-        waiting = ("hospital-a, hospital-b, hospital-c", "it is waiting for approval at the site")
+        waiting = ("hospital-a, hospital-b, hospital-c", "each is waiting for approval at the site")
         jobs[0].wait(
             "the reports",
             lambda now: (
