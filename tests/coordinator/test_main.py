@@ -654,6 +654,21 @@ def test_log_is_completed_from_where_it_ends(tmp_path, written):
     assert events == [("round_opened", 0), ("evaluated", 0), ("round_closed", 0)]
 
 
+def test_an_aborted_round_does_not_stand_in_for_its_lost_completion(tmp_path):
+    """A continued run completes a masked round from its stored sum, without opening it again."""
+    completed = make_event("round_closed", round=7, outcome="full")
+    state = {"closed": [[completed.event, completed.fields()]], "resume": 0}
+    journal = EventLog(tmp_path)
+    journal.append(make_event("round_opened", round=7, version=6))
+    journal.append(make_event("round_closed", round=7, outcome="aborted"))
+    journal.close()
+    journal = EventLog(tmp_path)
+    append_missing_events(journal, StoredVersion(7, tmp_path, "", 0, None, state))
+    journal.close()
+    _, *closings = read_events(tmp_path / EVENTS)
+    assert [event.outcome for event in closings] == ["aborted", "full"]
+
+
 @contextlib.contextmanager
 def late_first_weights(coordinator, maker, body):
     """Send a body for round 0 that ends only after others have become the first weights; yields a

@@ -14,6 +14,7 @@ from fedcore.protocol.events import (
     VersionEvaluated,
     parse_event,
 )
+from fedcore.protocol.reasons import Outcome
 from fedcore.protocol.strategy import NOTES
 
 if TYPE_CHECKING:
@@ -170,6 +171,9 @@ def append_missing_events(log: EventLog, resumed: StoredVersion) -> None:
         if isinstance(event, RoundOpened) and event.round == resumed.version:
             opened_at = event.time
             logged = set()
+        elif isinstance(event, RoundClosed) and event.outcome == Outcome.ABORTED:
+            # A continued run may complete this round from its masked sum, without a new opening.
+            continue
         else:
             round_number = getattr(event, "round", None)
             version = getattr(event, "version", None)
