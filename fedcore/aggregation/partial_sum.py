@@ -71,7 +71,7 @@ def _states_by_tensor(
         if not blocks:
             yield name, states
             continue
-        # The parts do not end where the original tensors do, so join them and cut them anew.
+        # The parts do not end where the original tensors do, so join them and split them again.
         fields = zip(*states, strict=True)
         joined = SumState._make(map(np.concatenate, fields))
         for tensor_name, tensor_blocks in blocks.items():

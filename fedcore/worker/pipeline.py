@@ -373,8 +373,8 @@ class OrderPipeline:
         reply, upload_seconds = self._session.send(order, answer, self._heartbeat.activity(None))
         if not _is_update(order, answer):
             return
-        # Forget a rejected update, so that a repeated order is trained anew: the same update would
-        # be rejected again.
+        # Forget a rejected update, so that a repeated order trains a new one. The same update
+        # would be rejected again.
         if reply.result == Result.REJECTED:
             self._last_update = None
             self._protection.forget()

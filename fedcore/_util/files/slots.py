@@ -64,7 +64,7 @@ class TwoSlotFile:
         content = entry + b"\n" + _checksum(entry)
 
         if len(content) > self._sizes[slot]:
-            # This object has not written the file yet, or the line has outgrown it. Create it anew
+            # This object has not written the file yet, or the line has outgrown it. Recreate it
             # with room to spare, so that later lines do not change its length.
             size = 2 * len(content)
             write_atomically(path, content.ljust(size), mode=0o600)

@@ -269,7 +269,7 @@ def _hash_numbers(values: NDArray[np.float64]) -> NDArray[np.uint64]:
 def _sketch(hashes: NDArray[np.uint64], people: NDArray[np.int64]) -> _Sketch:
     """Count people by the sum of their rows' hashes.
 
-    It ignores their IDs, which may be drawn anew for each export.
+    It ignores their IDs, which may be different in each export.
     """
     buckets = (hashes & (_BUCKETS - 1)).view(np.int64)
     if not (people[1:] > people[:-1]).all():  # some may have several rows
