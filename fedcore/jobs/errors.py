@@ -1,0 +1,20 @@
+"""The error that every backend raises, and the exit codes of the commands that report it."""
+
+from __future__ import annotations
+
+FAILED = 1
+USAGE = 2
+"""There is no such job, or the job, its project or an option is refused."""
+UNREACHABLE = 4
+"""The place where the job runs does not answer, or denies access."""
+TIMED_OUT = 124
+"""The same as in timeout(1)."""
+INTERRUPTED = 130
+
+
+class JobError(Exception):
+    """A job cannot be started, found or changed. The message says what to do about it."""
+
+    def __init__(self, message: str, exit_code: int = USAGE) -> None:
+        super().__init__(message)
+        self.exit_code = exit_code

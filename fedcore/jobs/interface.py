@@ -1,0 +1,143 @@
+"""What the commands and the Python API can do with a job, wherever it runs.
+
+A backend neither prints nor asks. It tells its `Messenger`, and raises
+`fedcore.jobs.errors.JobError`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Literal, Protocol
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from fedcore.federation.invitation import Invitation
+    from fedcore.protocol.events import Event
+    from fedcore.runs.summary import RunSummary
+    from fedcore.spec import FederatedJob
+
+
+class Messenger(Protocol):
+    """Passes a backend's remarks and questions to the user."""
+
+    def say(self, text: str) -> None:
+        """Show a line of progress, a note or a warning."""
+
+    def confirm(self, question: str) -> bool:
+        """Ask before a step that cannot be undone. Return True if nobody can be asked."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunRequest:
+    """A project that the user wants to run, and the changes to its job file."""
+
+    path: Path
+    """A job file, or a folder with one."""
+    assignments: tuple[tuple[str, str], ...] = ()
+    """Path and value of each field to change."""
+    sites: tuple[str, ...] = ()
+    validation_sites: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class LogSelection:
+    """Which lines of a job's logs to read."""
+
+    role: Literal["coordinator", "worker"] | None = None
+    indexes: tuple[int, ...] = ()
+    tail: int | None = None
+    """Number of recent lines of each process; None for all."""
+    follow: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Remark:
+    """A fact about a job, and what the user can do about it."""
+
+    sentence: str
+    advice: tuple[str, ...] = ()
+    """Instructions. Each command in them can be run as it stands."""
+
+
+@dataclass(frozen=True, slots=True)
+class SiteState:
+    """A site of a federation, as its organizer sees it."""
+
+    name: str
+    state: str
+    fingerprint: str
+    note: str = ""
+
+
+class JobHandle(Protocol):
+    """One job on this machine, at a hub or on a cluster."""
+
+    @property
+    def name(self) -> str:
+        """What `Backend.find` accepts for this job."""
+
+    def definition(self) -> FederatedJob:
+        """Return the job with the spec that is in force."""
+
+    def summary(self) -> RunSummary:
+        """Return the job's phase and its results so far, without copying files."""
+
+    def events(self, *, follow: bool) -> Iterator[Event | None]:
+        """Yield the events so far, and with ``follow`` all others until the job ends or stops.
+
+        While it waits, it yields None at least once a second, so that a view can redraw.
+        """
+
+    def explain(self) -> list[Remark]:
+        """Return the job's state, what blocks it, and whether it can be continued."""
+
+    def logs(self, selection: LogSelection) -> Iterator[str]:
+        """Yield lines of the processes' logs, each with the name of its process in front."""
+
+    def files(self) -> Path:
+        """Return a run directory on this machine, with the models. It is copied if necessary."""
+
+    def stop(self) -> None:
+        """Stop the job so that it can be resumed, and wait until it has stopped."""
+
+    def resume(
+        self, *, project: Path | None = None, assignments: Sequence[tuple[str, str]] = ()
+    ) -> None:
+        """Continue the job from its latest checkpoint, and return once it has been accepted.
+
+        ``project`` has changed files, and ``assignments`` change fields such as ``spec.rounds``.
+        """
+
+    def command(self, verb: str, *arguments: str) -> str:
+        """Return the shell command that applies a verb, such as ``resume``, to this job."""
+
+
+class Backend(Protocol):
+    """A place where jobs run."""
+
+    def submit(self, request: RunRequest) -> JobHandle:
+        """Start a job, and return once it has been accepted."""
+
+    def jobs(self) -> list[JobHandle]:
+        """Return all jobs, the newest last."""
+
+    def find(self, name: str) -> JobHandle:
+        """Return the job with this name, or the newest one for ``latest``."""
+
+
+class Membership(Protocol):
+    """The sites of a hub, or of a namespace on a cluster."""
+
+    def sites(self) -> list[SiteState]:
+        """Return all sites."""
+
+    def invite(self, names: Sequence[str], file: Path) -> Invitation:
+        """Write the invitation with which these sites join."""
+
+    def admit(self, replies: Sequence[Path], *, replace: bool) -> None:
+        """Admit the sites that have replied. With ``replace``, accept a known site's new key."""
+
+    def revoke(self, name: str) -> None:
+        """Lock a site out of all jobs."""
