@@ -21,59 +21,69 @@ if TYPE_CHECKING:
 def open_working_copy(
     job: FederatedJob, url: str, requested: Path | None, base: Path
 ) -> RunDirectory:
-    """Like `open_run_directory`, but take over the run at ``url`` first, and reopen it there if it
-    has ended.
+    """Take over the run at ``url``, and open its directory as `open_run_directory` does.
+
+    A run that has ended is reopened in the bucket too.
 
     Raises
     ------
     RunDirectoryError
         The directory or the location cannot be used.
     """
-    with ExitStack() as stack:
+    try:
+        return _take_over(job, url, requested, base)
+    except (BucketError, OSError) as error:
+        raise RunDirectoryError(str(error)) from None
+
+
+def _take_over(job: FederatedJob, url: str, requested: Path | None, base: Path) -> RunDirectory:
+    # These modules need an extra, and raise BucketError without it.
+    from fedcore.runs.object_storage.bucket import Bucket
+    from fedcore.runs.object_storage.download import INTERACTIVE_RETRY_SECONDS
+    from fedcore.runs.object_storage.manifest import Manifest
+    from fedcore.runs.object_storage.working_copy import WorkingCopy
+
+    bucket = Bucket(url, INTERACTIVE_RETRY_SECONDS)
+    manifest, _ = Manifest.read(bucket)
+    has_client_state = requested is not None and (requested / STATE).exists()
+    if manifest.run_id and not has_client_state:
+        _check_without_client_state(job, url)
+
+    working_copy = None
+
+    def restore(path: Path) -> None:
+        """Fill the run directory from the bucket, as soon as it is locked."""
+        nonlocal working_copy
+        working_copy = WorkingCopy(bucket, path)
+        cleanup.callback(working_copy.close)
+        working_copy.take_over(job)
         try:
-            from fedcore.runs.object_storage.bucket import Bucket
-            from fedcore.runs.object_storage.download import INTERACTIVE_RETRY_SECONDS
-            from fedcore.runs.object_storage.manifest import Manifest
-            from fedcore.runs.object_storage.working_copy import WorkingCopy
+            check_same_run(job, path)
+        except RunMismatchError as error:
+            message = error.describe(url, "prefix") if manifest.run_id else str(error)
+            raise BucketError(message) from None
 
-            bucket = Bucket(url, INTERACTIVE_RETRY_SECONDS)
-            has_run = bool(Manifest.read(bucket)[0].run_id)
-            if has_run and not (requested is not None and (requested / STATE).exists()):
-                _check_without_client_state(job, url)
-            copies: list[WorkingCopy] = []
-
-            def restore(path: Path) -> None:
-                copies.append(WorkingCopy(bucket, path))
-                stack.callback(copies[0].close)
-                copies[0].take_over(job)
-                try:
-                    check_same_run(job, path)
-                except RunMismatchError as error:
-                    raise BucketError(
-                        error.describe(url, "prefix") if has_run else str(error)
-                    ) from None
-
-            directory = open_run_directory(job, requested, base, restore)
-            with ExitStack() as failed:
-                failed.callback(directory.close)
-                copies[0].commit()
-                failed.pop_all()
-        except (BucketError, OSError) as error:
-            raise RunDirectoryError(str(error)) from None
+    with ExitStack() as cleanup:
+        directory = open_run_directory(job, requested, base, restore)
+        assert working_copy is not None
+        try:
+            working_copy.commit()
+        except BaseException:
+            directory.close()
+            raise
     return directory
 
 
 def _check_without_client_state(job: FederatedJob, url: str) -> None:
-    """Refuse or warn, because the bucket has only what belongs to the coordinator."""
+    """Warn that the workers lose their state, which a bucket does not contain."""
+    # Workers without their ledgers would spend their privacy budgets a second time.
     if job.spec.privacy_plan is not None:
         raise BucketError(
             f"the workers' privacy ledgers are not in {url}; continue the run with its original "
             "--run-dir"
         )
     print(
-        (
-            f"note: {url} already contains a run; its workers start without the client state of "
-            "earlier rounds"
-        ),
+        f"note: {url} already contains a run; its workers start without the client state of "
+        "earlier rounds",
         file=sys.stderr,
     )

@@ -44,9 +44,8 @@ class RunCredentials:
     def make_token(self, index: int, attempt: int) -> Path:
         """Write the token for an attempt of a worker, and return its file."""
         path = self._folder / f"worker-{index}.token"
-        write_atomically(
-            path, make_token(read_key(self.token_key), index, attempt), mode=_PRIVATE_MODE
-        )
+        token = make_token(read_key(self.token_key), index, attempt)
+        write_atomically(path, token, mode=_PRIVATE_MODE)
         return path
 
     def make_certificate(self, job: str, now: datetime) -> None:
@@ -55,7 +54,7 @@ class RunCredentials:
         from fedcore.protocol.auth.certificates import authority, issue
 
         signer = authority(f"fedcore run of {job}", now=now, valid=_VALID)
-        own = issue(
+        coordinator = issue(
             signer,
             "coordinator",
             dns_names=["localhost"],
@@ -65,7 +64,7 @@ class RunCredentials:
         )
         for path, content in (
             (self.authority, signer.certificate),
-            (self.certificate, own.certificate),
-            (self.key, own.key),
+            (self.certificate, coordinator.certificate),
+            (self.key, coordinator.key),
         ):
             write_atomically(path, content.decode("ascii"), mode=_PRIVATE_MODE)

@@ -35,8 +35,9 @@ def download(url: str, folder: Path, *, models: bool) -> Manifest:
 
 
 def copy_from_bucket(url: str, run_dir: Path) -> Path:
-    """Copy a run with its models to a directory, which may have an earlier copy of it, and return
-    the directory.
+    """Copy a run with its models to a directory, and return the directory.
+
+    The directory may contain an earlier copy of the same run.
 
     Raises
     ------
@@ -45,12 +46,11 @@ def copy_from_bucket(url: str, run_dir: Path) -> Path:
     """
     try:
         run_dir.parent.mkdir(parents=True, exist_ok=True)
+        # Download beside the directory, so that a failure leaves an earlier copy intact.
         with TemporaryDirectory(dir=run_dir.parent, prefix=f".{run_dir.name}-") as name:
             fetched = Path(name)
             download(url, fetched, models=True)
-            if run_dir.exists() and (
-                (run_dir / VERSIONS).exists() or read_run_id(run_dir) != read_run_id(fetched)
-            ):
+            if run_dir.exists() and not _is_copy(run_dir, fetched):
                 raise NoRunError(f"{run_dir} is not a copy of {url}; rename or delete it")
             if not (fetched / SUMMARY).exists():
                 print(
@@ -58,11 +58,19 @@ def copy_from_bucket(url: str, run_dir: Path) -> Path:
                     file=sys.stderr,
                 )
             run_dir.mkdir(mode=0o700, exist_ok=True)
+            # The run may have been continued since an earlier copy was made.
             (run_dir / SUMMARY).unlink(missing_ok=True)
-            for file in [path for path in fetched.rglob("*") if path.is_file()]:
+            files = [path for path in fetched.rglob("*") if path.is_file()]
+            for file in files:
                 target = run_dir / file.relative_to(fetched)
                 target.parent.mkdir(exist_ok=True)
                 file.replace(target)
     except OSError as error:
         raise NoRunError(f"{url} cannot be copied to {run_dir}: {error}") from None
     return run_dir
+
+
+def _is_copy(run_dir: Path, fetched: Path) -> bool:
+    """Return whether a directory is an earlier download of the fetched run."""
+    is_original = (run_dir / VERSIONS).exists()  # a download has no checkpoints
+    return not is_original and read_run_id(run_dir) == read_run_id(fetched)

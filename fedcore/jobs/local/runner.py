@@ -10,8 +10,7 @@ import os
 import signal
 import socket
 import time
-from collections import deque
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from random import Random
@@ -67,7 +66,7 @@ if TYPE_CHECKING:
     from fedcore.runs.summary import End, RunSummary
     from fedcore.spec import FederatedJob
     from fedcore.supervision.fault_injection import Kill, Slow
-    from fedcore.supervision.supervisor import Action
+    from fedcore.supervision.supervisor import Action, Exited
 
 
 class View(Protocol):
@@ -103,7 +102,8 @@ class Plan:
     @property
     def url(self) -> str:
         """Address of the coordinator for the workers."""
-        return f"http{'s' if self.tls else ''}://{LOOPBACK}:{self.port}"
+        scheme = "https" if self.tls else "http"
+        return f"{scheme}://{LOOPBACK}:{self.port}"
 
     @property
     def tls(self) -> bool:
@@ -119,44 +119,30 @@ class Plan:
     def coordinator_arguments(self) -> list[str]:
         """Command line of the coordinator."""
         path = self.directory.path
-        paths = ["--job", str(path / JOB_INPUT), "--run-dir", str(path), "--host", LOOPBACK]
-        ports = ["--port", str(self.port), "--metrics-port", str(self.metrics_port)]
-        tls = (
-            [
-                "--tls-cert",
-                str(self.credentials.certificate),
-                "--tls-key",
-                str(self.credentials.key),
-            ]
-            if self.tls
-            else []
-        )
-        trackers = [part for name in self.trackers for part in ("--tracker", name)]
-        return [
-            "coordinator",
-            *paths,
-            *ports,
-            "--token-key",
-            str(self.credentials.token_key),
-            *tls,
-            *trackers,
-        ]
+        credentials = self.credentials
+        arguments = ["coordinator", "--job", str(path / JOB_INPUT), "--run-dir", str(path)]
+        arguments += ["--host", LOOPBACK]
+        arguments += ["--port", str(self.port), "--metrics-port", str(self.metrics_port)]
+        arguments += ["--token-key", str(credentials.token_key)]
+        if self.tls:
+            arguments += ["--tls-cert", str(credentials.certificate)]
+            arguments += ["--tls-key", str(credentials.key)]
+        for name in self.trackers:
+            arguments += ["--tracker", name]
+        return arguments
 
     def worker_arguments(self, name: str, attempt: int) -> list[str]:
         """Command line of a worker. Its token is created for this attempt."""
         index = int(name.removeprefix("worker-"))
-        identity = ["--coordinator", self.url, "--index", str(index), "--attempt", str(attempt)]
-        identity += ["--token-file", str(self.credentials.make_token(index, attempt))]
-        state = ["--state-dir", str(self.directory.path / STATE)]
-        tls = ["--ca-file", str(self.credentials.authority)] if self.tls else []
-        return [
-            "worker",
-            *identity,
-            "--entrypoint",
-            self.job.spec.task.worker_entrypoint,
-            *state,
-            *tls,
-        ]
+        token_file = self.credentials.make_token(index, attempt)
+        arguments = ["worker", "--coordinator", self.url]
+        arguments += ["--index", str(index), "--attempt", str(attempt)]
+        arguments += ["--token-file", str(token_file)]
+        arguments += ["--entrypoint", self.job.spec.task.worker_entrypoint]
+        arguments += ["--state-dir", str(self.directory.path / STATE)]
+        if self.tls:
+            arguments += ["--ca-file", str(self.credentials.authority)]
+        return arguments
 
     @property
     def credentials(self) -> RunCredentials:
@@ -203,18 +189,16 @@ class _Runner:
             non_retryable=frozenset({NON_RETRYABLE_EXIT_CODE}),
             attempts=plan.directory.attempts,
         )
-        self._faults = Faults(
-            plan.kills,
-            Random(),
-            range(plan.job.spec.workers.trainers, plan.job.spec.workers.replicas),
-        )
-        self._slow = {worker_name(slow.index): slow.factor for slow in plan.slows}
+        evaluators = range(spec.workers.trainers, spec.workers.replicas)
+        self._faults = Faults(plan.kills, Random(), evaluators)
+        self._slowdowns = {worker_name(slow.index): slow.factor for slow in plan.slows}
         self._tail = EventTail(plan.directory.path)
         self.monitor = ProcessMonitor(launcher)
         # A pipe whose other end closes with the process that started this one.
-        if starter := os.environ.get("FEDCORE_LIFELINE_FD"):
-            self.monitor.watch(int(starter), lambda: self._starter_is_gone(int(starter)))
-        self._events: int | None = None
+        if lifeline := os.environ.get("FEDCORE_LIFELINE_FD"):
+            self.monitor.watch(int(lifeline), lambda: self._stop_without_parent(int(lifeline)))
+        self._event_pipe: int | None = None
+        """Reading end of the pipe from `_open_event_pipe`."""
         self._strategy = ""
         """Name of the process that runs the strategy for the current coordinator."""
         self._in_bucket = spec.coordinator.checkpoint.url is not None
@@ -223,7 +207,9 @@ class _Runner:
         self.stop_requests = 0
         self._generation = 0
         self._code = _identify_code(plan)
-        self._gone: tuple[Sequence[int], End | None] = ((), None)
+        self._gone: Sequence[int] = ()
+        """Indexes of the workers that will not be restarted."""
+        self._gone_cause: End | None = None
         self._exits: dict[str, WorkerExited | WorkerGaveUp] = {}
         """How the last process of each worker ended."""
         plan.credentials.make_key()
@@ -234,50 +220,56 @@ class _Runner:
     # -- the loop ----------------------------------------------------------------------------------
 
     def loop(self) -> None:
+        """Start the processes, and supervise them until all have ended."""
         self._perform(self._supervisor.start(time.monotonic()))
         while not self._supervisor.done:
             stop_requests, exits = self.monitor.wait(self._timeout())
             self.stop_requests += stop_requests
             for _ in range(stop_requests):
-                self._perform(self._supervisor.handle(StopRequested(), time.monotonic()))
+                self._supervise(StopRequested())
             for _, exited in exits:
-                # The coordinator notices, and starts the next one itself.
-                if exited.name.startswith(_STRATEGY):
-                    continue
-                if exited.name == COORDINATOR:
-                    self.monitor.send(self._strategy, signal.SIGKILL)
-                    self._take_events()  # they show whether the coordinator has ended the job
-                    if self._in_bucket and exited.end is not None:
-                        self._perform(self._supervisor.handle(JobFinished(0), time.monotonic()))
-                self._perform(self._supervisor.handle(exited, time.monotonic()))
+                self._handle_exit(exited)
             self._take_events()
-            now = time.monotonic()
-            self._inject(self._faults.tick(now))
-            self._perform(self._supervisor.handle(TimePassed(), now))
+            self._inject(self._faults.tick(time.monotonic()))
+            self._supervise(TimePassed())
             self._view.refresh()
 
     def _timeout(self) -> float | None:
-        deadlines = [
-            d
-            for d in (self._supervisor.next_deadline(), self._faults.next_deadline())
-            if d is not None
-        ]
-        waits = [max(0.0, min(deadlines) - time.monotonic())] if deadlines else []
+        """Return the seconds until the next deadline or redraw, or None if there is neither."""
+        now = time.monotonic()
+        deadlines = (self._supervisor.next_deadline(), self._faults.next_deadline())
+        waits = [max(0.0, deadline - now) for deadline in deadlines if deadline is not None]
         if self._view.refresh_seconds is not None:
             waits.append(self._view.refresh_seconds)
         return min(waits, default=None)
 
+    def _handle_exit(self, exited: Exited) -> None:
+        # The coordinator notices that its strategy has ended, and starts the next one itself.
+        if exited.name.startswith(_STRATEGY):
+            return
+        if exited.name == COORDINATOR:
+            self.monitor.send(self._strategy, signal.SIGKILL)
+            self._take_events()  # they show whether the coordinator has ended the job
+            if self._in_bucket and exited.end is not None:
+                self._supervise(JobFinished(0))
+        self._supervise(exited)
+
     def _take_events(self) -> None:
+        """Pass the coordinator's new events to the faults, the supervisor and the view."""
         for event in self._tail.read():
-            now = time.monotonic()
-            self._inject(self._faults.feed(event, now))
+            self._inject(self._faults.feed(event, time.monotonic()))
             if isinstance(event, RunFinished) and not self._in_bucket:
-                self._perform(self._supervisor.handle(JobFinished(event.linger_s or 0), now))
+                self._supervise(JobFinished(event.linger_s or 0))
             self._view.event(event)
 
-    def _starter_is_gone(self, lifeline: int) -> None:
+    def _stop_without_parent(self, lifeline: int) -> None:
+        """Stop the job, because the process that started this one has ended."""
         self.monitor.unwatch(lifeline)
-        self._perform(self._supervisor.handle(StopRequested(), time.monotonic()))
+        self._supervise(StopRequested())
+
+    def _supervise(self, event: Exited | JobFinished | StopRequested | TimePassed) -> None:
+        """Pass an event to the supervisor, and perform the actions that it decides on."""
+        self._perform(self._supervisor.handle(event, time.monotonic()))
 
     def _inject(self, kills: Iterable[Kill]) -> None:
         for kill in kills:
@@ -287,16 +279,15 @@ class _Runner:
                 self._faults.missed(kill)
 
     def _perform(self, actions: Sequence[Action]) -> None:
-        waiting = deque(actions)
-        while waiting:
-            action = waiting.popleft()
+        for action in actions:
             match action:
                 case StartProcess():
                     self._start(action)
                 case SendSignal():
                     self.monitor.send(action.name, action.signal)
                 case WriteJobInput():
-                    self._gone = (action.gone, action.cause)
+                    self._gone = action.gone
+                    self._gone_cause = action.cause
                     self._write_job_input()
                 case Notice():
                     self._note(action)
@@ -306,93 +297,98 @@ class _Runner:
     # -- actions -----------------------------------------------------------------------------------
 
     def _start(self, start: StartProcess) -> None:
-        self._faults.started(start.name)
-        directory = self._plan.directory
-        own = {"FEDCORE_ATTEMPT": str(start.attempt), "FEDCORE_LOG_FORMAT": self._plan.log_format}
-        if self._plan.job_dir is not None:
-            own["FEDCORE_JOB_DIR"] = str(self._plan.job_dir)
+        """Start the coordinator or a worker."""
+        plan = self._plan
+        name = start.name
+        logs = plan.directory.logs
+        self._faults.started(name)
+        variables = {"FEDCORE_ATTEMPT": str(start.attempt), "FEDCORE_LOG_FORMAT": plan.log_format}
+        if plan.job_dir is not None:
+            variables["FEDCORE_JOB_DIR"] = str(plan.job_dir)
+
         descriptors = {}
-        if start.name == COORDINATOR:
-            arguments = self._plan.coordinator_arguments
-            if (strategy := self._plan.job.spec.strategy) is not None:
+        if name == COORDINATOR:
+            arguments = plan.coordinator_arguments
+            strategy = plan.job.spec.strategy
+            if strategy is not None:
                 descriptors["FEDCORE_STRATEGY_FD"] = self._start_strategy(
-                    strategy.entrypoint, start.attempt, own
+                    strategy.entrypoint, start.attempt, variables
                 )
-            descriptors["FEDCORE_EVENTS_FD"] = self._open_events()
+            descriptors["FEDCORE_EVENTS_FD"] = self._open_event_pipe()
         else:
-            arguments = self._plan.worker_arguments(start.name, start.attempt)
-            own["FEDCORE_DRAIN_SECONDS"] = str(_DRAIN_SECONDS)
-            own[NOTES_VARIABLE] = str((directory.logs / f"{start.name}{NOTES_SUFFIX}").absolute())
-            if start.name in self._slow:
-                own["FEDCORE_SLOW"] = str(self._slow[start.name])
-        log, termination = (
-            directory.logs / f"{start.name}.log",
-            directory.private / f"{start.name}.end",
-        )
+            arguments = plan.worker_arguments(name, start.attempt)
+            variables["FEDCORE_DRAIN_SECONDS"] = str(_DRAIN_SECONDS)
+            variables[NOTES_VARIABLE] = str(logs.absolute() / f"{name}{NOTES_SUFFIX}")
+            if name in self._slowdowns:
+                variables["FEDCORE_SLOW"] = str(self._slowdowns[name])
+
         self.monitor.start(
-            start.name, arguments, own, log=log, termination=termination, descriptors=descriptors
+            name,
+            arguments,
+            variables,
+            log=logs / f"{name}.log",
+            termination=plan.directory.private / f"{name}.end",
+            descriptors=descriptors,
         )
+        # The child has its copies now.
         for descriptor in descriptors.values():
             os.close(descriptor)
 
     def _start_strategy(self, entrypoint: str, attempt: int, variables: Mapping[str, str]) -> int:
-        """Start the strategy's process, which is faster from the fork server than from the
-        coordinator.
+        """Start the strategy's process, and return the coordinator's socket to it.
 
-        Return a socket to it.
+        It starts faster from the fork server than from the coordinator.
         """
-        directory, (own, other), self._strategy = (
-            self._plan.directory,
-            socket.socketpair(),
-            f"{_STRATEGY}-{attempt}",
-        )
-        with other:
-            log, termination = (
-                directory.logs / f"{COORDINATOR}.log",
-                directory.private / f"{_STRATEGY}.end",
-            )
-            descriptors = {"FEDCORE_STRATEGY_FD": other.fileno()}
+        directory = self._plan.directory
+        self._strategy = f"{_STRATEGY}-{attempt}"
+        coordinator_end, strategy_end = socket.socketpair()
+        with strategy_end:
             self.monitor.start(
                 self._strategy,
                 [_STRATEGY, entrypoint],
                 variables,
-                log=log,
-                termination=termination,
-                descriptors=descriptors,
+                log=directory.logs / f"{COORDINATOR}.log",
+                termination=directory.private / f"{_STRATEGY}.end",
+                descriptors={"FEDCORE_STRATEGY_FD": strategy_end.fileno()},
             )
-        return own.detach()
+        return coordinator_end.detach()
 
-    def _open_events(self) -> int:
-        """Create the pipe that wakes the loop when the coordinator writes an event, and return its
-        writing end.
+    def _open_event_pipe(self) -> int:
+        """Create the pipe that wakes the loop after each event, and return its writing end.
 
         Events are read from the file, so the pipe's content is discarded, and it does not matter if
         the pipe is full.
         """
-        self._close_events()
-        self._events, writing = os.pipe()
-        os.set_blocking(self._events, False)
+        self._close_event_pipe()
+        reading, writing = os.pipe()
+        os.set_blocking(reading, False)
         os.set_blocking(writing, False)
-        self.monitor.watch(self._events, self._empty_pipe)
+        self._event_pipe = reading
+        self.monitor.watch(reading, self._empty_event_pipe)
         return writing
 
-    def _close_events(self) -> None:
-        if self._events is not None:
-            self.monitor.unwatch(self._events)
-            os.close(self._events)
-            self._events = None
+    def _close_event_pipe(self) -> None:
+        if self._event_pipe is not None:
+            self.monitor.unwatch(self._event_pipe)
+            os.close(self._event_pipe)
+            self._event_pipe = None
 
-    def _empty_pipe(self) -> None:
-        try:
-            if self._events is not None and not os.read(self._events, 65536):
-                self._close_events()
-        except BlockingIOError:
-            pass
+    def _empty_event_pipe(self) -> None:
+        if self._event_pipe is None:
+            return
+        with suppress(BlockingIOError):
+            content = os.read(self._event_pipe, 65536)
+            if not content:  # the coordinator has exited
+                self._close_event_pipe()
 
     def _write_job_input(self) -> None:
+        """Tell the coordinator the job and the fate of its workers, as the operator would."""
         self._generation += 1
-        job, (gone, cause) = self._plan.job, self._gone
-        value = {
+        job = self._plan.job
+        gone_cause = None
+        if cause := self._gone_cause:
+            gone_cause = {"reason": str(cause.reason), "message": cause.message}
+        job_input = {
             "apiVersion": job.api_version,
             "kind": job.kind,
             "name": job.metadata.name,
@@ -400,15 +396,13 @@ class _Runner:
             "uid": "",
             "generation": self._generation,
             "spec": job.spec.model_dump(mode="json", by_alias=True, exclude_none=True),
-            "gone": ",".join(str(index) for index in gone),
-            "gone_cause": None
-            if cause is None
-            else {"reason": str(cause.reason), "message": cause.message},
+            "gone": ",".join(map(str, self._gone)),
+            "gone_cause": gone_cause,
             "exits": [exited.to_json() for exited in self._exits.values()],
             "code": self._code,
         }
         with self._reporting_write_errors():
-            write_json(self._plan.directory.path / JOB_INPUT, value)
+            write_json(self._plan.directory.path / JOB_INPUT, job_input)
 
     def _note(self, notice: Notice) -> None:
         notice = notice.model_copy(update={"time": current_time()})
@@ -424,18 +418,25 @@ class _Runner:
         self._take_events()
         path = self._plan.directory.path
         end = self._supervisor.end
-        if self._in_bucket and end is not None:  # an end in the log has not reached the bucket
+        # If the supervisor had to end the run, an end in the log has not reached the bucket.
+        if self._in_bucket and end is not None:
             with self._reporting_write_errors():
                 reopen_run(path)
+
+        # Record the supervisor's end, unless the coordinator has logged one.
         events = list(read_events(path / EVENTS))
-        if end is not None and not any(isinstance(event, RunFinished) for event in events):
+        has_finished = any(isinstance(event, RunFinished) for event in events)
+        if end is not None and not has_finished:
             if end.reason is EndReason.INTERRUPTED:
                 self._note(RunInterrupted(run_dir=str(path)))
             else:
-                events.append(end_event(end, events[-1] if events else None))
-                self._view.event(events[-1])
+                last_event = events[-1] if events else None
+                finished = end_event(end, last_event)
+                events.append(finished)
+                self._view.event(finished)
                 with self._reporting_write_errors():
-                    self._tail.append_after(events[-1].to_line())
+                    self._tail.append_after(finished.to_line())
+
         # Usually the coordinator has already done both. Repeating them changes nothing.
         for complete in (rebuild_tables, publish_newest_version):
             with self._reporting_write_errors():
@@ -458,9 +459,7 @@ class _Runner:
 
     @contextmanager
     def _reporting_write_errors(self) -> Iterator[None]:
-        """Report a file that cannot be written, and continue, so that a full disk does not hide the
-        result of the run.
-        """
+        """Report a failed write and continue, so that a full disk does not hide the result."""
         try:
             yield
         except OSError as error:
@@ -468,25 +467,20 @@ class _Runner:
 
     def close(self) -> None:
         """Kill remaining processes, in case of an exception, and release all resources."""
-        self._close_events()
+        self._close_event_pipe()
         self.monitor.close()
 
 
 def _identify_code(plan: Plan) -> str | None:
-    """Return a short digest of the project's modules that the task and the strategy import; None if
-    they cannot be read.
+    """Return a short digest of the project's modules that the task and the strategy import.
+
+    Return None if they cannot be read.
     """
     spec = plan.job.spec
-    entrypoints = [
-        spec.task.worker_entrypoint,
-        *([] if spec.strategy is None else [spec.strategy.entrypoint]),
-    ]
     try:
-        files = {
-            name: digest
-            for entrypoint in entrypoints
-            for name, digest in hash_code(entrypoint, plan.job_dir).items()
-        }
+        digests = hash_code(spec.task.worker_entrypoint, plan.job_dir)
+        if spec.strategy is not None:
+            digests |= hash_code(spec.strategy.entrypoint, plan.job_dir)
     except ValueError:  # the process that imports them reports it
         return None
-    return f"modules={project_digest(files)[:12]}"
+    return f"modules={project_digest(digests)[:12]}"
