@@ -9,7 +9,7 @@ from __future__ import annotations
 from fedcore._util.process.metrics import BUILD_INFO, OPERATIONS, Label, counter, gauge, histogram
 from fedcore.protocol.reasons import EndReason
 
-_PHASES = (
+PHASES = (
     "Pending",
     "Suspended",
     "Queued",
@@ -19,6 +19,7 @@ _PHASES = (
     "Succeeded",
     "Failed",
 )
+POD_PHASES = ("Pending", "Running", "Succeeded", "Failed", "Unknown")
 _VERBS = ("get", "list", "create", "update", "patch", "delete")
 _JOB = (Label("namespace"), Label("federatedjob"))
 REASONS = tuple(str(reason) for reason in EndReason if reason is not EndReason.INTERRUPTED)
@@ -79,7 +80,7 @@ EVENTS = counter(
     "fedcore_operator_events_total", "Events posted", Label("type", ("Normal", "Warning"))
 )
 
-JOBS = gauge("fedcore_operator_jobs", "Jobs by phase", Label("namespace"), Label("phase", _PHASES))
+JOBS = gauge("fedcore_operator_jobs", "Jobs by phase", Label("namespace"), Label("phase", PHASES))
 JOBS_FINISHED = counter(
     "fedcore_operator_jobs_finished_total",
     "Jobs that ended while this process was the leader",
@@ -103,7 +104,7 @@ TIME_TO_FIRST_ROUND = histogram(
 )
 JOB_INFO = gauge("fedcore_operator_job_info", "Constant 1", *_JOB, Label("task"), Label("workload"))
 JOB_PHASE = gauge(
-    "fedcore_operator_job_phase", "1 for the job's phase, else 0", *_JOB, Label("phase", _PHASES)
+    "fedcore_operator_job_phase", "1 for the job's phase, else 0", *_JOB, Label("phase", PHASES)
 )
 JOB_FINISHED = gauge(
     "fedcore_operator_job_finished",
@@ -174,7 +175,9 @@ JOB_PROGRESS = gauge(
 JOB_PODS = gauge(
     "fedcore_operator_job_pods",
     "Pods of the job",
-    *(*_JOB, _ROLE, Label("phase", ("Pending", "Running", "Succeeded", "Failed", "Unknown"))),
+    *_JOB,
+    _ROLE,
+    Label("phase", POD_PHASES),
 )
 JOB_RESTARTS = counter(
     "fedcore_operator_job_restarts_total", "Restarts of the job's pods after failures", *_JOB, _ROLE
@@ -187,41 +190,42 @@ JOB_DISRUPTIONS = counter(
 )
 
 COUNTED = (
-    *(
-        BUILD_INFO,
-        RECONCILE_DURATION,
-        RECONCILE_ERRORS,
-        QUEUE_WAIT,
-        KUBE_REQUESTS,
-        KUBE_DURATION,
-        WATCH_LAST_EVENT,
-        POLLS,
-        EVENTS,
-    ),
-    *(JOBS_FINISHED, JOB_DURATION, TIME_TO_FIRST_ROUND),
+    BUILD_INFO,
+    RECONCILE_DURATION,
+    RECONCILE_ERRORS,
+    QUEUE_WAIT,
+    KUBE_REQUESTS,
+    KUBE_DURATION,
+    WATCH_LAST_EVENT,
+    POLLS,
+    EVENTS,
+    JOBS_FINISHED,
+    JOB_DURATION,
+    TIME_TO_FIRST_ROUND,
 )
 """Recorded when something happens."""
 PER_JOB = (
-    *(
-        JOB_INFO,
-        JOB_PHASE,
-        JOB_FINISHED,
-        JOB_CURRENT_ROUND,
-        JOB_TARGET_ROUNDS,
-        JOB_DESIRED_WORKERS,
-        JOB_READY_WORKERS,
-    ),
-    *(
-        JOB_REQUIRED_WORKERS,
-        JOB_QUORUM_MET,
-        JOB_ACCURACY,
-        JOB_LOSS,
-        JOB_START,
-        JOB_COMPLETION,
-        JOB_PROGRESS,
-        JOB_PODS,
-    ),
-    *(JOB_MAIN_METRIC, JOB_BEST_METRIC, JOB_BEST_ROUND, JOB_STALLED, JOB_RESTARTS, JOB_DISRUPTIONS),
+    JOB_INFO,
+    JOB_PHASE,
+    JOB_FINISHED,
+    JOB_CURRENT_ROUND,
+    JOB_TARGET_ROUNDS,
+    JOB_DESIRED_WORKERS,
+    JOB_READY_WORKERS,
+    JOB_REQUIRED_WORKERS,
+    JOB_QUORUM_MET,
+    JOB_ACCURACY,
+    JOB_LOSS,
+    JOB_START,
+    JOB_COMPLETION,
+    JOB_PROGRESS,
+    JOB_PODS,
+    JOB_MAIN_METRIC,
+    JOB_BEST_METRIC,
+    JOB_BEST_ROUND,
+    JOB_STALLED,
+    JOB_RESTARTS,
+    JOB_DISRUPTIONS,
 )
 """One series for each job, as long as it exists."""
 COMPUTED = (QUEUE_DEPTH, LEADER, MISSED_EVENTS, JOBS, *PER_JOB)

@@ -30,9 +30,8 @@ class OperatorCounters:
     def __init__(self, registry: CollectorRegistry) -> None:
         collectors = build(metrics.COUNTED, registry)
         ProcessCollector(registry=registry)
-        collectors.gauge(BUILD_INFO).labels(
-            build_version(), platform.python_version(), "operator"
-        ).set(1)
+        build_info = collectors.gauge(BUILD_INFO)
+        build_info.labels(build_version(), platform.python_version(), "operator").set(1)
         self._reconcile_seconds = collectors.histogram(metrics.RECONCILE_DURATION)
         self._reconcile_errors = collectors.counter(metrics.RECONCILE_ERRORS)
         self._queue_seconds = collectors.histogram(metrics.QUEUE_WAIT)
@@ -77,25 +76,23 @@ class OperatorCounters:
         self._events.labels(kind).inc()
 
     def status_written(self, job: StoredJob, status: Status) -> None:
-        """Record the first quorum or the end of a job, if the new status has it and the old one, in
-        ``job``, does not.
-        """
-        before, met_at = job.status, status.quorum_first_met_time
+        """Record a first quorum or an end that ``status`` has, and the job's old status lacks."""
+        before = job.status
+        met_at = status.quorum_first_met_time
         # A suspended or continued job waited for its user. Both also clear the time of the first
         # quorum.
-        has_waited = (
-            condition(status, ConditionType.SUSPENDED) is not None
-            or status.continuation is not None
-        )
-        if before.quorum_first_met_time is None and met_at is not None and not has_waited:
+        was_suspended = condition(status, ConditionType.SUSPENDED) is not None
+        has_waited = was_suspended or status.continuation is not None
+        if met_at and not before.quorum_first_met_time and not has_waited:
             self._first_round_seconds.observe((met_at - job.created_at).total_seconds())
+
         if is_finished(status) and not is_finished(before):
             reason = end_reason(status)
-            self._jobs_finished.labels(_result(reason), reason).inc()
-            if status.start_time is not None and status.completion_time is not None:
-                self._job_seconds.labels(_result(reason)).observe(
-                    (status.completion_time - status.start_time).total_seconds()
-                )
+            result = _result(reason)
+            self._jobs_finished.labels(result, reason).inc()
+            if status.start_time and status.completion_time:
+                duration = status.completion_time - status.start_time
+                self._job_seconds.labels(result).observe(duration.total_seconds())
 
 
 def _result(reason: str) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gzip
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
@@ -15,15 +14,14 @@ from fedcore._util.process.metrics import families
 from fedcore_operator.api.job import StoredJob, parse_job
 from fedcore_operator.metrics import catalogue as metrics
 from fedcore_operator.metrics.job_series import Sample, job_samples, phase_samples
-from fedcore_operator.runtime.cache import JobKey
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable, Iterator, Mapping
 
     from prometheus_client import CollectorRegistry
     from prometheus_client.core import Metric as Family
 
-    from fedcore_operator.runtime.cache import JobCache
+    from fedcore_operator.runtime.cache import JobCache, JobKey
     from fedcore_operator.runtime.work_queue import WorkQueue
 
 
@@ -68,25 +66,27 @@ class StateCollector(Collector):
             yield from job_samples(job, self._cache.pods(key))
 
     def _jobs(self) -> dict[JobKey, StoredJob]:
-        before, parsed = self._parsed, dict[JobKey, tuple[Mapping[str, Any], StoredJob]]()
+        """Return all jobs, and parse only those that have changed since the last scrape."""
+        jobs = {}
+        parsed = {}
         for key in self._cache.job_keys():
             raw = self._cache.job(key)
-            if raw is not None:
-                known = before.get(key)
-                # The cache never changes an object, it replaces it.
-                parsed[key] = (
-                    known if known is not None and known[0] is raw else (raw, parse_job(raw))
-                )
+            if raw is None:
+                continue
+            earlier_raw, job = self._parsed.get(key, (None, None))
+            # The cache never changes an object, it replaces it.
+            if job is None or raw is not earlier_raw:
+                job = parse_job(raw)
+            jobs[key] = job
+            parsed[key] = raw, job
         self._parsed = parsed
-        return {key: job for key, (_, job) in parsed.items()}
+        return jobs
 
 
 def metrics_handler(
     registry: CollectorRegistry,
 ) -> Callable[[web.Request], Awaitable[web.Response]]:
-    """Return a handler that answers scrapes, in the format and encoding that the
-    request accepts.
-    """
+    """Return a handler that answers scrapes in the format and encoding that they accept."""
 
     async def handle(request: web.Request) -> web.Response:
         encode, content_type = choose_encoder(",".join(request.headers.getall("Accept", [])))

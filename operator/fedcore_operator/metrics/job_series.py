@@ -11,7 +11,7 @@ import math
 from collections import Counter
 from contextlib import suppress
 from itertools import product
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import (
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from typing import Any
 
     from fedcore._util.process.metrics import MetricDefinition
-    from fedcore.spec import Status
+    from fedcore.spec.status import ProgressStatus, ResultStatus, Status
     from fedcore_operator.api.job import StoredJob
 
 
@@ -45,9 +45,9 @@ class Sample(NamedTuple):
 
 def phase_samples(jobs: Iterable[StoredJob]) -> Iterator[Sample]:
     """Yield the number of jobs by namespace and phase, including phases without jobs."""
-    jobs = tuple(jobs)
     counts = Counter((job.namespace, _phase(job.status)) for job in jobs)
-    for labels in product(sorted({job.namespace for job in jobs}), metrics.JOBS.labels[-1].values):
+    namespaces = sorted({namespace for namespace, _ in counts})
+    for labels in product(namespaces, metrics.PHASES):
         yield Sample(metrics.JOBS, labels, counts[labels])
 
 
@@ -60,42 +60,45 @@ def job_samples(job: StoredJob, pods: Iterable[Mapping[str, Any]]) -> Iterator[S
         Pods with the job's label, as the API server stores them. Pods of an earlier job of the same
         name are ignored.
     """
-    labels, status = (job.namespace, job.name), job.status
+    labels = (job.namespace, job.name)
+    status = job.status
+
+    # The spec, if it is valid.
     if isinstance(job, Job):
-        yield Sample(
-            metrics.JOB_INFO,
-            (*labels, job.spec.task.worker_entrypoint, job.spec.workload.policy),
-            1,
-        )
-        yield Sample(metrics.JOB_TARGET_ROUNDS, labels, job.spec.rounds)
-        yield Sample(metrics.JOB_DESIRED_WORKERS, labels, job.spec.workers.replicas)
-    current = _phase(status)
-    for phase in metrics.JOB_PHASE.labels[-1].values:
-        yield Sample(metrics.JOB_PHASE, (*labels, phase), phase == current)
+        spec = job.spec
+        info_labels = (*labels, spec.task.worker_entrypoint, spec.workload.policy)
+        yield Sample(metrics.JOB_INFO, info_labels, 1)
+        yield Sample(metrics.JOB_TARGET_ROUNDS, labels, spec.rounds)
+        yield Sample(metrics.JOB_DESIRED_WORKERS, labels, spec.workers.replicas)
+
+    # The phase and its reason.
+    for phase in metrics.PHASES:
+        yield Sample(metrics.JOB_PHASE, (*labels, phase), phase == _phase(status))
     if is_finished(status):
         yield Sample(metrics.JOB_FINISHED, (*labels, end_reason(status)), 1)
-    if (stalled := condition(status, ConditionType.STALLED)) is not None:
+    if stalled := condition(status, ConditionType.STALLED):
         yield Sample(metrics.JOB_STALLED, (*labels, stalled.reason), 1)
+
+    # The progress of the training.
     progress = status.progress
-    yield Sample(metrics.JOB_CURRENT_ROUND, labels, 0 if progress is None else progress.round)
+    current_round = progress.round if progress else 0
+    observed_time = progress.observed_time if progress else None
+    yield Sample(metrics.JOB_CURRENT_ROUND, labels, current_round)
     yield Sample(metrics.JOB_READY_WORKERS, labels, status.workers.ready)
     yield Sample(metrics.JOB_REQUIRED_WORKERS, labels, status.quorum.required)
     yield Sample(metrics.JOB_QUORUM_MET, labels, is_true(status, ConditionType.QUORUM_MET))
     yield from _model_samples(status, labels)
     yield Sample(metrics.JOB_START, labels, _unix(status.start_time))
     yield Sample(metrics.JOB_COMPLETION, labels, _unix(status.completion_time))
-    yield Sample(
-        metrics.JOB_PROGRESS, labels, _unix(None if progress is None else progress.observed_time)
-    )
-    counts = Counter(_role_and_phase(pod) for pod in pods if _owner(pod) == job.uid)
-    for role, phase in product(*(label.values for label in metrics.JOB_PODS.labels[-2:])):
-        yield Sample(metrics.JOB_PODS, (*labels, role, phase), counts[role, phase])
-    for role, totals in (
-        (names.Role.COORDINATOR, status.coordinator),
-        (names.Role.WORKER, status.workers),
-    ):
-        yield Sample(metrics.JOB_RESTARTS, (*labels, str(role)), totals.restarts)
-        yield Sample(metrics.JOB_DISRUPTIONS, (*labels, str(role)), totals.disruptions)
+    yield Sample(metrics.JOB_PROGRESS, labels, _unix(observed_time))
+
+    # The pods of each role.
+    counts = Counter(_role_and_phase(pod) for pod in pods if _is_controlled_by(pod, job))
+    for role, totals in (("coordinator", status.coordinator), ("worker", status.workers)):
+        for phase in metrics.POD_PHASES:
+            yield Sample(metrics.JOB_PODS, (*labels, role, phase), counts[role, phase])
+        yield Sample(metrics.JOB_RESTARTS, (*labels, role), totals.restarts)
+        yield Sample(metrics.JOB_DISRUPTIONS, (*labels, role), totals.disruptions)
 
 
 def _phase(status: Status) -> str:
@@ -103,39 +106,32 @@ def _phase(status: Status) -> str:
 
 
 def _model_samples(status: Status, labels: tuple[str, str]) -> Iterator[Sample]:
-    values = _task_metrics(status)
+    """Yield the latest and the best metrics of a job's model."""
+    # After the end, the result takes precedence over the last progress.
+    sources = [source for source in (status.result, status.progress) if source]
+
+    values = _task_metrics(sources)
     for metric, name in ((metrics.JOB_ACCURACY, "accuracy"), (metrics.JOB_LOSS, "loss")):
         if name in values:
             yield Sample(metric, labels, values[name])
-    if (main := next(iter(values), None)) is not None:
-        yield Sample(metrics.JOB_MAIN_METRIC, (*labels, main), values[main])
-    best = next(
-        (
-            one.best
-            for one in (status.result, status.progress)
-            if one is not None and one.best is not None
-        ),
-        None,
-    )
-    if best is not None:
+    if values:
+        main_metric = next(iter(values))
+        yield Sample(metrics.JOB_MAIN_METRIC, (*labels, main_metric), values[main_metric])
+
+    best = next((source.best for source in sources if source.best), None)
+    if best:
         yield Sample(metrics.JOB_BEST_ROUND, labels, best.round)
         with suppress(ValueError):
             yield Sample(metrics.JOB_BEST_METRIC, (*labels, best.metric), float(best.value))
 
 
-def _task_metrics(status: Status) -> dict[str, float]:
-    """Return the latest metrics of the task that are finite numbers, the main metric first; after
-    the end those of the result.
-    """
-    listed = (status.result.metrics if status.result is not None else ()) or (
-        status.progress.metrics if status.progress is not None else ()
-    )
-    values: dict[str, float] = {}
+def _task_metrics(sources: Iterable[ResultStatus | ProgressStatus]) -> dict[str, float]:
+    """Return the finite metrics of the first source that lists any, the main metric first."""
+    listed = next((source.metrics for source in sources if source.metrics), ())
+    values = {}
     for metric in listed:
-        try:
+        with suppress(ValueError):
             values[metric.name] = float(metric.value)
-        except ValueError:
-            continue
     return {name: value for name, value in values.items() if math.isfinite(value)}
 
 
@@ -143,13 +139,12 @@ def _unix(time: datetime | None) -> float:
     return 0 if time is None else time.timestamp()
 
 
-def _owner(pod: Mapping[str, Any]) -> str | None:
+def _is_controlled_by(pod: Mapping[str, Any], job: StoredJob) -> bool:
     owners = pod["metadata"].get("ownerReferences") or ()
-    return cast(
-        "str | None", next((owner.get("uid") for owner in owners if owner.get("controller")), None)
-    )
+    return any(owner.get("controller") and owner.get("uid") == job.uid for owner in owners)
 
 
 def _role_and_phase(pod: Mapping[str, Any]) -> tuple[str, str]:
     role = (pod["metadata"].get("labels") or {}).get(names.ROLE_LABEL, "")
-    return role, (pod.get("status") or {}).get("phase") or "Unknown"
+    status = pod.get("status") or {}
+    return role, status.get("phase") or "Unknown"

@@ -1,5 +1,4 @@
-"""``python -m fedcore_operator hub``: offer jobs to sites, and record the sites' reports in their
-FederatedSites.
+"""``python -m fedcore_operator hub``: offer jobs to sites, and record the sites' reports.
 
 It runs beside HAProxy in the gateway's pod, and never reads Secrets: the operator publishes the
 coordinators' public keys in the status of the jobs. It also makes HAProxy reload renewed
@@ -106,11 +105,8 @@ async def _run(settings: HubSettings, hub_key: str) -> None:
                 group.create_task(hub.jobs.follow(namespace))
                 group.create_task(hub.sites.follow(namespace))
             if settings.proxy_socket:
-                group.create_task(
-                    _renew_certificates(
-                        settings.proxy_socket, [Path(file) for file in settings.proxy_files]
-                    )
-                )
+                files = [Path(file) for file in settings.proxy_files]
+                group.create_task(_renew_certificates(settings.proxy_socket, files))
     finally:
         await runner.cleanup()
         await kube.close()
@@ -133,32 +129,31 @@ class Mirror(dict[JobKey, _T]):
         self.unlisted = set(namespaces)
 
     async def follow(self, namespace: str | None) -> None:
-        """Keep the objects of one namespace, or of all, up to date: list them, watch them for some
-        minutes, and start over.
+        """Keep the objects of one namespace, or of all, up to date.
+
+        List them, watch them for some minutes, and start over.
         """
         while True:
             response = await self._kube.list_all(self._kind, namespace)
             if response.ok:
-                listed = {_key(raw): raw for raw in response.body.get("items") or ()}
-                for key in [
-                    key for key in self if namespace in {None, key.namespace} and key not in listed
-                ]:
-                    del self[key]
-                for raw in listed.values():
-                    self._store("MODIFIED", raw)
-                self.unlisted.discard(namespace)
-                async for event in self._kube.watch(
-                    self._kind, namespace, response.body["metadata"]["resourceVersion"]
-                ):
+                self._replace(namespace, response.body.get("items") or ())
+                version = response.body["metadata"]["resourceVersion"]
+                async for event in self._kube.watch(self._kind, namespace, version):
                     self._store(event["type"], event["object"])
             else:
-                log_event(
-                    "objects_unreadable",
-                    at="warning",
-                    kind=self._kind,
-                    error=response.status.message[:256],
-                )
+                error = response.status.message[:256]
+                log_event("objects_unreadable", at="warning", kind=self._kind, error=error)
             await asyncio.sleep(_RETRY_SECONDS)
+
+    def _replace(self, namespace: str | None, objects: Iterable[Mapping[str, Any]]) -> None:
+        """Replace the objects of one namespace, or of all, with those of a list."""
+        listed = {_key(raw): raw for raw in objects}
+        for key in self.keys() - listed.keys():
+            if namespace in {None, key.namespace}:
+                del self[key]
+        for raw in listed.values():
+            self._store("MODIFIED", raw)
+        self.unlisted.discard(namespace)
 
     def _store(self, change: str, raw: Mapping[str, Any]) -> None:
         parsed = None if change == "DELETED" else self._parse(raw)
@@ -185,7 +180,7 @@ class Hub:
         self._ready: dict[str, dict[str, tuple[bool, datetime]]] = {}
         """Whether a site is ready and when it said so, by the UID of the job and the name of the
         site."""
-        self._notes: set[asyncio.Task[None]] = set()
+        self._status_writes: set[asyncio.Task[None]] = set()
 
     def application(self) -> web.Application:
         """Return the application that serves the XML-RPC calls."""
@@ -195,7 +190,8 @@ class Hub:
 
     async def _serve(self, request: web.Request) -> web.Response:
         try:
-            body = encode_response(await self._call(parse_call(await request.read())))
+            call = parse_call(await request.read())
+            body = encode_response(await self._call(call))
         except RpcFaultError as fault:
             body = encode_fault(fault.code, fault.message)
         except (InvalidXmlError, ValidationError) as error:
@@ -224,48 +220,54 @@ class Hub:
         def is_proven(public_key: str | None) -> bool:
             return self._challenger.asks(token, name, public_key)
 
-        homes = [
+        # A site may have a FederatedSite in several namespaces, or be named only in a job.
+        site_keys = [
             key
             for key, site in self.sites.items()
             if key.name == name and is_proven(site.public_key)
         ]
         offers = tuple(self._offers(name, is_proven, report))
-        if not (homes or offers):
+        if not (site_keys or offers):
             log_repeated("site_refused", name)
             raise RpcFaultError(
                 FaultCode.UNAUTHORIZED,
                 "no site with this name and key is known here; ask the organizer",
             )
         self._challenger.accept(token)
-        for home in homes:  # the site need not wait for this
-            task = asyncio.create_task(self._note(home, offers, report))
-            self._notes.add(task)
-            task.add_done_callback(self._notes.discard)
+        for key in site_keys:  # the site need not wait for this
+            task = asyncio.create_task(self._write_status(key, offers, report))
+            self._status_writes.add(task)
+            task.add_done_callback(self._status_writes.discard)
         return sign_offers(self._challenger, token, offers)
 
     def _offers(
         self, name: str, is_proven: Callable[[str | None], bool], report: SiteReport
     ) -> Iterable[Offer]:
+        """Yield an offer for each job that admits the site, and record whether it is ready."""
         now = datetime.now(UTC)
-        self._code = {
-            job.uid: self._code.get(job.uid) or CodeReports() for job in self.jobs.values()
-        }
-        self._ready = {uid: self._ready.get(uid, {}) for uid in self._code}
+        # Keep the reports about existing jobs only.
+        uids = [job.uid for job in self.jobs.values()]
+        self._code = {uid: self._code.get(uid) or CodeReports() for uid in uids}
+        self._ready = {uid: self._ready.get(uid, {}) for uid in uids}
+
         for job in self.jobs.values():
-            names = [one.name for one in job.spec.workers.sites]
-            if name not in names or not (phase := _phase_for(job, name, report, now)):
+            members = {member.name: member for member in job.spec.workers.sites}
+            if name not in members:
                 continue
-            known = {
-                one: found for one in names if (found := self.sites.get(JobKey(job.namespace, one)))
+            phase = _phase_for(job, name, report, now)
+            if not phase:
+                continue
+            registered = {
+                key.name: site for key, site in self.sites.items() if key.namespace == job.namespace
             }
-            site = admitted(job.spec.workers.sites[names.index(name)], known, now)
+            site = admitted(members[name], registered, now)
             if site.suspended or not is_proven(site.public_key):
                 continue
-            self._ready[job.uid][name] = report.states.get(job.uid) == "ready", now
-            spec, project = (
-                with_sites(job, known, job.status.coordinator.public_key, now).spec,
-                job.spec.project,
-            )
+
+            is_ready = report.states.get(job.uid) == "ready"
+            self._ready[job.uid][name] = is_ready, now
+            status = job.status
+            spec = with_sites(job, registered, status.coordinator.public_key, now).spec
             yield Offer.of(
                 spec,
                 site,
@@ -273,91 +275,90 @@ class Hub:
                 name=job.name,
                 namespace=job.namespace,
                 path=f"/jobs/{job.namespace}/{job.name}",
-                coordinator_key=job.status.coordinator.public_key,
-                project=OfferedProject(sha256=project.sha256, requirements=project.requirements)
-                if project and project.for_sites
-                else None,
+                coordinator_key=status.coordinator.public_key,
+                project=_offered_project(job.spec),
                 code=self._code[job.uid].answer(spec, name, report.code.get(job.uid, "")),
                 submitted=job.created_at.timestamp(),
-                pending=() if is_finished(job.status) else self._pending(job, spec, now),
+                pending=self._pending(job, spec, now),
                 phase=phase,
-                restarts=0 if job.status.continuation is None else job.status.continuation.count,
+                restarts=status.continuation.count if status.continuation else 0,
             )
 
     def _pending(self, job: Job, spec: Spec, now: datetime) -> tuple[str, ...]:
-        """Return the sites that are not ready, according to their reports to this replica, or else
-        to the coordinator.
-        """
-        progress = job.status.progress
-        ready = (
-            {} if progress is None else {one.site: not one.reason for one in progress.site_reports}
-        )
-        ready |= {
-            name: is_ready
-            for name, (is_ready, at) in self._ready[job.uid].items()
-            if now - at < _FRESH
-        }
+        """Return the names of the sites that a job is still waiting for."""
+        if is_finished(job.status):
+            return ()
+        # Start from what the sites have told the coordinator.
+        ready = {}
+        if progress := job.status.progress:
+            ready = {report.site: not report.reason for report in progress.site_reports}
+        # A fresh report to this replica is more recent than that.
+        for name, (is_ready, reported_at) in self._ready[job.uid].items():
+            if now - reported_at < _FRESH:
+                ready[name] = is_ready
         return tuple(
             site.name for site in spec.workers.sites if not (site.suspended or ready.get(site.name))
         )
 
-    async def _note(self, home: JobKey, offers: Iterable[Offer], report: SiteReport) -> None:
-        """Write the site's report to its FederatedSite, at most once a minute if nothing has
-        changed.
-        """
-        mine = [
-            offer
-            for offer in offers
-            if offer.namespace == home.namespace
-            and offer.phase not in {Phase.SUCCEEDED, Phase.FAILED}
-        ]
+    async def _write_status(self, key: JobKey, offers: Iterable[Offer], report: SiteReport) -> None:
+        """Write a site's report to its FederatedSite, unless that would change nothing."""
+        jobs = []
+        refused = []
+        notes = []
+        for offer in offers:
+            if offer.namespace != key.namespace or offer.phase in {Phase.SUCCEEDED, Phase.FAILED}:
+                continue
+            if offer.uid in report.refused:
+                refused.append(RefusedJob(job=offer.name, reason=report.refused[offer.uid]))
+            else:
+                jobs.append(offer.name)
+            if note := report.notes.get(offer.uid):
+                notes.append(SiteNote(job=offer.name, note=note))
         status = SiteStatus(
+            # Without the seconds, the same report is written at most once a minute.
             last_seen=datetime.now(UTC).replace(second=0),
             version=report.version,
-            jobs=tuple(offer.name for offer in mine if offer.uid not in report.refused),
-            refused=tuple(
-                RefusedJob(job=offer.name, reason=report.refused[offer.uid])
-                for offer in mine
-                if offer.uid in report.refused
-            ),
-            notes=tuple(
-                SiteNote(job=offer.name, note=note)
-                for offer in mine
-                if (note := report.notes.get(offer.uid))
-            )[:MAX_NOTES],
+            jobs=tuple(jobs),
+            refused=tuple(refused),
+            notes=tuple(notes[:MAX_NOTES]),
         )
-        if self._written.get(home) == status:
+        if self._written.get(key) == status:
             return
-        response = await self._kube.write_site_status(home.namespace, home.name, status)
+        response = await self._kube.write_site_status(key.namespace, key.name, status)
         if response.ok:
-            self._written[home] = status
+            self._written[key] = status
         else:
-            log_event(
-                "site_status_unwritten",
-                at="warning",
-                site=home.name,
-                error=response.status.message[:256],
-            )
+            error = response.status.message[:256]
+            log_event("site_status_unwritten", at="warning", site=key.name, error=error)
+
+
+def _offered_project(spec: Spec) -> OfferedProject | None:
+    """Return the project that the sites download, or None if they have the code already."""
+    project = spec.project
+    if project and project.for_sites:
+        return OfferedProject(sha256=project.sha256, requirements=project.requirements)
+    return None
 
 
 def _phase_for(job: Job, site: str, report: SiteReport, now: datetime) -> str:
-    """Return the phase to offer to a site, or "" if the job has ended and the site need not hear of
-    it.
-    """
+    """Return the phase to offer to a site, or "" if the site need not hear of the job any more."""
     status = job.status
     if not is_finished(status):
-        return QUEUED if job.spec.suspend else status.phase or "Pending"
-    if status.delivery is not None and site in status.delivery.serving:
+        if job.spec.suspend:
+            return QUEUED
+        return status.phase or "Pending"
+
+    delivery = status.delivery
+    if delivery and site in delivery.serving:
         return DELIVERING
+    # The site is done with the job, or has never heard of it.
     if report.states.get(job.uid, "done") == "done":
         return ""
-    if (
-        status.delivery is not None
-        and site in status.delivery.sites
-        and not status.delivery.obstacle
-    ):
+    # The site will get the final model, but no pod serves it yet.
+    if delivery and site in delivery.sites and not delivery.obstacle:
         return QUEUED
-    return status.phase if now - (status.completion_time or now) < _ENDED_FOR else ""
+    time_since_end = now - (status.completion_time or now)
+    return status.phase if time_since_end < _ENDED_FOR else ""
 
 
 def _open_job(raw: Mapping[str, Any]) -> Job | None:
@@ -365,7 +366,8 @@ def _open_job(raw: Mapping[str, Any]) -> Job | None:
     job = parse_job(raw)
     if not isinstance(job, Job) or job.deleting:
         return None
-    return job if job.spec.workers.sites and job.status.coordinator.public_key else None
+    has_started = job.status.coordinator.public_key
+    return job if job.spec.workers.sites and has_started else None
 
 
 def _key(raw: Mapping[str, Any]) -> JobKey:
@@ -374,11 +376,11 @@ def _key(raw: Mapping[str, Any]) -> JobKey:
 
 async def _renew_certificates(socket: str, files: list[Path]) -> None:
     """Make HAProxy reload its certificates when they change. Open connections are not affected."""
-    seen = [fingerprint(file) for file in files]
+    loaded = [fingerprint(file) for file in files]
     while True:
         await asyncio.sleep(_CHECK_SECONDS)
-        now = [fingerprint(file) for file in files]
-        if now == seen:
+        current = [fingerprint(file) for file in files]
+        if current == loaded:
             continue
         try:
             reader, writer = await asyncio.open_unix_connection(socket)
@@ -388,5 +390,5 @@ async def _renew_certificates(socket: str, files: list[Path]) -> None:
         except OSError as error:
             log_event("certificates_not_reloaded", at="warning", error=str(error))
             continue
-        seen = now
+        loaded = current
         log_event("certificates_reloaded")

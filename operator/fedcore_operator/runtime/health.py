@@ -1,5 +1,6 @@
-"""Health of the operator: ``/readyz`` says whether it is ready, ``/healthz`` whether Kubernetes has
-to restart it.
+"""Health of the operator.
+
+``/readyz`` says whether it is ready, and ``/healthz`` whether Kubernetes has to restart it.
 """
 
 from __future__ import annotations
@@ -76,10 +77,12 @@ class Health:
         missed = self._cache.overdue_events()
         if missed:
             return f"watch events that did not arrive: {missed}"
+        # A follower only watches.
         if self._elector.renewed_at is None:
             return None
         if self._clock() - self._elector.renewed_at > 2 * LEASE_SECONDS:
             return "the Lease has not been renewed"
+        # A long wait alone may be a backlog, and a long pause alone an empty queue.
         idle = self._clock() - self._last_reconcile
         if min(self._queue.longest_wait(), idle) > _STUCK_SECONDS:
             return f"jobs are due, but none has been reconciled for {idle:.0f} s"

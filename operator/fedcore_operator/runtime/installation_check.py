@@ -1,6 +1,6 @@
-"""``helm test``: check that the operator is ready, and try each profile from a pod like a job's
-(`fedcore_operator.resources.preflight`).
+"""``helm test``: check that the operator is ready, and try each profile.
 
+A profile is tried from a pod like a job's (`fedcore_operator.resources.preflight`).
 Every problem names the value of the chart that fixes it.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 from fedcore._util.text import one_line
 from fedcore.spec import KIND
@@ -21,7 +21,7 @@ from fedcore_operator.controller.pending_pods import IMAGE_PULL_ERRORS, STARTING
 from fedcore_operator.resources.preflight import preflight_job, preflight_manifests
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterator
 
     from fedcore_operator.api.profiles import Profile
     from fedcore_operator.api.settings import OperatorSettings
@@ -85,50 +85,49 @@ async def check_installation(
 
 
 def check_operator(pods: list[Manifest], namespace: str) -> CheckResult:
-    """Return whether a pod of the operator's Deployment is ready, given all pods of
-    its namespace.
-    """
-    ours = [
-        pod
-        for pod in pods
-        if OPERATOR_LABELS.items() <= (labels := pod["metadata"].get("labels") or {}).items()
-        # The pod of this test has no hash.
-        if "pod-template-hash" in labels and "deletionTimestamp" not in pod["metadata"]
-    ]
-    if not ours:
+    """Return whether a pod of the operator is ready, given all pods of its namespace."""
+    replicas = [pod for pod in pods if _is_operator(pod)]
+    if not replicas:
         return CheckResult(
             "error",
-            (
-                "the operator has no pod; check the value replicas, and `kubectl get events -n "
-                f"{namespace}`"
-            ),
+            "the operator has no pod; check the value replicas, and `kubectl get events -n "
+            f"{namespace}`",
         )
-    if any(
-        one["type"] == "Ready" and one["status"] == "True"
-        for pod in ours
-        for one in pod["status"].get("conditions", ())
-    ):
-        return CheckResult("ok", "the operator is ready")
-    log = f"kubectl logs {ours[0]['metadata']['name']} -n {namespace}"
-    return CheckResult("error", f"the operator is not ready ({_pod_state(ours[0])}); see `{log}`")
+    for pod in replicas:
+        for pod_condition in pod["status"].get("conditions", ()):
+            if pod_condition["type"] == "Ready" and pod_condition["status"] == "True":
+                return CheckResult("ok", "the operator is ready")
+    pod = replicas[0]
+    log = f"kubectl logs {pod['metadata']['name']} -n {namespace}"
+    return CheckResult("error", f"the operator is not ready ({_pod_state(pod)}); see `{log}`")
+
+
+def _is_operator(pod: Manifest) -> bool:
+    """Return whether a pod belongs to the operator's Deployment, and is not being deleted."""
+    if "deletionTimestamp" in pod["metadata"]:
+        return False
+    labels = pod["metadata"].get("labels") or {}
+    # The pod of this test has the operator's labels too, but no hash.
+    return OPERATOR_LABELS.items() <= labels.items() and "pod-template-hash" in labels
 
 
 def namespace_for(profile: Profile, settings: OperatorSettings) -> str | None:
-    """Return a namespace in which a profile can be tried; None if it has only patterns, and no
-    known namespace matches them.
+    """Return a namespace in which a profile can be tried.
+
+    Return None if the profile has only patterns, and no known namespace matches them.
     """
     served = settings.namespaces
-    candidates = (
-        settings.test_namespace,
-        *(served or ("default",)),
-        *(name for name in profile.namespaces if "*" not in name),
-    )
-    usable = (
-        name
-        for name in candidates
-        if name and name != settings.operator_namespace and (not served or name in served)
-    )
-    return next((name for name in usable if profile.allows(name)), None)
+    candidates = [settings.test_namespace]
+    candidates += served or ["default"]
+    candidates += [name for name in profile.namespaces if "*" not in name]
+    for name in candidates:
+        # Jobs are forbidden in the operator's namespace.
+        if not name or name == settings.operator_namespace:
+            continue
+        is_served = not served or name in served
+        if is_served and profile.allows(name):
+            return name
+    return None
 
 
 async def _check_profile(
@@ -139,15 +138,8 @@ async def _check_profile(
 ) -> None:
     namespace = namespace_for(settings.profiles[name], settings)
     if namespace is None:
-        report(
-            CheckResult(
-                "warning",
-                (
-                    f"profile {name} was not tried; set the value test.namespace to a namespace "
-                    "that may use it"
-                ),
-            )
-        )
+        advice = "set the value test.namespace to a namespace that may use it"
+        report(CheckResult("warning", f"profile {name} was not tried; {advice}"))
         return
 
     def report_profile(result: CheckResult) -> None:
@@ -155,18 +147,13 @@ async def _check_profile(
 
     created = await kube.create(preflight_job(name, namespace, settings))
     if not created.ok:
-        report_profile(
-            CheckResult(
-                "error",
-                f"{created.status.message}; create the namespace, or set the value test.namespace",
-            )
-        )
+        advice = "create the namespace, or set the value test.namespace"
+        report_profile(CheckResult("error", f"{created.status.message}; {advice}"))
         return
     metadata = created.body["metadata"]
+    preflight = _Preflight(kube, settings, report_profile)
     try:
-        for result in await _Preflight(kube, settings, report_profile).run(
-            namespace, metadata["name"]
-        ):
+        for result in await preflight.run(namespace, metadata["name"]):
             report_profile(result)
     finally:
         await kube.delete(KIND, namespace, metadata["name"], metadata["uid"])
@@ -189,14 +176,14 @@ class _Preflight:
 
     async def run(self, namespace: str, name: str) -> list[CheckResult]:
         """Wait for the operator to accept the job, then run the pod."""
+        # Wait for the operator's verdict.
         while True:
             response = await self._kube.get_job(namespace, name)
-            job = parse_job(response.body) if response.ok else None
-            if (
-                job is not None
-                and (accepted := condition(job.status, ConditionType.ACCEPTED)) is not None
-            ):
-                break
+            if response.ok:
+                job = parse_job(response.body)
+                accepted = condition(job.status, ConditionType.ACCEPTED)
+                if accepted is not None:
+                    break
             if not await self._wait():
                 return [
                     CheckResult("error", "the operator does not process jobs there; see its log")
@@ -205,63 +192,60 @@ class _Preflight:
             return [
                 CheckResult("error", f"jobs are refused ({accepted.reason}): {accepted.message}")
             ]
+
+        # Create the pod and what it needs.
+        job = with_bucket(job, self._settings.profiles)
         objects = {}
-        for manifest in preflight_manifests(
-            with_bucket(job, self._settings.profiles), self._settings
-        ):
+        for manifest in preflight_manifests(job, self._settings):
             response = await self._kube.create(manifest)
             if not response.ok:
                 return [CheckResult("error", response.status.message)]
             objects[manifest["kind"]] = dict(response.body)
+
         profile = profile_name(job)
-        return list(
-            _results(
-                await self._problems(objects["Pod"], objects.get("PersistentVolumeClaim"), profile),
-                profile,
-            )
-        )
+        claim = objects.get("PersistentVolumeClaim")
+        problems = await self._problems(objects["Pod"], claim, profile)
+        return list(_results(problems, profile))
 
     async def _problems(
         self, pod: Manifest, claim: Manifest | None, profile: str
     ) -> dict[str, str]:
-        """Return what the pod reports when it ends, or why it does not."""
+        """Return the problem of each check, "" if it has passed, or why the pod cannot run."""
         reported: set[str] = set()
         while True:
             response = await self._kube.get(pod)
-            pod = dict(response.body) if response.ok else pod
-            if pod["status"]["phase"] == "Succeeded":
-                return dict(
-                    json.loads(
-                        pod["status"]["containerStatuses"][0]["state"]["terminated"]["message"]
-                    )
-                )
-            warning = (
-                ""
-                if claim is None or pod["spec"].get("nodeName")
-                else await self._last_warning(claim)
-            )
-            state = _PodState(reason="", message=warning) if warning else _pod_state(pod)
-            check = "volume" if warning else _blame(state)
-            cause = warning or str(state)
-            if pod["status"]["phase"] == "Failed" or _is_permanent(state):
+            if response.ok:
+                pod = dict(response.body)
+            status = pod["status"]
+            if status["phase"] == "Succeeded":
+                termination = status["containerStatuses"][0]["state"]["terminated"]
+                return dict(json.loads(termination["message"]))
+
+            state = _pod_state(pod)
+            check = _blame(state)
+            cause = str(state)
+            # A pod without a node may be waiting for its volume, and only events say why.
+            if claim is not None and not pod["spec"].get("nodeName"):
+                warning = await self._last_warning(claim)
+                if warning:
+                    state = _PodState(reason="", message=warning)
+                    check = "volume"
+                    cause = warning
+
+            if status["phase"] == "Failed" or _is_permanent(state):
                 return {check: cause}
             if not state.is_normal and cause not in reported:
                 reported.add(cause)
-                self._report(
-                    CheckResult(
-                        "waiting", f"{check}: {cause}; if this persists, {_remedy(check, profile)}"
-                    )
-                )
+                text = f"{check}: {cause}; if this persists, {_remedy(check, profile)}"
+                self._report(CheckResult("waiting", text))
             if not await self._wait():
                 return {check: cause}
 
     async def _last_warning(self, claim: Manifest) -> str:
-        response = await self._kube.list_warnings(
-            claim["metadata"]["namespace"], claim["metadata"]["uid"]
-        )
-        return next(
-            (str(event.get("note", "")) for event in reversed(response.body.get("items") or ())), ""
-        )
+        metadata = claim["metadata"]
+        response = await self._kube.list_warnings(metadata["namespace"], metadata["uid"])
+        events = response.body.get("items")
+        return str(events[-1].get("note", "")) if events else ""
 
     async def _wait(self) -> bool:
         """Pause before the next request; return False if the time is up."""
@@ -269,15 +253,14 @@ class _Preflight:
         return self._clock() < self._deadline
 
 
-def _results(problems: Mapping[str, str], profile: str) -> Iterator[CheckResult]:
+def _results(problems: dict[str, str], profile: str) -> Iterator[CheckResult]:
     for check, problem in problems.items():
         if not problem:
             yield CheckResult("ok", _PASSED[check])
-        else:
-            yield CheckResult(
-                "warning" if check == "policy" else "error",
-                f"{check}: {problem}; {_remedy(check, profile)}",
-            )
+            continue
+        text = f"{check}: {problem}; {_remedy(check, profile)}"
+        # Jobs also work without an enforced network policy.
+        yield CheckResult("warning" if check == "policy" else "error", text)
 
 
 def _remedy(check: str, profile: str) -> str:
@@ -332,23 +315,13 @@ def _is_permanent(state: _PodState) -> bool:
 
 
 def _pod_state(pod: Manifest) -> _PodState:
-    """Return why a pod is not scheduled, or why its container waits or has ended; otherwise its
-    phase.
-    """
+    """Return why a pod is not scheduled or its container does not run; otherwise its phase."""
     status = pod["status"]
-    causes: list[Mapping[str, Any]] = [
-        *(
-            one
-            for one in status.get("conditions", ())
-            if one["type"] == "PodScheduled" and one["status"] != "True"
-        ),
-        *(
-            state
-            for container in status.get("containerStatuses", ())
-            for state in container["state"].values()
-            if "reason" in state
-        ),
-    ]
-    if not causes:
-        return _PodState(str(status["phase"]))
-    return _PodState(causes[0].get("reason", ""), causes[0].get("message", ""))
+    for pod_condition in status.get("conditions", ()):
+        if pod_condition["type"] == "PodScheduled" and pod_condition["status"] != "True":
+            return _PodState(pod_condition.get("reason", ""), pod_condition.get("message", ""))
+    for container in status.get("containerStatuses", ()):
+        for state in container["state"].values():
+            if "reason" in state:
+                return _PodState(state["reason"], state.get("message", ""))
+    return _PodState(status["phase"])

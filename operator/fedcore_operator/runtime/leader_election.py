@@ -33,9 +33,10 @@ class LeaderElector:
         self._namespace = namespace
         self.identity = identity
         self._clock = clock
-        self._observed: tuple[tuple[Any, ...], float] | None = None
-        """State of another holder's Lease, and when this process first saw it. Only our own clock
-        is used, because of clock skew."""
+        self._observed: object = None
+        """The other holder and its time of renewal, as last read."""
+        self._observed_at = 0.0
+        """When this process first read them. Only its own clock is used, because of clock skew."""
         self._lease: Mapping[str, Any] | None = None
         """Our Lease as last written."""
         self.renewed_at: float | None = None
@@ -58,17 +59,14 @@ class LeaderElector:
         while True:
             await asyncio.sleep(_RETRY_SECONDS)
             assert self.renewed_at is not None
+            deadline = self.renewed_at + _RENEW_DEADLINE_SECONDS
             try:
-                async with asyncio.timeout(
-                    _RENEW_DEADLINE_SECONDS - (self._clock() - self.renewed_at)
-                ):
+                async with asyncio.timeout(deadline - self._clock()):
                     renewed = await self._try_acquire()
             except TimeoutError:
                 renewed = False
-            if (
-                not renewed
-                and self._clock() - self.renewed_at >= _RENEW_DEADLINE_SECONDS - _RETRY_SECONDS
-            ):
+            next_attempt = self._clock() + _RETRY_SECONDS
+            if not renewed and next_attempt >= deadline:
                 raise LeaseLostError(
                     f"could not renew the Lease {LEASE} for {_RENEW_DEADLINE_SECONDS:.0f} s"
                 )
@@ -86,50 +84,51 @@ class LeaderElector:
         await self._kube.update({**self._lease, "spec": spec})
 
     async def _try_acquire(self) -> bool:
+        """Take or renew the Lease if possible, and return whether this process holds it."""
         started = self._clock()
         response = await self._kube.get(self._manifest({}))
-        if response.status.code == 404:
-            first = {
-                "holderIdentity": self.identity,
-                "leaseDurationSeconds": LEASE_SECONDS,
-                "acquireTime": _now(),
-                "renewTime": _now(),
-            }
-            return self._store(await self._kube.create(self._manifest(first)), started)
-        if not response.ok:
-            log_event("lease_unreadable", at="warning", error=response.status.message[:256])
-            return False
-        spec: dict[str, Any] = dict(response.body.get("spec") or {})
-        holder = spec.get("holderIdentity") or ""
-        if holder not in {"", self.identity} and not self._has_expired(spec):
-            if self._lease is not None:
-                raise LeaseLostError(f"the Lease {LEASE} was taken by {holder}")
-            return False
-        if holder != self.identity:
-            spec |= {
-                "acquireTime": _now(),
-                "leaseTransitions": int(spec.get("leaseTransitions") or 0) + 1,
-            }
-        spec |= {
+        claim = {
             "holderIdentity": self.identity,
             "leaseDurationSeconds": LEASE_SECONDS,
             "renewTime": _now(),
         }
-        return self._store(await self._kube.update({**response.body, "spec": spec}), started)
+        # The first operator creates the Lease.
+        if response.status.code == 404:
+            created = await self._kube.create(self._manifest({**claim, "acquireTime": _now()}))
+            return self._store(created, started)
+        if not response.ok:
+            log_event("lease_unreadable", at="warning", error=response.status.message[:256])
+            return False
+
+        spec = dict(response.body.get("spec") or {})
+        holder = spec.get("holderIdentity")
+        if holder != self.identity:
+            if holder and not self._has_expired(spec):
+                # This process was the leader, and must stop acting at once.
+                if self._lease is not None:
+                    raise LeaseLostError(f"the Lease {LEASE} was taken by {holder}")
+                return False
+            spec["acquireTime"] = _now()
+            spec["leaseTransitions"] = int(spec.get("leaseTransitions") or 0) + 1
+        # The update fails if another process has written the Lease since it was read.
+        updated = await self._kube.update({**response.body, "spec": spec | claim})
+        return self._store(updated, started)
 
     def _has_expired(self, spec: Mapping[str, Any]) -> bool:
-        state = (spec.get("holderIdentity"), spec.get("renewTime"))
-        if self._observed is None or self._observed[0] != state:
-            self._observed = state, self._clock()
-        return self._clock() - self._observed[1] > float(
-            spec.get("leaseDurationSeconds") or LEASE_SECONDS
-        )
+        """Return whether another holder's Lease has not changed for its whole duration."""
+        renewal = (spec.get("holderIdentity"), spec.get("renewTime"))
+        if renewal != self._observed:
+            self._observed = renewal
+            self._observed_at = self._clock()
+        duration = float(spec.get("leaseDurationSeconds") or LEASE_SECONDS)
+        return self._clock() - self._observed_at > duration
 
     def _store(self, response: ApiResponse, started: float) -> bool:
-        if not response.ok:
-            return False
-        self._lease, self.renewed_at = response.body, started
-        return True
+        """Remember the Lease if it was written, and return whether it was."""
+        if response.ok:
+            self._lease = response.body
+            self.renewed_at = started
+        return response.ok
 
     def _manifest(self, spec: Mapping[str, Any]) -> dict[str, Any]:
         return {

@@ -1,6 +1,4 @@
-"""Logging of kopf and other libraries, which use the standard library: their lines get the format
-and level of our own.
-"""
+"""Give the log records of kopf and other libraries the format and level of our own lines."""
 
 from __future__ import annotations
 

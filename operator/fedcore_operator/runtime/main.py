@@ -1,5 +1,6 @@
-"""``python -m fedcore_operator run | check | hub``: start the operator, test its installation, or
-start the gateway's hub.
+"""The command ``python -m fedcore_operator``.
+
+``run`` starts the operator, ``check`` tests its installation, and ``hub`` starts the gateway's hub.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import os
 import socket
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import aiohttp
 import kopf
@@ -63,8 +64,9 @@ _RELOAD_SECONDS = 30.0
 
 
 def main(arguments: list[str]) -> int:
-    """Run the command and return its exit code: 0 stopped or nothing missing, 1 failed, 2 usage, 4
-    something is missing in the cluster.
+    """Run the command and return its exit code.
+
+    0: stopped, or nothing is missing; 1: failed; 2: usage; 4: something is missing in the cluster.
     """
     if arguments == ["hub"]:
         return run_hub()
@@ -81,14 +83,8 @@ def main(arguments: list[str]) -> int:
     configure_logging(settings)
     # In a pod, whose name servers are those of the jobs' pods too.
     if "KUBERNETES_SERVICE_HOST" in os.environ:
-        settings = settings.model_copy(
-            update={
-                "dns": [
-                    *settings.dns,
-                    *name_server_peers(Path("/etc/resolv.conf").read_text("utf-8")),
-                ]
-            }
-        )
+        name_servers = name_server_peers(Path("/etc/resolv.conf").read_text("utf-8"))
+        settings = settings.model_copy(update={"dns": [*settings.dns, *name_servers]})
     try:
         return asyncio.run(_run(settings, only_check=arguments == ["check"]))
     except (NoClusterError, CredentialsError) as error:
@@ -144,7 +140,8 @@ class _Operator:
         self._settings = settings
         self._registry = registry
         self._counters = counters
-        self._clock = clock = asyncio.get_running_loop().time
+        clock = asyncio.get_running_loop().time
+        self._clock = clock
         self._insights = Insights()
         self._session = aiohttp.ClientSession()
         self._cache = JobCache(clock)
@@ -182,8 +179,9 @@ class _Operator:
         try:
             await asyncio.wait({watches, leader}, return_when=asyncio.FIRST_COMPLETED)
             for part, task in (("lease", leader), ("watches", watches)):
-                error = task.exception() if task.done() and not task.cancelled() else None
-                if error is not None:
+                if not task.done() or task.cancelled():
+                    continue
+                if error := task.exception():
                     log_failure("operator_ended", error, part=part)
                     return EXIT_FAILED
             log_event("operator_ended")
@@ -197,11 +195,7 @@ class _Operator:
             await self._session.close()
 
     async def _watch(self) -> None:
-        scope: dict[str, Any] = (
-            {"namespaces": self._settings.namespaces}
-            if self._settings.namespaces
-            else {"clusterwide": True}
-        )
+        """Run kopf, which feeds the cache and the queue, and serves ``/healthz``."""
         # kopf identifies itself by this variable. Without it kopf looks up the name of the user,
         # which our uid does not have in a container.
         os.environ["POD_ID"] = self._elector.identity
@@ -218,7 +212,8 @@ class _Operator:
             insights=self._insights,
             standalone=True,
             liveness_endpoint=f"http://{health_address}/healthz",
-            **scope,
+            namespaces=self._settings.namespaces,
+            clusterwide=not self._settings.namespaces,
         )
 
     async def _lead(self) -> None:
@@ -231,9 +226,7 @@ class _Operator:
             group.create_task(self._reload_credentials())
 
     async def _reload_credentials(self) -> None:
-        """Use the mounted credentials when they change, and bring the certificates of all jobs up
-        to date.
-        """
+        """Use the mounted credentials when they change, and update all jobs' certificates."""
         while True:
             credentials = reload_credentials(self._settings, self._executor.credentials)
             if credentials != self._executor.credentials:
@@ -250,6 +243,7 @@ class _Operator:
         started = self._clock()
         keys: set[JobKey] = set()
         for namespace in self._settings.namespaces or (None,):
+            # The token of the next page: "" for the first, and None after the last.
             token: str | None = ""
             while token is not None:
                 response = await self._kube.list_all(KIND, namespace, _JOBS_PER_PAGE, token)
@@ -270,11 +264,9 @@ class _Operator:
 
     async def _serve_http(self) -> web.AppRunner:
         async def ready(_: web.Request) -> web.Response:
-            status, text = (
-                self._health.readiness()
-                if self._insights.watched_resources
-                else (503, "not watching yet")
-            )
+            if not self._insights.watched_resources:
+                return web.Response(text="not watching yet\n", status=503)
+            status, text = self._health.readiness()
             return web.Response(text=f"{text}\n", status=status)
 
         app = web.Application()

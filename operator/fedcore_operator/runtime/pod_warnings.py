@@ -33,36 +33,32 @@ class PodWarnings:
         self._kube = kube
         self._clock = clock
         self._next_read = 0.0
-        self._found: dict[JobKey, tuple[str, PendingReason]] = {}
-        """With the uid of the pod."""
+        self._warnings: dict[JobKey, dict[str, PendingReason]] = {}
+        """For each job, the last warning by the uid of its pod. It has only one entry."""
 
     async def add(self, key: JobKey, pods: tuple[JobPod, ...], now: datetime) -> tuple[JobPod, ...]:
-        """Return the pods of a job, the first that does not start with the last warning about it as
-        its reason.
-        """
-        waiting = [
-            pod
-            for pod in pods
-            if pod.pending is not None
-            and pod.pending.reason in STARTING
-            and now >= pod.created_at + _PATIENCE
-        ]
-        if not waiting:
+        """Return a job's pods, with a warning as the reason of the first that does not start."""
+        stuck = [pod for pod in pods if _is_stuck(pod, now)]
+        if not stuck:
             self.forget(key)
             return pods
-        first = min(waiting, key=lambda pod: -1 if pod.index is None else pod.index)
+        # The coordinator, which has no index, comes before the workers.
+        first = min(stuck, key=lambda pod: -1 if pod.index is None else pod.index)
+
         if self._clock() >= self._next_read:
             self._next_read = self._clock() + _INTERVAL_SECONDS
-            warning = parse_warning(
-                (await self._kube.list_warnings(key.namespace, first.uid)).body.get("items") or ()
-            )
-            if warning is not None:
-                self._found[key] = (first.uid, warning)
-        uid, reason = self._found.get(key, ("", None))
-        return tuple(
-            replace(pod, pending=reason) if pod is first and pod.uid == uid else pod for pod in pods
-        )
+            response = await self._kube.list_warnings(key.namespace, first.uid)
+            if warning := parse_warning(response.body.get("items") or ()):
+                self._warnings[key] = {first.uid: warning}
+
+        reason = self._warnings.get(key, {}).get(first.uid, first.pending)
+        return tuple(replace(pod, pending=reason) if pod is first else pod for pod in pods)
 
     def forget(self, key: JobKey) -> None:
         """Forget a job."""
-        self._found.pop(key, None)
+        self._warnings.pop(key, None)
+
+
+def _is_stuck(pod: JobPod, now: datetime) -> bool:
+    is_starting = pod.pending is not None and pod.pending.reason in STARTING
+    return is_starting and now >= pod.created_at + _PATIENCE

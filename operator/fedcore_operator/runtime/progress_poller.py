@@ -63,9 +63,7 @@ class ProgressPoller:
         return self._answers.get(key)
 
     def poll(self, key: JobKey, address: str) -> None:
-        """Start a poll of the coordinator at an IP address, unless the last one was less than an
-        interval ago.
-        """
+        """Start a poll of the coordinator at an IP address, if one is due."""
         now = self._clock()
         last_time, last_address = self._polled.get(key, (now - self._interval, ""))
         # Half a second of tolerance: a reconcile that comes for the poll slightly early must not
@@ -78,9 +76,7 @@ class ProgressPoller:
         task.add_done_callback(self._tasks.discard)
 
     def expedite(self, key: JobKey) -> None:
-        """Let the next call of `poll` start a poll in any case, since the coordinator's pod has
-        changed.
-        """
+        """Make the next poll due at once, because the coordinator's pod has changed."""
         if key in self._polled:
             self._polled[key] = float("-inf"), ""
 
@@ -92,8 +88,11 @@ class ProgressPoller:
     async def _poll(self, key: JobKey, address: str) -> None:
         async with self._slots:
             answer = await fetch_progress(self._session, address)
-        self._on_poll(str(answer) if isinstance(answer, PollFailure) else "ok")
-        if not isinstance(answer, PollFailure) and key in self._polled:
+        if isinstance(answer, PollFailure):
+            self._on_poll(str(answer))
+            return
+        self._on_poll("ok")
+        if key in self._polled:  # the job may have been deleted meanwhile
             self._answers[key] = ProgressPoll(answer, datetime.now(UTC).replace(microsecond=0))
             self._queue.add(key)
 
@@ -116,9 +115,8 @@ async def fetch_progress(
     Its image may be the user's, so time and size are limited.
     """
     try:
-        async with session.get(
-            f"http://{host_port(address, port)}/progress", timeout=_TIMEOUT, allow_redirects=False
-        ) as response:
+        url = f"http://{host_port(address, port)}/progress"
+        async with session.get(url, timeout=_TIMEOUT, allow_redirects=False) as response:
             if response.status != 200:
                 return PollFailure.REFUSED
             body = bytearray()
@@ -127,7 +125,7 @@ async def fetch_progress(
                 if len(body) > _MAX_BYTES:
                     return PollFailure.INVALID
         return Progress.model_validate_json(bytes(body))
-    except asyncio.TimeoutError:  # noqa: UP041 - aiohttp's are subclasses of this name
+    except TimeoutError:
         return PollFailure.TIMEOUT
     except ValueError:  # pydantic's ValidationError is one
         return PollFailure.INVALID

@@ -1,5 +1,6 @@
-"""Limits how many objects all jobs together create per second: the API server has other clients,
-and etcd writes every object.
+"""Limits how many objects all jobs together create per second.
+
+The API server has other clients, and etcd writes every object.
 """
 
 from __future__ import annotations

@@ -31,8 +31,8 @@ class SiteCache:
 
     def __init__(self, kube: KubernetesApi) -> None:
         self._kube = kube
-        self._known: dict[str, Mapping[str, SiteSpec]] = {}
-        self._seen: dict[str, dict[str, datetime]] = {}
+        self._sites: dict[str, Mapping[str, SiteSpec]] = {}
+        self._last_seen: dict[str, dict[str, datetime]] = {}
         """When the hub last saw each site, by namespace and name."""
         self._changes: Counter[str] = Counter()
         """Number of changes by namespace, so that a response that predates the last change is
@@ -46,54 +46,53 @@ class SiteCache:
         ApiRequestError
             They cannot be read. That must not lock any site out.
         """
-        if namespace in self._known:
-            return self._known[namespace]
-        before = self._changes[namespace]
+        if namespace in self._sites:
+            return self._sites[namespace]
+        changes_before = self._changes[namespace]
         response = await self._kube.list_all(SITE_KIND, namespace)
         if not response.ok:
             raise ApiRequestError(
                 f"cannot read the FederatedSites: {response.status.message}", response.status.code
             )
-        parsed = {
-            raw["metadata"]["name"]: parse_site(raw) for raw in response.body.get("items") or ()
-        }
-        found = {name: site for name, site in parsed.items() if site is not None}
-        self._seen[namespace] = {
-            raw["metadata"]["name"]: _last_seen(raw) for raw in response.body.get("items") or ()
-        }
-        if before == self._changes[namespace]:
-            self._known[namespace] = found
-        return found
+        sites = {}
+        self._last_seen[namespace] = {}
+        for raw in response.body.get("items") or ():
+            name = raw["metadata"]["name"]
+            self._last_seen[namespace][name] = _last_seen(raw)
+            if site := parse_site(raw):
+                sites[name] = site
+        # After a change during the request, the response may already be out of date.
+        if self._changes[namespace] == changes_before:
+            self._sites[namespace] = sites
+        return sites
 
     def absent(self, namespace: str, now: datetime) -> frozenset[str]:
         """Return the names of the sites that the hub has not seen lately. Call `read` first."""
         return frozenset(
             name
-            for name, seen in self._seen.get(namespace, {}).items()
+            for name, seen in self._last_seen.get(namespace, {}).items()
             if now - seen > _ABSENT_AFTER
         )
 
     def handle_event(self, kind: str | None, raw: Mapping[str, Any]) -> bool:
-        """Handle a watch event, and return whether it affects the namespace's jobs.
+        """Handle a watch event, and return whether it affects the namespace's jobs."""
+        namespace = raw["metadata"]["namespace"]
+        name = raw["metadata"]["name"]
+        cached = self._sites.get(namespace, {}).get(name)
+        if kind == "DELETED" or cached is None or parse_site(raw) != cached:
+            self.forget(namespace)
+            return True
 
-        A status does only if the site is back.
-        """
-        namespace, name = raw["metadata"]["namespace"], raw["metadata"]["name"]
-        if (
-            kind != "DELETED"
-            and name in self._known.get(namespace, {})
-            and parse_site(raw) == self._known[namespace][name]
-        ):
-            seen = self._seen[namespace]
-            before, seen[name] = seen[name], max(seen[name], _last_seen(raw))
-            return seen[name] - before > _REPORT_INTERVAL
-        self.forget(namespace)
-        return True
+        # Only the status has changed. That matters if the site is back after missing a report.
+        seen = self._last_seen[namespace]
+        previously_seen = seen[name]
+        seen[name] = max(previously_seen, _last_seen(raw))
+        return seen[name] - previously_seen > _REPORT_INTERVAL
 
     def forget(self, namespace: str) -> None:
         """Read the sites of a namespace again when they are next needed."""
         self._changes[namespace] += 1
-        self._known.pop(namespace, None)
+        self._sites.pop(namespace, None)
 
 
 def _last_seen(raw: Mapping[str, Any]) -> datetime:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -44,6 +45,7 @@ class WorkQueue:
         """Wait for the next due key and return it. The caller has to call `done` afterwards."""
         while True:
             self._changed.clear()
+            # Drop outdated entries, until the first one is the next key.
             while self._heap and not self._is_valid(*self._heap[0]):
                 heapq.heappop(self._heap)
             wait = None
@@ -57,10 +59,9 @@ class WorkQueue:
                     self._processing.add(key)
                     return key
                 wait = due - now
-            try:
+            # Sleep until that key is due, or until another one is added.
+            with suppress(TimeoutError):
                 await asyncio.wait_for(self._changed.wait(), wait)
-            except TimeoutError:
-                continue
 
     def done(self, key: JobKey) -> None:
         """Mark a key as processed."""
@@ -70,11 +71,13 @@ class WorkQueue:
     def depth(self) -> int:
         """Return how many keys are due."""
         now = self._clock()
+        # Count in a copy, because a scrape calls this from another thread.
         return sum(due <= now for due in tuple(self._due.values()))
 
     def longest_wait(self) -> float:
-        """Return the seconds since the oldest key was due; negative if none is, 0 if the queue is
-        empty.
+        """Return the seconds since the oldest key was due.
+
+        The result is negative if no key is due yet, and 0 if the queue is empty.
         """
         return max((self._clock() - due for due in self._due.values()), default=0.0)
 
