@@ -24,7 +24,7 @@ from fedcore.protocol.run_files import EVENTS, JOB, LOGS
 from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.shared_phrases import describe_progress
 from fedcore.reporting.views.durations import span
-from fedcore.reporting.views.explanations import ASK_SITES, WORKER_LOGS, Sentences
+from fedcore.reporting.views.explanations import ASK_SITES, AdvisedCommand, Remark, paragraphs
 from fedcore.reporting.views.final_message import (
     describe_best,
     describe_metrics,
@@ -118,38 +118,32 @@ def why(run: str) -> int:
     queued = overview is not None and not overview.status.has_ended and not running
     summary, now = read_summary(run_dir), datetime.now(UTC)
     done = describe_progress(summary)
-    text = Sentences()
+
+    def command(verb: str, *arguments: str) -> str:
+        return " ".join(["fedcore", verb, name, *arguments])
+
+    logs = AdvisedCommand.WORKER_LOGS.advice(command)
+    resume = resume_command(run_dir) if hub_job is None else hub_jobs.resume_command(hub_job)
+    again = f"continue it with `{resume}`"
     if running:
-        text.add(f"{name} is running, and has completed {done}")
+        remarks = [Remark(f"{name} is running, and has completed {done}")]
         job = load_job(run_dir / JOB)
-        for sentence in _problems(run_dir, job, now):
-            text.add(sentence, ASK_SITES if job.spec.workers.sites else WORKER_LOGS)
+        advice = ASK_SITES if job.spec.workers.sites else logs
+        remarks += [Remark(sentence, (advice,)) for sentence in _problems(run_dir, job, now)]
     elif queued:
-        text.add(
-            f"{name} is queued"
-            + (f", and has completed {done}" if summary.rounds_completed else "")
-        )
+        progress = f", and has completed {done}" if summary.rounds_completed else ""
+        remarks = [Remark(f"{name} is queued{progress}")]
     elif summary.phase == Phase.INTERRUPTED:
         when = "before the evaluation finished" if summary.rounds_target == 0 else f"after {done}"
-        text.add(f"{name} was interrupted {when}", "continue it with `{resume}`")
+        remarks = [Remark(f"{name} was interrupted {when}", (again,))]
     else:
-        text = explain_end(
-            name,
-            summary.phase,
-            summary.reason,
-            summary.message,
-            done,
-            summary.duration_s,
-        )
+        end = (summary.phase, summary.reason, summary.message)
+        remarks = [explain_end(name, *end, done, summary.duration_s, command)]
+        if summary.phase == Phase.FAILED:
+            remarks.append(Remark("", (again,)))
     for sentence in [] if running or queued else describe_caveats(summary):
-        text.add(sentence, WORKER_LOGS if hub_job is None else "")
-    resume = resume_command(run_dir) if hub_job is None else hub_jobs.resume_command(hub_job)
-    commands = {
-        "logs": f"fedcore logs {name}",
-        "again": f"continue it with `{resume}`",
-        "resume": resume,
-    }
-    print(wrapped(text.paragraphs(job=summary.job, n="", **commands)))
+        remarks.append(Remark(sentence, (logs,) if hub_job is None else ()))
+    print(wrapped(paragraphs(remarks)))
     if overview is not None:
         print("", *overview.lines, sep="\n")
     return 0
@@ -161,36 +155,26 @@ def _why_in_bucket(url: str) -> int:
     """
     with TemporaryDirectory() as name:
         written_at = download(url, Path(name), models=False).written_at or datetime.now(UTC)
-        summary, text = read_summary(Path(name)), Sentences()
-        done = describe_progress(summary)
-        if summary.phase == Phase.INTERRUPTED:
-            ago = span(max((datetime.now(UTC) - written_at).total_seconds(), 0))
-            text.add(f"{url} has completed {done}, and has not ended")
-            text.add(
+        summary = read_summary(Path(name))
+
+    def command(verb: str, *arguments: str) -> str:
+        return " ".join(["fedcore", verb, "RUN_DIR", *arguments])
+
+    done = describe_progress(summary)
+    if summary.phase == Phase.INTERRUPTED:
+        ago = span(max((datetime.now(UTC) - written_at).total_seconds(), 0))
+        remarks = [
+            Remark(f"{url} has completed {done}, and has not ended"),
+            Remark(
                 f"Its coordinator last wrote {ago} ago, and does so twice a minute while it runs",
-                "if it has stopped, {again}",
-            )
-        else:
-            text = explain_end(
-                url,
-                summary.phase,
-                summary.reason,
-                summary.message,
-                done,
-                summary.duration_s,
-            )
-            for sentence in describe_caveats(summary):
-                text.add(sentence, WORKER_LOGS)
-    print(
-        wrapped(
-            text.paragraphs(
-                job=summary.job,
-                n="",
-                logs="fedcore logs RUN_DIR",
-                again="start the job again to continue it",
-            )
-        )
-    )
+                ("if it has stopped, start the job again to continue it",),
+            ),
+        ]
+    else:
+        end = (summary.phase, summary.reason, summary.message)
+        remarks = [explain_end(url, *end, done, summary.duration_s, command)]
+        remarks += map(Remark, describe_caveats(summary))
+    print(wrapped(paragraphs(remarks)))
     return 0
 
 

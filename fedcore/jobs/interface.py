@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, Protocol
 
+from fedcore.reporting.views.explanations import Remark as Remark  # noqa: PLC0414, TC001
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
@@ -50,15 +52,6 @@ class LogSelection:
     tail: int | None = None
     """Number of recent lines of each process; None for all."""
     follow: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Remark:
-    """A fact about a job, and what the user can do about it."""
-
-    sentence: str
-    advice: tuple[str, ...] = ()
-    """Instructions. Each command in them can be run as it stands."""
 
 
 @dataclass(frozen=True, slots=True)

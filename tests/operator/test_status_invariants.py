@@ -7,12 +7,12 @@ from datetime import timedelta
 
 import pytest
 
-from fedcore.jobs.kubernetes.explain import explain
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.spec import Status
 from fedcore.spec.status import HEARTBEAT_SECONDS
 from fedcore_operator.api.conditions import condition
 from support.cluster_model import Cluster, Operator
+from support.fedjob_objects import why
 from support.status_invariants import broken_invariants
 
 NOT_CONNECTED = [{"workers": "worker-0", "reason": "it has not connected yet"}]
@@ -60,7 +60,7 @@ class Run:
         self.cluster.now = end
 
     def why(self):
-        return explain(take_snapshot(self.cluster.job), self.cluster.now)
+        return why(take_snapshot(self.cluster.job), self.cluster.now)
 
     @property
     def reasons(self):

@@ -4,9 +4,12 @@ about laid over it.
 
 from __future__ import annotations
 
+import shlex
 from datetime import UTC, datetime, timedelta
 
+from fedcore.jobs.kubernetes.explain import explain
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
+from fedcore.reporting.views.explanations import paragraphs
 from fedcore.spec.times import format_time
 
 NOW = datetime(2026, 11, 25, 12, 0, tzinfo=UTC)
@@ -151,3 +154,13 @@ def last_exit(reason, code=None, message="", at=40):
 
 def snapshot(raw, pods=(), events=()):
     return take_snapshot(raw, pods, events)
+
+
+def why(job_snapshot, now):
+    """Return what `kubectl fedjob why` prints."""
+
+    def command(verb, *arguments):
+        place = [job_snapshot.name, "-n", job_snapshot.namespace]
+        return shlex.join(["kubectl", "fedjob", verb, *place, *arguments])
+
+    return paragraphs(explain(job_snapshot, now, command))

@@ -739,10 +739,12 @@ def why(
 
     Exit codes: 0 explained, 2 job not found, 4 cluster unreachable or access denied.
     """
+    import shlex
     from datetime import UTC, datetime
 
     from fedcore.jobs.kubernetes.explain import explain
     from fedcore.jobs.kubernetes.watcher import JobSource
+    from fedcore.reporting.views.explanations import paragraphs
     from fedcore.reporting.views.terminal import wrapped
 
     with _cluster(namespace, context, kubeconfig) as (http, chosen):
@@ -750,7 +752,11 @@ def why(
         snapshot = source.read()
     for sentence in source.hidden:
         print(f"note: {sentence}", file=sys.stderr)
-    print(wrapped(explain(snapshot, datetime.now(UTC))))
+
+    def command(verb: str, *arguments: str) -> str:
+        return shlex.join(["kubectl", "fedjob", verb, job, "-n", chosen, *arguments])
+
+    print(wrapped(paragraphs(explain(snapshot, datetime.now(UTC), command))))
 
 
 if __name__ == "__main__":

@@ -25,7 +25,7 @@ from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.explanations import (
     CONDITIONS,
     ENDS,
-    Sentences,
+    Remark,
     active_limit,
     reasoned,
     startup_limit,
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.jobs.kubernetes.snapshot import Snapshot
+    from fedcore.reporting.views.explanations import CommandMaker
 
 
 _FORBIDDEN = "JobForbidden"
@@ -52,23 +53,25 @@ _CHECK_OPERATOR = (
 )
 
 
-def explain(snapshot: Snapshot, now: datetime) -> str:
-    """Return a paragraph about the state of the job, and one about what to do, if there is anything
-    to do.
-    """
-    text = Sentences()
+def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Remark]:
+    """Return the state of a job, what blocks it, and whether it can be continued."""
     state = (
         _operator(snapshot, now),
         _standing(snapshot, now),
         _client_state(snapshot),
         _awaited(snapshot),
     )
+    names = {
+        "job": snapshot.name,
+        "n": f"-n {snapshot.namespace}",
+        "logs": command("logs"),
+        "again": _again(snapshot),
+    }
+    remarks = []
     for part in (*state, waits(snapshot, now), attempts(snapshot, now), _deadlines(snapshot, now)):
         for sentence, *todo in part:
-            text.add(sentence, *todo)
-    namespace = f"-n {snapshot.namespace}"
-    logs = f"kubectl fedjob logs {snapshot.name} {namespace}"
-    return text.paragraphs(job=snapshot.name, n=namespace, logs=logs, again=_again(snapshot))
+            remarks.append(Remark(sentence, tuple(step.format(**names) for step in todo if step)))
+    return remarks
 
 
 def _again(snapshot: Snapshot) -> str:

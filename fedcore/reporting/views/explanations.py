@@ -7,10 +7,55 @@ reason is missing.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from enum import Enum
+from typing import TYPE_CHECKING, Protocol
 
 from fedcore._util.text import count
 from fedcore.reporting.views.durations import span
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+
+@dataclass(frozen=True, slots=True)
+class Remark:
+    """A fact about a job, and what the user can do about it."""
+
+    sentence: str
+    advice: tuple[str, ...] = ()
+    """Instructions. Each command in them can be run as it stands."""
+
+
+class CommandMaker(Protocol):
+    """Words a command for one job, as `fedcore.jobs.interface.JobHandle.command` does."""
+
+    def __call__(self, verb: str, /, *arguments: str) -> str:
+        """Return the shell command that applies a verb to the job."""
+
+
+class AdvisedCommand(Enum):
+    """The commands that ``why`` advises: each with its purpose, its verb and its first options.
+
+    A test requires a scenario for each, which runs it as it is printed and checks its effect.
+    """
+
+    WORKER_LOGS = "read the workers' logs", "logs --role worker"
+    COORDINATOR_LOGS = "read the coordinator's log", "logs --role coordinator"
+    REPORT = "copy it to this machine", "report"
+    STOP = "stop the job", "stop"
+    RESUME = "continue the job", "resume"
+    RESUME_WITH_ROUNDS = "to train further, increase its rounds", "resume --rounds"
+    RESUME_WITH_PROJECT = "ship your changes and continue the job", "resume --project"
+    RESUME_WITH_MEMORY = "continue the job with more memory", "resume --set"
+
+    def __init__(self, purpose: str, words: str) -> None:
+        self.purpose = purpose
+        self.words = words.split()
+
+    def advice(self, command: CommandMaker, *arguments: str) -> str:
+        """Return the instruction to run this command, with further arguments."""
+        return f"{self.purpose}: `{command(*self.words, *arguments)}`"
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +66,7 @@ class Explanation:
     do: str = ""
 
 
-WORKER_LOGS = "read the workers' logs: `{logs} --role worker`"
+_WORKER_LOGS = "read the workers' logs: `{logs} --role worker`"
 ASK_SITES = (
     "ask a site that stays missing what `fedcore site jobs` shows; it reconnects automatically "
     "once the cause is fixed"
@@ -81,7 +126,7 @@ ENDS = {
             "example a task that cannot be imported or an invalid parameter"
         ),
         "correct task.entrypoint or task.parameters and start a new job, or correct the code or "
-        "image, " + _AGAIN + "; " + WORKER_LOGS,
+        "image, " + _AGAIN + "; " + _WORKER_LOGS,
     ),
     "TaskFailed": Explanation(
         (
@@ -89,7 +134,7 @@ ENDS = {
             "quorum, or lacks the metric for early stopping"
         ),
         "correct the task as the message says; "
-        + WORKER_LOGS
+        + _WORKER_LOGS
         + " to see the whole error; "
         + _AGAIN,
     ),
@@ -113,13 +158,13 @@ ENDS = {
     ),
     "QuorumLost": Explanation(
         "there were too few workers for longer than quorum.lossGracePeriodSeconds",
-        WORKER_LOGS
+        _WORKER_LOGS
         + " to see why some were missing; raise lossGracePeriodSeconds if such gaps are "
         "normal, or lower quorum.percent; " + _AGAIN,
     ),
     "QuorumUnreachable": Explanation(
         "too many workers exhausted their restarts, so no round could reach the quorum again",
-        WORKER_LOGS
+        _WORKER_LOGS
         + (
             "; if such failures are normal, raise workers.maxRestartsPerWorker or lower "
             "quorum.percent; "
@@ -358,7 +403,7 @@ EXITS = {
             "or their DNS (the chart's value dns)"
         ),
     ),
-    "crashed": Explanation("crashed", WORKER_LOGS),
+    "crashed": Explanation("crashed", "correct the error that the message names"),
     "disk_full": Explanation(
         "ran out of disk space",
         "free space on its volume, or request a larger one in workers.stateClaimTemplate",
@@ -399,37 +444,23 @@ EXIT_CODES = {
 """Meaning of exit codes."""
 
 
-@dataclass
-class Sentences:
-    """Collects sentences and deduplicated advice."""
+def paragraphs(remarks: Sequence[Remark]) -> str:
+    """Return a paragraph with the sentences, and another with the advice if there is any.
 
-    sentences: list[str] = field(default_factory=list)
-    do: list[str] = field(default_factory=list)
+    An instruction that several remarks share is given once.
+    """
+    state = " ".join(_with_period(remark.sentence) for remark in remarks if remark.sentence)
+    instructions: list[str] = []
+    for remark in remarks:
+        instructions += remark.advice
+    if not instructions:
+        return state
+    steps = [_with_period(upper_first(step)) for step in dict.fromkeys(instructions)]
+    return f"{state}\n\nWhat to do: {' '.join(steps)}"
 
-    def add(self, sentence: str, *todo: str) -> None:
-        """Add a sentence and what to do about it."""
-        sentence = sentence.strip()
-        if sentence:
-            if not sentence.endswith((".", "!", "?")):
-                sentence += "."
-            self.sentences.append(sentence)
-        self.do += [advice for advice in todo if advice and advice not in self.do]
 
-    def paragraphs(self, **names: str) -> str:
-        """Return a paragraph with the sentences, and another with the advice if there is any.
-
-        ``names`` fill the placeholders of the advice. A piece of advice (an item of ``do``) is left
-        out if a longer piece contains its text.
-        """
-        state = " ".join(self.sentences)
-        if not self.do:
-            return state
-        steps = []
-        for advice in self.do:
-            is_repeated = any(advice in other for other in self.do if other != advice)
-            if not is_repeated:
-                steps.append(upper_first(advice.format(**names)))
-        return f"{state}\n\nWhat to do: {'. '.join(steps)}."
+def _with_period(sentence: str) -> str:
+    return sentence if sentence.endswith((".", "!", "?")) else f"{sentence}."
 
 
 def upper_first(text: str) -> str:

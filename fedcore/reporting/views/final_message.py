@@ -27,7 +27,7 @@ from fedcore.reporting.shared_phrases import describe_phase, metric_source
 from fedcore.reporting.strategy_files import result_files, result_tables
 from fedcore.reporting.validation_table import validation_table
 from fedcore.reporting.views.durations import span
-from fedcore.reporting.views.explanations import ENDS, Sentences, reasoned
+from fedcore.reporting.views.explanations import ENDS, Remark, reasoned
 from fedcore.reporting.views.terminal import align
 from fedcore.runs.event_reader import read_events
 from fedcore.runs.worker_notes import find_fatal_error, find_notes
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from fedcore.reporting.html_page import Table
+    from fedcore.reporting.views.explanations import CommandMaker
     from fedcore.runs.summary import RunSummary
 
 _FEW = 4
@@ -304,23 +305,28 @@ def headline(phase: str, reason: str, completed: int, duration_s: float) -> str:
 
 
 def explain_end(
-    name: str, phase: str, reason: str, message: str, done: str, duration_s: float
-) -> Sentences:
-    """Describe how a run ended, and what to do if it failed.
+    name: str,
+    phase: str,
+    reason: str,
+    message: str,
+    done: str,
+    duration_s: float,
+    command: CommandMaker,
+) -> Remark:
+    """Describe how a run ended, and what to fix if it failed.
 
-    ``done`` is the formatted number of completed rounds.
+    ``done`` is the formatted number of completed rounds. The caller adds how to continue the run,
+    such as `AdvisedCommand.RESUME`, because only the caller knows whether that is possible.
     """
-    text = Sentences()
     if phase == Phase.SUCCEEDED:
         sentence = f"{name} succeeded, with {done} in {span(duration_s)}"
         if message:
             sentence += f": {message}"
-        text.add(sentence)
-    else:
-        explanation = ENDS[reason]
-        sentence = reasoned(f"{name} failed after {done}", explanation, reason, message)
-        text.add(sentence, explanation.do)
-    return text
+        return Remark(sentence)
+    explanation = ENDS[reason]
+    sentence = reasoned(f"{name} failed after {done}", explanation, reason, message)
+    advice = explanation.do.format(logs=command("logs"), again="continue the job")
+    return Remark(sentence, (advice,))
 
 
 def short(path: Path) -> str:

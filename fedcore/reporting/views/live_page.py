@@ -13,6 +13,7 @@ import hashlib
 import json
 import math
 import re
+import shlex
 from collections import deque
 from contextlib import aclosing, suppress
 from datetime import UTC, datetime
@@ -43,7 +44,7 @@ from fedcore.reporting.results_by_site import comparison_tables, with_global_res
 from fedcore.reporting.shared_phrases import MetricSource, classify_metric, metric_source
 from fedcore.reporting.site_names import SiteNames
 from fedcore.reporting.views.durations import span
-from fedcore.reporting.views.explanations import active_limit, startup_limit
+from fedcore.reporting.views.explanations import active_limit, paragraphs, startup_limit
 from fedcore.reporting.views.final_message import explain_end, headline, short
 from fedcore.reporting.views.live_state import (
     LiveState,
@@ -354,26 +355,24 @@ class LivePage:
             return []
         seconds = (end.time - (self._started or end.time)).total_seconds()
         completed = self._state.completed
-        paragraphs = [headline(end.phase, end.reason, completed, seconds)]
+        lines = [headline(end.phase, end.reason, completed, seconds)]
         if end.phase is not Phase.SUCCEEDED:
             done = f"{completed} of {count(self._state.rounds, 'round')}"
-            explanation = explain_end(self._job, end.phase, end.reason, end.message, done, seconds)
-            text = explanation.paragraphs(job=self._job, **self._commands())
-            paragraphs += text.split("\n\n")
-        paragraphs.append(self._locate_results())
-        return paragraphs
+            remark = explain_end(
+                self._job, end.phase, end.reason, end.message, done, seconds, self._command
+            )
+            lines += paragraphs([remark]).split("\n\n")
+            lines.append(f"`{self._command('why')}` says whether the job can be continued.")
+        lines.append(self._locate_results())
+        return lines
 
-    def _commands(self) -> dict[str, str]:
-        """Return the values of the placeholders in `fedcore.reporting.views.explanations`."""
-        if not self._namespace:
-            logs = f"fedcore logs {short(self._run_dir)}"
-            return {"n": "", "logs": logs, "again": "run the job again"}
-        option = f"-n {self._namespace}"
-        return {
-            "n": option,
-            "logs": f"kubectl fedjob logs {self._job} {option}",
-            "again": f"run the command that `kubectl fedjob why {self._job} {option}` names",
-        }
+    def _command(self, verb: str, *arguments: str) -> str:
+        """Return the shell command that applies a verb to this job."""
+        if self._namespace:
+            words = ["kubectl", "fedjob", verb, self._job, "-n", self._namespace]
+        else:
+            words = ["fedcore", verb, short(self._run_dir)]
+        return shlex.join([*words, *arguments])
 
     def _locate_results(self) -> str:
         if self._namespace:

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from fedcore.client.exit_status import ExitReason, after_fault
-from fedcore.jobs.kubernetes.explain import explain
 from fedcore.jobs.kubernetes.explain_pods import named
 from fedcore.jobs.kubernetes.pods import IMAGE_PULL_FAILED
 from fedcore.jobs.kubernetes.watch import closing_lines
@@ -39,13 +38,14 @@ from support.fedjob_objects import (
     unschedulable,
     up,
     waiting,
+    why,
 )
 
 ROOT = Path(__file__).parents[3]
 
 
 def told(raw, pods=(), events=()):
-    return explain(snapshot(raw, pods, events), NOW)
+    return why(snapshot(raw, pods, events), NOW)
 
 
 def failed(reason, message="it is so", **status):

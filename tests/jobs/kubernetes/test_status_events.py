@@ -8,7 +8,6 @@ from datetime import timedelta
 
 import pytest
 
-from fedcore.jobs.kubernetes.explain import explain
 from fedcore.jobs.kubernetes.status_events import current_reason, events_between
 from fedcore.jobs.kubernetes.watch import closing_lines
 from fedcore.protocol.events import QuorumLost
@@ -28,6 +27,7 @@ from support.fedjob_objects import (
     unschedulable,
     up,
     waiting,
+    why,
 )
 
 ROUNDS = [
@@ -355,4 +355,4 @@ def test_sites_are_shown_by_name_with_their_reports():
         "bank is missing: it is waiting for approval",
         'bank says: "next week"',
     ]
-    assert 'bank says: "next week"' in explain(now, NOW)
+    assert 'bank says: "next week"' in why(now, NOW)

@@ -15,7 +15,6 @@ from typer.testing import CliRunner
 from fedcore.cli.fedjob import main
 from fedcore.cli.init import init, templates
 from fedcore.jobs.kubernetes.errors import ApiError, CommandError
-from fedcore.jobs.kubernetes.explain import explain
 from fedcore.jobs.kubernetes.origin import ORIGIN_ANNOTATION
 from fedcore.jobs.kubernetes.submit import (
     SubmitOptions,
@@ -27,7 +26,7 @@ from fedcore.jobs.kubernetes.submit import (
 from fedcore.shipping.archive import read_archive, unpack
 from fedcore.spec.loading import parse_job, resolved
 from support.cluster_model import Cluster, Operator
-from support.fedjob_objects import NOW, VALID, last_exit, snapshot
+from support.fedjob_objects import NOW, VALID, last_exit, snapshot, why
 from support.fedjob_objects import job as stored
 from tests.cluster.places import REPOSITORY
 
@@ -148,7 +147,7 @@ def test_the_command_that_why_prints_submits_the_same_job_from_any_directory(
         metadata={"annotations": first.annotations},
         checkpointClaim=claim,
     )
-    words = shlex.split(re.findall("`kubectl fedjob submit (.*?)`", explain(snapshot(job), NOW))[0])
+    words = shlex.split(re.findall("`kubectl fedjob submit (.*?)`", why(snapshot(job), NOW))[0])
     words.remove(flag)
     monkeypatch.chdir(project.parent)
     assert objects(*words)[1] == first.job
@@ -176,7 +175,7 @@ def test_why_prints_only_a_command_with_another_prefix_if_the_prefix_is_in_use(p
         ),
     )
     job = refused_prefix(spec=first.job["spec"], metadata={"annotations": first.annotations})
-    (command,) = re.findall("`(.*?)`", explain(job, NOW))
+    (command,) = re.findall("`(.*?)`", why(job, NOW))
     words = shlex.split(command.removeprefix("kubectl fedjob submit "))
     words.remove("--replace")
     assert words.count("--set") == 1
@@ -187,7 +186,7 @@ def test_why_prints_only_a_command_with_another_prefix_if_the_prefix_is_in_use(p
 
 
 def test_why_does_not_resume_a_job_whose_prefix_is_in_use():
-    advice = explain(refused_prefix(spec=BUCKET), NOW).partition("What to do: ")[2]
+    advice = why(refused_prefix(spec=BUCKET), NOW).partition("What to do: ")[2]
     assert (
         advice
         == "Delete the job and apply it with another prefix in spec.coordinator.checkpoint.url."
@@ -205,9 +204,7 @@ def test_why_names_the_option_although_the_folder_is_unknown(annotations):
         metadata={"annotations": annotations},
         checkpointClaim="c",
     )
-    assert "`kubectl fedjob submit FOLDER --continue --name mnist -n ns`" in explain(
-        snapshot(job), NOW
-    )
+    assert "`kubectl fedjob submit FOLDER --continue --name mnist -n ns`" in why(snapshot(job), NOW)
 
 
 @pytest.mark.parametrize(

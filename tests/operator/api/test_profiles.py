@@ -6,7 +6,6 @@ import json
 
 import pytest
 
-from fedcore.jobs.kubernetes.explain import explain
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.api.names import JOB_INPUT_ANNOTATION
@@ -14,6 +13,7 @@ from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.resources.pods import dry_run_manifests
 from support.cluster_model import Cluster
+from support.fedjob_objects import why
 from support.operator_objects import make_job, make_settings
 from tests.operator.controller.test_continuation import end, settle
 from tests.operator.controller.test_delivery import see, succeeded
@@ -302,7 +302,7 @@ def test_a_job_that_loses_its_profile_keeps_its_pods_but_gets_no_new_ones(profil
     ) == (pods, policy, URL)
     replace_coordinator(cluster)
     assert cluster.pods_of("coordinator") == []
-    told = " ".join(explain(take_snapshot(cluster.job), cluster.now).split())
+    told = " ".join(why(take_snapshot(cluster.job), cluster.now).split())
     assert "mnist-coordinator-2 is not created" in told
     assert [
         words

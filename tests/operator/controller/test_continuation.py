@@ -5,7 +5,6 @@ from datetime import timedelta
 
 import pytest
 
-from fedcore.jobs.kubernetes.explain import explain
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore_operator.api.conditions import Reason, condition
 from fedcore_operator.api.job import parse_job
@@ -14,6 +13,7 @@ from fedcore_operator.controller.actions import DeleteJob
 from fedcore_operator.controller.observation import DryRunResult
 from fedcore_operator.controller.reconcile import reconcile
 from support.cluster_model import Cluster, Operator
+from support.fedjob_objects import why
 from support.operator_objects import SETTINGS, observe
 
 
@@ -83,11 +83,9 @@ def test_more_rounds_continue_a_job_on_its_volume_again_and_again():
 def test_why_counts_the_rounds_before_a_continuation_but_does_not_time_them():
     cluster = end(started())
     change(cluster, rounds=7, suspend=True)
-    assert "after 5 of 7 rounds" in " ".join(
-        explain(take_snapshot(cluster.job), cluster.now).split()
-    )
+    assert "after 5 of 7 rounds" in " ".join(why(take_snapshot(cluster.job), cluster.now).split())
     change(cluster, suspend=False)
-    assert " ago: m. " in explain(take_snapshot(end(cluster, rounds=7).job), cluster.now)
+    assert " ago: m. " in why(take_snapshot(end(cluster, rounds=7).job), cluster.now)
 
 
 def test_a_failed_job_continues_with_new_budgets_and_deadlines():
