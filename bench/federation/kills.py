@@ -23,7 +23,6 @@ import numpy as np
 from safetensors.numpy import load_file
 
 from bench.federation.processes import HUB, LocalFederation, write_project
-from fedcore.federation.hub.add_job import add_job
 from fedcore.protocol.events import (
     CheckpointWritten,
     ModelDelivered,
@@ -77,8 +76,7 @@ def measure_federation(count: int, seed: int, keep: Path | None) -> dict[str, An
         for number in range(count):
             files = {"task.py": _TASK.format(number=number, size=_SIZE)}
             jobs.append(
-                add_job(
-                    federation.hub,
+                federation.add_job(
                     write_project(federation.folder / f"job-{number}", {"rounds": _ROUNDS}, files),
                 )
             )

@@ -16,6 +16,9 @@ from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.site.joining import add_dataset, join_federation
 from fedcore.federation.site.records import SiteStore
 from fedcore.federation.site.steward import Steward
+from fedcore.jobs.hub.add_job import add_job
+from fedcore.jobs.interface import RunRequest
+from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.spec import API_VERSION, KIND
 from fedcore.supervision.processes import COMMAND, child_environment
 
@@ -68,6 +71,10 @@ class LocalFederation:
             join_federation(self.invitation, site, home / "site.yaml", [STEWARD])
             add_dataset(home / "site.yaml", "default", home / "table.csv", {}, {})
         self.hub.admit([folder / site / f"{site}.reply" for site in sites])
+
+    def add_job(self, file: Path) -> HubJob:
+        """Queue the job in a file."""
+        return add_job(self.hub, RunRequest(file), TerminalMessenger())
 
     def start(self, name: str) -> None:
         """Start the hub or a site. Its output is appended to NAME.log."""

@@ -257,7 +257,7 @@ def resume(
 
     Works for failed and stopped jobs. To continue a job that succeeded, increase --rounds.
     """
-    from fedcore.jobs import hub as hub_jobs
+    from fedcore.jobs.hub import backend as hub_jobs
 
     with reporting_errors():
         raise typer.Exit(hub_jobs.resume(job, rounds, detach=detach))
@@ -299,7 +299,7 @@ def submit(
 
     Exit codes: the same as for fedcore run.
     """
-    from fedcore.jobs import hub as hub_jobs
+    from fedcore.jobs.hub import backend as hub_jobs
 
     with _opening(hub_dir) as hub:
         job = hub_jobs.submit(

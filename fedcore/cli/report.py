@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.files.sync import write_atomically
 from fedcore.analyses.study_report.jobs import StudyJob, link_jobs, read_job
 from fedcore.analyses.study_report.page import study_page
-from fedcore.jobs.hub import as_hub_job
+from fedcore.jobs.hub.backend import as_hub_job
 from fedcore.jobs.local.runs import current_summary, find_run
 from fedcore.protocol.run_files import MODEL
 from fedcore.reporting.html_page import render

@@ -12,7 +12,7 @@ from urllib.request import ProxyHandler, build_opener
 
 from fedcore._util.text import count, first_names
 from fedcore.federation.hub.directory import HubDirectory
-from fedcore.jobs import hub as hub_jobs
+from fedcore.jobs.hub import backend as hub_jobs
 from fedcore.jobs.local.download import S3, download
 from fedcore.jobs.local.resume_command import resume_command
 from fedcore.jobs.local.runs import find_hub, find_run, follow, job_size, while_running

@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from fedcore.spec.loading import Problem
+
 FAILED = 1
 USAGE = 2
 """There is no such job, or the job, its project or an option is refused."""
@@ -13,8 +20,15 @@ INTERRUPTED = 130
 
 
 class JobError(Exception):
-    """A job cannot be started, found or changed. The message says what to do about it."""
+    """A job cannot be started, found or changed. The message says what to do about it.
 
-    def __init__(self, message: str, exit_code: int = USAGE) -> None:
-        super().__init__(message)
+    ``problems`` are the mistakes in the job's fields, if those are the cause.
+    """
+
+    def __init__(
+        self, message: str, exit_code: int = USAGE, problems: Sequence[Problem] = ()
+    ) -> None:
+        super().__init__("\n".join([*map(str, problems), message]))
+        self.message = message
         self.exit_code = exit_code
+        self.problems = problems

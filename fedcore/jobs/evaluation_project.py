@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.project import project_files
 from fedcore.federation.hub.jobs import HubJob
-from fedcore.federation.hub.submission import find_data_files
 from fedcore.jobs.local.resume_command import read_project_folder
 from fedcore.jobs.local.runs import find_model, find_run
+from fedcore.jobs.preparation import find_data_files
 from fedcore.protocol.run_files import JOB, MODEL
 from fedcore.reporting.write_report import NoRunError
 from fedcore.shipping.archive import unpack

@@ -13,6 +13,7 @@ from fedcore.reporting.views.explanations import Remark as Remark  # noqa: PLC04
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
+    from contextlib import AbstractContextManager
     from pathlib import Path
 
     from fedcore.federation.invitation import Invitation
@@ -41,6 +42,8 @@ class RunRequest:
     """Path and value of each field to change."""
     sites: tuple[str, ...] = ()
     validation_sites: tuple[str, ...] = ()
+    replace: bool = False
+    """Delete a job of the same name first. Only on a cluster are names unique."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +55,8 @@ class LogSelection:
     tail: int | None = None
     """Number of recent lines of each process; None for all."""
     follow: bool = False
+    previous: bool = False
+    """Read only the attempt before the current one. Only a cluster has a log for each attempt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +73,10 @@ class JobHandle(Protocol):
     """One job on this machine, at a hub or on a cluster."""
 
     @property
+    def place(self) -> Literal["local", "hub", "kubernetes"]:
+        """Where the job runs."""
+
+    @property
     def name(self) -> str:
         """What `Backend.find` accepts for this job."""
 
@@ -75,7 +84,12 @@ class JobHandle(Protocol):
         """Return the job with the spec that is in force."""
 
     def summary(self) -> RunSummary:
-        """Return the job's phase and its results so far, without copying files."""
+        """Return the job's phase and its results so far, without copying files.
+
+        A job that was stopped has the reason ``Interrupted`` and its exit code. For one that has
+        not ended, ``reason`` says in a few words what it waits for, if anything. ``run_dir`` is
+        empty unless the job's files are on this machine.
+        """
 
     def events(self, *, follow: bool) -> Iterator[Event | None]:
         """Yield the events so far, and with ``follow`` all others until the job ends or stops.
@@ -88,6 +102,12 @@ class JobHandle(Protocol):
 
     def logs(self, selection: LogSelection) -> Iterator[str]:
         """Yield lines of the processes' logs, each with the name of its process in front."""
+
+    def live_page(self) -> AbstractContextManager[str]:
+        """Make the job's live page reachable from this machine, and yield its address.
+
+        The address is empty if there is no such page, for example because the job has ended.
+        """
 
     def files(self) -> Path:
         """Return a run directory on this machine, with the models. It is copied if necessary."""

@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 from fedcore.analyses.prediction import load_model
 from fedcore.analyses.tables import read_table
 from fedcore.cli.main import app
-from fedcore.federation.hub.submission import assign_sites, check_for_sites
 from fedcore.jobs.evaluation_project import evaluation_job, evaluation_project
-from fedcore.spec.loading import Draft, parse_job
+from fedcore.jobs.preparation import assign_sites, find_site_objections
+from fedcore.spec.loading import Draft, check_draft, parse_job
 from support.coordinator import FEDCORE
 
 
@@ -44,7 +44,8 @@ def test_the_job_keeps_the_task_and_asks_only_the_named_sites():
         "abcd",
         ["d"],
     )
-    spec = check_for_sites(draft, ()).spec
+    spec = check_draft(draft).spec
+    assert not list(find_site_objections(spec, ships_code=False))
     assert (spec.only_evaluates, spec.masking, [site.name for site in spec.workers.sites]) == (
         True,
         None,

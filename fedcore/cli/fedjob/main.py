@@ -175,11 +175,12 @@ Kubeconfig = Annotated[
 @contextmanager
 def _errors() -> Iterator[None]:
     """End the command with the message and exit code of an error."""
+    from fedcore.jobs.errors import JobError
     from fedcore.jobs.kubernetes.errors import CommandError
 
     try:
         yield
-    except CommandError as error:
+    except (CommandError, JobError) as error:
         print(f"error: {error}", file=sys.stderr)
         raise typer.Exit(error.exit_code) from None
     except KeyboardInterrupt:

@@ -9,29 +9,16 @@ from __future__ import annotations
 
 import base64
 import json
-import posixpath
 import secrets
 import sys
 import time
 from dataclasses import dataclass
-from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
-import typer
 import yaml
 
-from fedcore._util.files.fingerprint import hash_file
-from fedcore._util.files.project import project_files
-from fedcore._util.text import count, first_names
-from fedcore.federation.hub.submission import (
-    assign_sites,
-    check_code,
-    check_for_sites,
-    find_data_files,
-    has_task,
-)
-from fedcore.federation.site.job_code import check_reviewable
-from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.interface import Messenger, RunRequest
 from fedcore.jobs.kubernetes.api_refusals import (
     is_creation_denied,
     is_immutable,
@@ -46,15 +33,11 @@ from fedcore.jobs.kubernetes.origin import ORIGIN_ANNOTATION, Origin
 from fedcore.jobs.kubernetes.resume import next_resume_count, wait_until_continued
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.jobs.kubernetes.watcher import JobSource
+from fedcore.jobs.messenger import TerminalMessenger
+from fedcore.jobs.preparation import announce, prepare_project, refusing_project
 from fedcore.protocol.reasons import EndReason
-from fedcore.shipping.archive import pack
-from fedcore.shipping.errors import ProjectError
-from fedcore.shipping.requirements import read_requirements
 from fedcore.spec import ProjectSpec
-from fedcore.spec.loading import InvalidJobError, check_draft, dump_yaml, parse_job, read_job
-from fedcore.tasks.context import Context
-from fedcore.tasks.entrypoint_check import check_entrypoint
-from fedcore.tasks.job_disclosure_level import ANALYSES
+from fedcore.spec.loading import dump_yaml, parse_job
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -64,7 +47,6 @@ if TYPE_CHECKING:
     from fedcore.jobs.kubernetes.kubectl import Kubectl
     from fedcore.jobs.kubernetes.snapshot import Snapshot
     from fedcore.shipping.archive import ProjectArchive
-    from fedcore.spec import Spec
     from fedcore.spec.loading import Draft
 
 PART_BYTES = 180 * 2**10
@@ -136,230 +118,96 @@ def prepare(
     path: Path,
     options: SubmitOptions,
     find_sites: Callable[[str | None], Sequence[str]] | None = None,
+    messenger: Messenger = TerminalMessenger(),  # noqa: B008 - it is immutable
 ) -> Submission:
     """Return the objects for a folder with a job.yaml, or for a job file and its folder.
 
-    Say on stderr what is shipped.
-
-    The project's code is not imported, because its packages may be installed only on the cluster.
     ``find_sites`` returns the admitted sites of a namespace, and is called only for a study.
     Without it, those in ``options`` count as admitted.
 
     Raises
     ------
-    CommandError
+    JobError
         The job is invalid, or the project cannot be shipped.
     """
-    file = path / "job.yaml" if path.is_dir() else path
-    if not file.is_file() and is_flower_app(path / PYPROJECT):
-        advice = (
-            f"save the output of `fedcore validate {path} --set spec.workers.replicas=NODES "
-            f"--resolved` as {file}"
-        )
-        raise CommandError(f"a Flower app needs a job file for a cluster; {advice}", USAGE)
-    if not file.is_file():
-        raise CommandError(
-            (
-                f"{file} does not exist; name a folder with a job.yaml, which `fedcore init` "
-                "creates, or a job file"
-            ),
-            USAGE,
-        )
     if any(field.split(".")[:2] == ["spec", "project"] for field, _ in options.assignments):
-        raise CommandError(
-            "--set cannot change spec.project, which comes from the folder and its requirements",
-            USAGE,
+        raise JobError(
+            "--set cannot change spec.project, which comes from the folder and its requirements"
         )
-    folder = file.parent.resolve()
-    given = {
+    shortcuts = {
         "metadata.name": options.name,
         "metadata.namespace": options.namespace,
         "spec.workers.image": options.image,
     }
-    try:
-        draft = read_job(
-            file,
-            [
-                *options.assignments,
-                *((field, value) for field, value in given.items() if value is not None),
-            ],
+    assignments = list(options.assignments)
+    assignments += [(field, value) for field, value in shortcuts.items() if value is not None]
+    request = RunRequest(path, tuple(assignments), options.sites, options.validation_sites)
+    project = prepare_project(
+        request, lambda draft: _find_members(draft, request, find_sites), for_cluster=True
+    )
+    assert project.archive is not None
+
+    job = project.draft.data
+    config_maps = _config_maps(job["metadata"], project.archive)
+    shipped = job["spec"]["project"] = {
+        "configMaps": [config_map["metadata"]["name"] for config_map in config_maps],
+        "sha256": project.archive.sha256,
+    }
+    if project.for_sites:
+        shipped["forSites"] = True
+    if project.requirements:
+        shipped["requirements"] = project.requirements
+    with refusing_project(project.file):
+        parse_job(job, str(project.file))
+
+    announce(project, messenger)
+    documents = yaml.compose_all(project.file.read_bytes(), yaml.SafeLoader)
+    if sum(isinstance(node, yaml.MappingNode) for node in documents) > 1:
+        messenger.say(
+            f"note: only the FederatedJob of {project.file} is submitted; apply its other objects "
+            "with kubectl"
         )
-        sites = _choose_sites(draft, options, find_sites)
-        spec = check_draft(draft).spec
-        archive = pack(folder, _files(folder, file.name))
-        _check_shipped(spec, folder, archive)
-        job = draft.data
-        config_maps = _config_maps(job["metadata"], archive)
-        project: dict[str, Any] = {
-            "configMaps": [one["metadata"]["name"] for one in config_maps],
-            "sha256": archive.sha256,
-        }
-        if spec.workers.sites and _prepare_offer(draft, spec, folder, archive):
-            project["forSites"] = True
-        requirements = read_requirements(file.parent)
-        job["spec"]["project"] = project | ({"requirements": requirements} if requirements else {})
-        parse_job(job, str(file))
-    except InvalidJobError as error:
-        raise CommandError(
-            "\n".join(
-                [f"{count(len(error.problems), 'problem')} in {file}", *map(str, error.problems)]
-            ),
-            USAGE,
-        ) from None
-    except ProjectError as error:
-        raise CommandError(str(error), USAGE) from None
-    except OSError as error:
-        raise CommandError(f"cannot read {error.filename}: {error.strerror}", USAGE) from None
-    if archive.names:
-        _say(
-            f"shipping {count(len(archive.names), 'file')} in {len(archive.data) / 2**10:.1f} "
-            f"KiB: {first_names(archive.names, 12)}"
-        )
-    if archive.secrets:
-        _say(
-            f"note: left out, because they look like credentials: {', '.join(archive.secrets)}; "
-            "mount a Secret with workers.data instead"
-        )
-    if spec.workers.sites:
-        files = (
-            "they get these files to review"
-            if "forSites" in project
-            else "they get no files, since the task is built in or installed"
-        )
-        _say(f"asking {first_names([site.name for site in spec.workers.sites], 12)}; {files}")
-    if "forSites" in project and (data := find_data_files(archive.names)):
-        _say(
-            f"warning: these look like data: {first_names(data, 12)}; files listed in "
-            ".fedcoreignore stay here"
-        )
-        if (
-            sys.stdin.isatty()
-            and sys.stderr.isatty()
-            and not typer.confirm("Send them to the sites?", err=True)
-        ):
-            raise CommandError("nothing was submitted", USAGE)
-    if (
-        sum(
-            isinstance(node, yaml.MappingNode)
-            for node in yaml.compose_all(file.read_bytes(), yaml.SafeLoader)
-        )
-        > 1
-    ):
-        _say(
-            f"note: only the FederatedJob of {file} is submitted; apply its other objects with "
-            "kubectl"
-        )
+    names = [site.name for site in project.spec.workers.sites]
     origin = Origin(
-        path=str(folder if path.is_dir() else folder / file.name),
+        path=str(path.resolve()),
         image=options.image,
         assignments=options.assignments,
+        validation_sites=options.validation_sites,
     )
-    return Submission(
-        job,
-        config_maps,
-        origin.model_copy(update={"sites": sites, "validation_sites": options.validation_sites}),
-    )
+    # Sites that the job file lists cannot be named again.
+    if ("spec", "workers", "sites") not in project.draft.locations:
+        trainers = tuple(name for name in names if name not in options.validation_sites)
+        origin = origin.model_copy(update={"sites": trainers})
+    return Submission(job, config_maps, origin)
 
 
-def _choose_sites(
-    draft: Draft, options: SubmitOptions, find_sites: Callable[[str | None], Sequence[str]] | None
-) -> tuple[str, ...]:
-    """Give a study its sites, unless it lists them. Return those that were chosen to train."""
-    named = [*options.sites, *options.validation_sites]
+def _find_members(
+    draft: Draft, request: RunRequest, find_sites: Callable[[str | None], Sequence[str]] | None
+) -> Sequence[str] | None:
+    """Return the sites among which a job may choose, or None if it trains in pods."""
+    named = [*request.sites, *request.validation_sites]
     match draft.data:
-        case {"spec": {"workers": {"sites": [_, *_]}}}:
-            known: Sequence[str] = ()
+        case {"spec": {"workers": {"sites": [_, *_]}}}:  # it has chosen already
+            return ()
         case {"metadata": dict(metadata), "spec": dict(spec)} if (
             named or spec.get("study") is not None
         ):
-            known = named if find_sites is None else find_sites(metadata.get("namespace"))
-            if find_sites is None and not options.sites:
-                raise CommandError(
-                    "--dry-run does not ask the cluster for its sites; name them with --sites",
-                    USAGE,
-                )
-            if not known:
-                advice = (
-                    "choose another one with -n, run `kubectl fedjob invite`, or remove "
-                    "spec.study to train in pods"
-                )
-                raise CommandError(f"the namespace has no admitted sites; {advice}", USAGE)
+            namespace = metadata.get("namespace")
         case _:
-            return ()
-    assign_sites(draft, known, options.sites, options.validation_sites)
-    return options.sites or tuple(sorted(set(known) - set(options.validation_sites)))
-
-
-def _prepare_offer(draft: Draft, spec: Spec, folder: Path, archive: ProjectArchive) -> bool:
-    """Pin a job's start file, and refuse what its sites would.
-
-    Return whether they get the archive.
-    """
-    entrypoint, weights, for_sites = (
-        spec.task.worker_entrypoint,
-        spec.task.initial_weights,
-        has_task(spec, archive.names),
-    )
-    if (
-        weights is not None
-        and not posixpath.isabs(weights)
-        and spec.task.initial_weights_sha256 is None
-    ):
-        draft.data["spec"]["task"]["initialWeightsSha256"] = hash_file(folder / weights)
-    check_for_sites(draft, archive.names if for_sites else ())
-    if for_sites:
-        check_reviewable(archive.data)
-        check_code(entrypoint, folder, archive.names)
-    elif entrypoint.startswith(ANALYSES) and all(map(find_spec, ("formulaic", "polars"))):
-        # The extra `tables` may be only on the cluster.
-        context = Context(0, spec.clients, spec.seed, spec.task.parameters, None)
-        if wrong := check_entrypoint(entrypoint, context=context):
-            raise ProjectError(wrong.describe())
-    return for_sites
-
-
-def _files(folder: Path, job_file: str) -> list[Path]:
-    """Return the files to ship.
-
-    Without the job file, a change of ``rounds`` keeps the digest, so it can be applied to a running
-    job.
-    """
-    try:
-        return [
-            path
-            for path in project_files(folder)
-            if path not in {folder / job_file, folder / "job.yaml"}
-        ]
-    except ValueError as error:
-        raise ProjectError(str(error)) from error
-
-
-def _check_shipped(spec: Spec, folder: Path, archive: ProjectArchive) -> None:
-    """Raise `ProjectError` if the job names a file of the folder that is not in the archive."""
-    named = {}
-    for field, entrypoint in (
-        ("task", spec.task.worker_entrypoint),
-        ("strategy", spec.strategy.entrypoint if spec.strategy else ""),
-    ):
-        if entrypoint:
-            module, colon, _ = entrypoint.partition(":")
-            source = f"{module.replace('.', '/')}.py" if colon else module
-            if (folder / source).exists():  # otherwise it may be in the image
-                named[f"spec.{field}"] = source
-    weights = spec.task.initial_weights
-    if weights is not None and not posixpath.isabs(weights):
-        named["spec.task.initialWeights"] = weights
-    for field, name in named.items():
-        if posixpath.normpath(name) not in archive.names:
-            why = (
-                "looks like credentials"
-                if name in archive.secrets
-                else "is ignored or outside the project; see .fedcoreignore"
+            return None
+    if find_sites is None:
+        if not request.sites:
+            raise JobError(
+                "--dry-run does not ask the cluster for its sites; name them with --sites"
             )
-            raise ProjectError(
-                f"{field} needs {name}, which "
-                f"{why if (folder / name).exists() else f'does not exist in {folder}'}"
-            )
+        return named
+    members = find_sites(namespace)
+    if not members:
+        raise JobError(
+            "the namespace has no admitted sites; choose another one with -n, run `kubectl fedjob "
+            "invite`, or remove spec.study to train in pods"
+        )
+    return members
 
 
 def _config_maps(job: dict[str, Any], archive: ProjectArchive) -> tuple[dict[str, Any], ...]:

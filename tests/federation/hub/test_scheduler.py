@@ -5,7 +5,6 @@ import shutil
 import pytest
 
 from bench.federation.processes import write_project
-from fedcore.federation.hub.add_job import add_job
 from fedcore.federation.hub.scheduler import BLOCKED_SECONDS, STALLED_SECONDS, HubRunner
 from fedcore.federation.offers import SiteReport
 from support.coordinator import until
@@ -22,8 +21,7 @@ class Hub:
         self.runner.step()
 
     def submit(self, name):
-        job = add_job(
-            self.federation.hub,
+        job = self.federation.add_job(
             write_project(self.federation.folder / name, {}, {"task.py": "task = None"}),
         )
         self.runner.step()

@@ -14,7 +14,6 @@ from bench.federation.processes import write_project
 from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
 from fedcore.federation.hub import scheduler as runner_module
-from fedcore.federation.hub.add_job import add_job
 from fedcore.federation.hub.server import open_hub
 from fedcore.federation.hub_signatures import read_offers
 from fedcore.federation.site.identity import prove_identity
@@ -27,8 +26,7 @@ from support.coordinator import until
 class Hub:
     def __init__(self, federation):
         self.federation, self.loop = federation, asyncio.new_event_loop()
-        self.job = add_job(
-            federation.hub,
+        self.job = federation.add_job(
             write_project(federation.folder / "study", {}, {"task.py": "task = None"}),
         )
 

@@ -14,7 +14,6 @@ from safetensors.numpy import load_file, save_file
 
 from bench.federation.processes import HUB, STEWARD, LocalFederation, write_project
 from bench.resume import BreakingLink
-from fedcore.federation.hub.add_job import add_job
 from fedcore.federation.hub.jobs import list_jobs
 from support.coordinator import until
 
@@ -145,7 +144,7 @@ def test_a_large_upload_passes_the_hub_over_a_link_that_keeps_breaking(tmp_path)
     with closing(LocalFederation(tmp_path, ["a"])) as own:
         port, policy = int(own.invitation.address.rpartition(":")[2]), tmp_path / "a/site.yaml"
         files = {"task.py": TASK.replace("zeros(2,", "zeros(25_000_000,"), "schema.json": "1"}
-        job = add_job(own.hub, write_project(tmp_path / "large", PLAIN, files))
+        job = own.add_job(write_project(tmp_path / "large", PLAIN, files))
         own.start(HUB)
         until(own.hub.read_server)
         with closing(BreakingLink(port, 30e6)) as link:

@@ -14,6 +14,7 @@ from typer.testing import CliRunner
 
 from fedcore.cli.fedjob import main
 from fedcore.cli.init import init, templates
+from fedcore.jobs.errors import JobError
 from fedcore.jobs.kubernetes.errors import ApiError, CommandError
 from fedcore.jobs.kubernetes.origin import ORIGIN_ANNOTATION
 from fedcore.jobs.kubernetes.submit import (
@@ -417,7 +418,7 @@ def test_a_study_goes_to_all_sites_which_get_only_the_code_that_they_run(folder,
     ],
 )
 def test_a_study_is_checked_before_any_site_is_asked(options, find_sites, message):
-    with pytest.raises(CommandError, match=message):
+    with pytest.raises(JobError, match=message):
         prepare(STUDY / "network", options, find_sites)
 
 

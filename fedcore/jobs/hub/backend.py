@@ -10,17 +10,17 @@ import sys
 import time
 from typing import TYPE_CHECKING, Literal
 
-import typer
-
-from fedcore._util.text import count, first_names, printable
+from fedcore._util.text import first_names, printable
 from fedcore.federation.hub.jobs import HubJob, list_jobs
 from fedcore.federation.hub.overview import read_overview
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.local.runs import find_run, follow
-from fedcore.protocol.run_files import JOB, REPORT
+from fedcore.jobs.messenger import TerminalMessenger
+from fedcore.protocol.run_files import REPORT
 from fedcore.reporting.views.final_message import describe_metrics, final_lines, short
 from fedcore.reporting.views.terminal import align
 from fedcore.reporting.write_report import INSTALL_HINT, NoRunError, can_draw, read_summary
-from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 
     from fedcore.federation.hub.directory import HubDirectory
     from fedcore.federation.hub.overview import JobOverview
-    from fedcore.shipping.archive import ProjectArchive
-    from fedcore.spec import Spec
 
 _LOOK_SECONDS = 0.5
 _STOP_SECONDS = 120.0
@@ -55,74 +53,15 @@ def submit(
     validators: Sequence[str],
 ) -> HubJob:
     """Queue a job, and say what its sites get. Raise ValueError if it cannot be submitted."""
-    from fedcore.federation.hub.add_job import add_job
-    from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
-    from fedcore.shipping.errors import ProjectError
+    from fedcore.jobs.hub.add_job import add_job
 
-    file = project / JOB if project.is_dir() else project
-    if not file.is_file() and is_flower_app(project / PYPROJECT):
-        advice = (
-            f"save the output of `fedcore validate {project} --set spec.workers.replicas=SITES "
-            f"--resolved` as {file}"
-        )
-        raise ValueError(f"a Flower app needs a job file for a hub; {advice}")
-    if not file.is_file():
-        raise ValueError(
-            f"{file} does not exist; name a folder with a job.yaml, which `fedcore init` creates, "
-            "or a job file"
-        )
+    request = RunRequest(project, tuple(overrides), tuple(sites), tuple(validators))
     try:
-        job = add_job(hub, file, overrides, sites, validators, _announce)
-    except InvalidJobError as error:
-        print(*error.problems, sep="\n", file=sys.stderr)
-        raise ValueError(
-            f"{count(len(error.problems), 'problem')} in {file}; nothing was submitted"
-        ) from None
-    except ProjectError as error:
-        raise ValueError(f"{error}; nothing was submitted") from None
-    _say(f"submitted {job.id} to {', '.join(site.name for site in describe(job).sites)}")
+        job = add_job(hub, request, TerminalMessenger())
+    except JobError as error:
+        raise ValueError(str(error)) from None
+    _say(f"submitted {job.id}")
     return job
-
-
-def _announce(spec: Spec, archive: ProjectArchive | None) -> None:
-    """List what the sites get.
-
-    In a terminal, ask before sending data, because that cannot be undone.
-    """
-    from fedcore.federation.hub.submission import find_data_files
-    from fedcore.federation.offers import Offer
-    from fedcore.tasks.job_disclosure_level import ANALYSES, job_disclosure
-
-    if spec.workers.evaluators or job_disclosure(spec).has_metrics:
-        metrics = Offer.of(spec, None, uid="new", name="new", coordinator_key="").metrics
-        _say(
-            f"the sites are asked for these metrics: {', '.join(metrics) or 'none'}; name any "
-            "others in spec.study.metrics"
-        )
-    if archive is not None:
-        _say(f"the sites get {count(len(archive.names), 'file')}: {first_names(archive.names, 50)}")
-        if archive.secrets:
-            _say(
-                f"note: left out, because they look like credentials: {', '.join(archive.secrets)}"
-            )
-        if data := find_data_files(archive.names):
-            _say(
-                f"warning: these look like data: {first_names(data, 12)}; files listed in "
-                ".fedcoreignore stay here"
-            )
-            if (
-                sys.stdin.isatty()
-                and sys.stderr.isatty()
-                and not typer.confirm("Send them to the sites?", err=True)
-            ):
-                raise ValueError("nothing was submitted")
-    elif (entrypoint := spec.task.worker_entrypoint).startswith(ANALYSES):
-        _say("the sites get no files, because the analysis is built in")
-    else:
-        _say(
-            f"note: the sites get no files, because {entrypoint} is not in the project; each must "
-            "install it and allow it in its policy"
-        )
 
 
 def resume(run: str, rounds: int | None, *, detach: bool) -> int:

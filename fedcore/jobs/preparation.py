@@ -1,0 +1,419 @@
+"""Prepare a project for a hub or a cluster, and find its mistakes before anything is sent.
+
+A backend calls `prepare_project`, makes its own checks, and then calls `announce`. The project's
+code is not imported, because its packages and data may exist only where it runs.
+"""
+
+from __future__ import annotations
+
+import ast
+import posixpath
+import re
+import sys
+from contextlib import contextmanager
+from dataclasses import dataclass
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+from fedcore._util.files.fingerprint import hash_file
+from fedcore._util.files.project import project_files
+from fedcore._util.text import count, first_names
+from fedcore.federation.offers import Offer
+from fedcore.federation.site.job_code import check_reviewable
+from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
+from fedcore.jobs.errors import JobError
+from fedcore.protocol.run_files import JOB
+from fedcore.shipping.archive import pack
+from fedcore.shipping.errors import ProjectError
+from fedcore.shipping.requirements import read_requirements
+from fedcore.spec.loading import InvalidJobError, check_draft, read_job
+from fedcore.tasks.code_digest import hash_code
+from fedcore.tasks.context import Context
+from fedcore.tasks.entrypoint_check import check_entrypoint
+from fedcore.tasks.job_disclosure_level import ANALYSES, job_disclosure
+from fedcore.tasks.project_lookup import has_entrypoint
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+    from pathlib import Path
+
+    from fedcore.jobs.interface import Messenger, RunRequest
+    from fedcore.shipping.archive import ProjectArchive
+    from fedcore.spec import Spec
+    from fedcore.spec.loading import Draft
+
+_DATA_FILE = re.compile(
+    r"\.(csv|tsv|parquet|feather|xlsx|jsonl|npy|npz|h5|pkl|pickle|sqlite|db|dcm|nii)(\.gz)?$",
+    re.IGNORECASE,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class PreparedProject:
+    """A valid job, and the files that go with it."""
+
+    file: Path
+    """The job file. Its folder is the project."""
+    draft: Draft
+    """Its ``data`` is the job to submit."""
+    spec: Spec
+    files: Sequence[Path]
+    """The files that the job needs, as absolute paths."""
+    archive: ProjectArchive | None
+    """None if a hub has nothing to send to its sites."""
+    requirements: Sequence[str]
+    for_sites: bool
+    """Whether the sites get the archive. If not, the task is built in or installed."""
+
+
+def prepare_project(
+    request: RunRequest,
+    find_sites: Callable[[Draft], Collection[str] | None],
+    *,
+    for_cluster: bool,
+) -> PreparedProject:
+    """Read a job, give it its sites, pack its folder, and check both.
+
+    Parameters
+    ----------
+    request : RunRequest
+    find_sites : callable
+        Returns the sites among which the job may choose, or None if it runs without any.
+    for_cluster : bool
+        Whether the coordinator also gets its files from the archive. That of a hub reads a copy of
+        the folder, so its archive is only for the sites.
+
+    Raises
+    ------
+    JobError
+        The job is invalid, or the project cannot be shipped.
+    """
+    file = _find_job_file(request.path)
+    folder = file.parent.resolve()
+    with refusing_project(file):
+        draft = read_job(file, request.assignments)
+        members = find_sites(draft)
+        if members is not None:
+            assign_sites(draft, members, request.sites, request.validation_sites)
+        spec = check_draft(draft).spec
+
+        files = _list_files(spec, folder, file.name, for_cluster=for_cluster)
+        names = [path.relative_to(folder).as_posix() for path in files]
+        for_sites = bool(spec.workers.sites) and has_entrypoint(names, spec.task.worker_entrypoint)
+        archive = None
+        requirements = []
+        if for_cluster or for_sites:
+            archive = pack(folder, files)
+            requirements = read_requirements(file.parent)
+        project = PreparedProject(file, draft, spec, files, archive, requirements, for_sites)
+
+        if for_cluster and archive is not None:
+            _check_named_files(spec, folder, archive)
+        if spec.workers.sites:
+            _check_offer(project, folder)
+            _pin_start_weights(project, folder)
+    return project
+
+
+def announce(project: PreparedProject, messenger: Messenger) -> None:
+    """Say what is sent. Ask before the sites get data, because that cannot be undone.
+
+    Raises
+    ------
+    JobError
+        The user has said no.
+    """
+    spec = project.spec
+    archive = project.archive
+    if archive is not None and archive.names:
+        verb = "the sites get" if project.for_sites else "shipping"
+        files = count(len(archive.names), "file")
+        messenger.say(f"{verb} {files}: {first_names(archive.names, 50)}")
+    if archive is not None and archive.secrets:
+        messenger.say(
+            f"note: left out, because they look like credentials: {', '.join(archive.secrets)}"
+        )
+    if not spec.workers.sites:
+        return
+
+    messenger.say(f"asking {first_names([site.name for site in spec.workers.sites], 12)}")
+    if spec.workers.evaluators or job_disclosure(spec).has_metrics:
+        metrics = Offer.of(spec, None, uid="new", name="new", coordinator_key="").metrics
+        messenger.say(
+            f"the sites are asked for these metrics: {', '.join(metrics) or 'none'}; name any "
+            "others in spec.study.metrics"
+        )
+    entrypoint = spec.task.worker_entrypoint
+    if archive is not None and project.for_sites:
+        _confirm_data_files(archive, messenger)
+    elif entrypoint.startswith(ANALYSES):
+        messenger.say("the sites get no files, because the analysis is built in")
+    else:
+        messenger.say(
+            f"note: the sites get no files, because {entrypoint} is not in the project; each must "
+            "install it and allow it in its policy"
+        )
+
+
+def _confirm_data_files(archive: ProjectArchive, messenger: Messenger) -> None:
+    data_files = find_data_files(archive.names)
+    if not data_files:
+        return
+    messenger.say(
+        f"warning: these look like data: {first_names(data_files, 12)}; files listed in "
+        ".fedcoreignore stay here"
+    )
+    if not messenger.confirm("Send them to the sites?"):
+        raise JobError("nothing was submitted")
+
+
+def find_data_files(names: Iterable[str]) -> list[str]:
+    """Return the files that look like datasets, which an author may not mean to send."""
+    return list(filter(_DATA_FILE.search, names))
+
+
+@contextmanager
+def refusing_project(file: Path) -> Iterator[None]:
+    """Raise `JobError` for whatever is wrong with a job file or its project."""
+    try:
+        yield
+    except InvalidJobError as error:
+        message = f"{count(len(error.problems), 'problem')} in {file}; nothing was submitted"
+        raise JobError(message, problems=error.problems) from None
+    except (ProjectError, ValueError, OSError) as error:
+        raise JobError(f"{error}; nothing was submitted") from None
+
+
+def raise_problems(draft: Draft, problems: Iterable[tuple[str, str]]) -> None:
+    """Raise `InvalidJobError` if there are problems, each a field of the spec with a message."""
+    for field, message in problems:
+        draft.add(("spec", *field.split(".")), message)
+    if draft.problems:
+        raise InvalidJobError(draft.problems)
+
+
+def _find_job_file(path: Path) -> Path:
+    file = path / JOB if path.is_dir() else path
+    if file.is_file() and not is_flower_app(file):
+        return file
+    if is_flower_app(file.parent / PYPROJECT):
+        raise JobError(
+            "a Flower app needs a job file to run elsewhere; save the output of `fedcore validate "
+            f"{path} --set spec.workers.replicas=NODES --resolved` as {file.parent / JOB}"
+        )
+    raise JobError(
+        f"{file} does not exist; name a folder with a job.yaml, which `fedcore init` creates, or "
+        "a job file"
+    )
+
+
+def _list_files(spec: Spec, folder: Path, job_file: str, *, for_cluster: bool) -> list[Path]:
+    # Without the job file, a change of `rounds` keeps the archive's digest, so it can be applied to
+    # a running job.
+    left_out = [job_file, JOB]
+    if not for_cluster:
+        # A built-in analysis has no code, and the folder may be full of tables.
+        if spec.task.worker_entrypoint.startswith(ANALYSES) and not has_custom_strategy(spec):
+            return []
+        # A hub copies the start weights apart from the archive, so they may be of any size.
+        left_out.append(spec.task.initial_weights or JOB)
+    left_out_paths = {(folder / name).resolve() for name in left_out}
+    return [path for path in project_files(folder) if path.resolve() not in left_out_paths]
+
+
+def has_custom_strategy(spec: Spec) -> bool:
+    """Return whether a job has a strategy other than that of a built-in analysis."""
+    return spec.strategy is not None and not spec.strategy.entrypoint.startswith(ANALYSES)
+
+
+def _pin_start_weights(project: PreparedProject, folder: Path) -> None:
+    """Add the digest of the start weights to the job, so that the sites approve this very file."""
+    task = project.spec.task
+    if task.initial_weights is None or task.initial_weights_sha256 is not None:
+        return
+    # An absolute path may name a file that only the coordinator has.
+    if not posixpath.isabs(task.initial_weights):
+        digest = hash_file(folder / task.initial_weights)
+        project.draft.data["spec"]["task"]["initialWeightsSha256"] = digest
+
+
+# -- sites -----------------------------------------------------------------------------------------
+
+
+def assign_sites(
+    draft: Draft,
+    members: Collection[str],
+    sites: Sequence[str] = (),
+    validation_sites: Sequence[str] = (),
+) -> None:
+    """Replace a draft's workers by one for each site, unless it lists its sites already.
+
+    `check_draft` reports any problems.
+
+    Parameters
+    ----------
+    draft : Draft
+    members : collection of str
+        All sites of the federation.
+    sites : sequence of str
+        The sites that train. By default, all that do not validate.
+    validation_sites : sequence of str
+        The sites that only evaluate.
+    """
+    try:
+        workers = draft.data["spec"].setdefault("workers", {})
+        evaluators = workers.get("evaluators")
+    except (LookupError, TypeError, AttributeError):  # the job is malformed
+        return
+    sites_field = ("spec", "workers", "sites")
+    if workers.get("sites"):
+        if sites or validation_sites:
+            draft.add(
+                sites_field,
+                "the job already lists its sites; remove them, or leave out --sites and "
+                "--validation-sites",
+            )
+        return
+
+    only_evaluates = evaluators and evaluators == workers.get("replicas")
+    if only_evaluates:
+        validation_sites = [*sites, *validation_sites] or sorted(members)
+        sites = []
+    elif not sites:
+        sites = sorted(set(members) - set(validation_sites))
+    # The evaluators have the highest indexes.
+    names = [*sites, *validation_sites]
+
+    strangers = [name for name in names if name not in members]
+    if strangers:
+        draft.add(
+            sites_field,
+            f"{', '.join(strangers)} has not joined the federation; its sites are "
+            f"{', '.join(sorted(members)) or 'none'}",
+        )
+    if evaluators and not validation_sites:
+        draft.add(
+            ("spec", "workers", "evaluators"),
+            "name the sites that only evaluate with --validation-sites, or set this to 0",
+        )
+    for name, number in {"replicas": len(names), "evaluators": len(validation_sites)}.items():
+        field = ("spec", "workers", name)
+        # The number in the job file is for local runs, but one from --set must take effect.
+        is_overridden = draft.location(field).override == ".".join(field)
+        if is_overridden and workers.get(name) != number:
+            draft.add(
+                field, "each site gets one worker; choose them with --sites and --validation-sites"
+            )
+        workers[name] = number
+    workers["sites"] = [{"name": name, "indexes": str(index)} for index, name in enumerate(names)]
+
+
+def _check_offer(project: PreparedProject, folder: Path) -> None:
+    """Refuse a job that every site would refuse, or could not run."""
+    spec = project.spec
+    raise_problems(project.draft, find_site_objections(spec, ships_code=project.for_sites))
+    entrypoint = spec.task.worker_entrypoint
+    shipped: Sequence[str] = ()
+    if project.archive is not None and project.for_sites:
+        check_reviewable(project.archive.data)
+        shipped = project.archive.names
+    if not entrypoint.startswith(ANALYSES):
+        _check_code(entrypoint, folder, shipped)
+    # The extra `tables` may be installed only on the cluster.
+    elif find_spec("formulaic") and find_spec("polars"):
+        context = Context(0, spec.clients, spec.seed, spec.task.parameters, None)
+        mistake = check_entrypoint(entrypoint, context=context)
+        if mistake is not None:
+            raise_problems(project.draft, [("task", mistake.describe(within="task"))])
+
+
+def find_site_objections(spec: Spec, *, ships_code: bool) -> Iterator[tuple[str, str]]:
+    """Yield each field of a spec that every site would refuse, with the reason."""
+    entrypoint = spec.task.worker_entrypoint
+    if spec.study is None or not spec.study.purpose.strip():
+        yield (
+            "study.purpose",
+            "missing; tell the data stewards in a sentence or two why you need their data",
+        )
+    if spec.study is None or not spec.study.contact.strip():
+        yield "study.contact", "missing; tell the data stewards whom they can ask, and how"
+
+    has_one_worker_per_site = len(spec.workers.sites) == spec.workers.replicas
+    has_numbered_tables = "{index}" in spec.task.parameters.get("table", "")
+    if has_one_worker_per_site and has_numbered_tables and entrypoint.startswith(ANALYSES):
+        yield (
+            "task.parameters.table",
+            "this names the example tables of a local run; remove it, since each site names its "
+            "own table",
+        )
+    if spec.aggregation.max_norm is not None and spec.masking is not None:
+        yield (
+            "aggregation.maxNorm",
+            "sites refuse this with secure aggregation, since a rejection reveals something; use "
+            "spec.aggregation.clipNorm",
+        )
+    package = re.split("[.:]", entrypoint)[0]
+    if ":" in entrypoint and package in sys.stdlib_module_names:
+        yield "task.entrypoint", f"{package} is a module of Python's standard library; rename yours"
+    if ships_code and spec.workers.code.may_differ:
+        yield (
+            "workers.code.mayDiffer",
+            "applies only to installed code; remove it, since all sites run exactly the submitted "
+            "files",
+        )
+
+
+# -- files -----------------------------------------------------------------------------------------
+
+
+def _source_file(entrypoint: str) -> str:
+    """Return the relative path of an entrypoint's module or script."""
+    module, colon, _ = entrypoint.partition(":")
+    if colon:
+        return f"{module.replace('.', '/')}.py"
+    return posixpath.normpath(module)
+
+
+def _check_code(entrypoint: str, folder: Path, shipped: Sequence[str]) -> None:
+    """Raise `ProjectError` for the mistakes that show without running the task."""
+    source = _source_file(entrypoint)
+    attribute = entrypoint.partition(":")[2]
+    for name in dict.fromkeys([source, *hash_code(entrypoint, folder)]):
+        if not name.endswith(".py") or not (folder / name).is_file() or name.startswith("fedcore/"):
+            continue
+        if name not in shipped:
+            raise ProjectError(
+                f"the task needs {name}, which is ignored or looks like credentials; see "
+                ".fedcoreignore"
+            )
+        try:
+            code = ast.unparse(ast.parse((folder / name).read_bytes(), name))
+        except SyntaxError as error:
+            raise ProjectError(f"{name}:{error.lineno}: {error.msg}") from None
+        # A module can also get a name from a star import or from `__getattr__`.
+        definition = rf"\b{attribute.partition('.')[0]}\b|import \*|__getattr__"
+        if name == source and attribute and not re.search(definition, code):
+            raise ProjectError(f"{name} has no {attribute}; correct spec.task.entrypoint")
+
+
+def _check_named_files(spec: Spec, folder: Path, archive: ProjectArchive) -> None:
+    """Raise `ProjectError` if the job names a file of the folder that is not in the archive."""
+    sources = {"task": _source_file(spec.task.worker_entrypoint)}
+    if spec.strategy is not None:
+        sources["strategy"] = _source_file(spec.strategy.entrypoint)
+    # Code that is not in the folder may be in the image.
+    needed = {field: name for field, name in sources.items() if (folder / name).exists()}
+    weights = spec.task.initial_weights
+    if weights is not None and not posixpath.isabs(weights):
+        needed["task.initialWeights"] = posixpath.normpath(weights)
+
+    for field, name in needed.items():
+        if name in archive.names:
+            continue
+        if not (folder / name).exists():
+            cause = f"does not exist in {folder}"
+        elif name in archive.secrets:
+            cause = "looks like credentials"
+        else:
+            cause = "is ignored or outside the project; see .fedcoreignore"
+        raise ProjectError(f"spec.{field} needs {name}, which {cause}")
