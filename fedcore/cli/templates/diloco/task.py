@@ -11,7 +11,8 @@ from torch import nn
 from fedcore.strategy import Request, Strategy
 from fedcore.tasks import TorchTask
 
-OUTER_RATE, MOMENTUM = 0.7, 0.9
+OUTER_RATE = 0.7
+MOMENTUM = 0.9
 
 
 class DiLoCo(Strategy):
@@ -28,13 +29,13 @@ class DiLoCo(Strategy):
         return Request("train", state["weights"])
 
     def update(self, state, replies):
-        weights, momentum = dict(replies), state["momentum"]
+        weights = dict(replies)
+        momentum = state["momentum"]
         for name in momentum:
             gradient = state["weights"][name] - replies[name]
             momentum[name] = MOMENTUM * momentum[name] + gradient
-            weights[name] = state["weights"][name] - OUTER_RATE * (
-                gradient + MOMENTUM * momentum[name]
-            )
+            nesterov_step = gradient + MOMENTUM * momentum[name]
+            weights[name] = state["weights"][name] - OUTER_RATE * nesterov_step
         return {"weights": weights, "momentum": momentum}
 
 

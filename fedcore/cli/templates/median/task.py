@@ -30,9 +30,9 @@ class Linear:
     def __init__(self, context):
         random = np.random.default_rng(context.index)
         self.x = random.standard_normal((200, 3))
-        self.y = (self.x @ [1, -2, 3] + random.normal(0, 0.1, 200)) * (
-            1000 if context.index == 0 else 1
-        )
+        self.y = self.x @ [1, -2, 3] + random.normal(0, 0.1, 200)
+        if context.index == 0:
+            self.y *= 1000
 
     def samples(self):
         return len(self.y)

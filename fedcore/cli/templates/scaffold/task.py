@@ -26,10 +26,8 @@ class Scaffold(Strategy):
         )
 
     def update(self, state, replies):
-        total, samples = (
-            state["total"] + replies.samples * replies["change"],
-            state["samples"] + replies.samples * replies["new"],
-        )
+        total = state["total"] + replies.samples * replies["change"]
+        samples = state["samples"] + replies.samples * replies["new"]
         return {"w": replies["w"], "total": total, "samples": samples}
 
 
@@ -54,11 +52,14 @@ class Logistic:
         return self.x.T @ (1 / (1 + np.exp(-self.x @ w)) - self.y) / len(self.y) + 0.1 * w
 
     def train(self, weights, work):
-        w, steps, rate = weights["w"].copy(), max(round(work.epochs), 1), 0.2
-        own, new = self.state.get("control", 0.0), "control" not in self.state
+        w = weights["w"].copy()
+        steps = max(round(work.epochs), 1)
+        rate = 0.2
+        new = "control" not in self.state  # whether this client takes part for the first time
+        client_control = self.state.get("control", 0.0)
         for _ in range(steps):
-            w -= rate * (self.gradient(w) - own + work.extra["control"])
+            w -= rate * (self.gradient(w) - client_control + work.extra["control"])
         change = (weights["w"] - w) / (steps * rate) - work.extra["control"]
-        self.state["control"] = own + change
+        self.state["control"] = client_control + change
         loss = np.mean(np.logaddexp(0, self.x @ w) - self.y * (self.x @ w))
         return Trained({"w": w, "change": change, "new": np.float64(new)}, self.samples(), loss)

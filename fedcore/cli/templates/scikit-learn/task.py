@@ -19,14 +19,14 @@ def pipeline(weights):
     """Return the scikit-learn pipeline. For the final model, pass
     `safetensors.numpy.load_file("model.safetensors")`.
     """
-    mean, deviation = weights["mean"], np.sqrt(weights["variance"])
+    mean = weights["mean"]
+    deviation = np.sqrt(weights["variance"])
+    # These two rows have exactly that mean and variance.
     scaler = StandardScaler().fit([mean - deviation, mean + deviation])
     classifier = SGDClassifier(loss="log_loss", learning_rate="constant", eta0=0.01, shuffle=False)
-    classifier.coef_, classifier.intercept_, classifier.classes_ = (
-        weights["coef"],
-        weights["intercept"],
-        np.arange(2),
-    )
+    classifier.coef_ = weights["coef"]
+    classifier.intercept_ = weights["intercept"]
+    classifier.classes_ = np.arange(2)
     return make_pipeline(scaler, classifier)
 
 
@@ -41,12 +41,10 @@ def data(context):
 class Classifier:
     def __init__(self, x, y):
         validation = np.arange(len(y)) % 5 == 4
-        self.x, self.y, self.validation_x, self.validation_y = (
-            x[~validation],
-            y[~validation],
-            x[validation],
-            y[validation],
-        )
+        self.x = x[~validation]
+        self.y = y[~validation]
+        self.validation_x = x[validation]
+        self.validation_y = y[validation]
 
     def samples(self):
         return len(self.y)
@@ -70,10 +68,8 @@ class Classifier:
 
     def train(self, weights, work):
         scaler, classifier = pipeline(weights)
-        x, batches = (
-            scaler.transform(self.x),
-            Batches(self.samples(), batch_size=50, epochs=work.epochs, seed=work.seed),
-        )
+        x = scaler.transform(self.x)
+        batches = Batches(self.samples(), batch_size=50, epochs=work.epochs, seed=work.seed)
         for done, indices in enumerate(batches, 1):
             classifier.partial_fit(x[indices], self.y[indices])
             work.report(done / len(batches))

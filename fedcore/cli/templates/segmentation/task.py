@@ -23,19 +23,16 @@ def layers(inputs, outputs):
 class UNet(nn.Module):
     def __init__(self, width=8):
         super().__init__()
-        self.down, self.deep, self.up = (
-            layers(1, width),
-            layers(width, 2 * width),
-            layers(3 * width, width),
-        )
+        self.down = layers(1, width)
+        self.deep = layers(width, 2 * width)
+        self.up = layers(3 * width, width)
         self.classes = nn.Conv2d(width, 2, 1)
 
     def forward(self, images):
         fine = self.down(images)
         deep = self.deep(functional.max_pool2d(fine, 2))
-        return self.classes(
-            self.up(torch.cat([fine, functional.interpolate(deep, size=fine.shape[2:])], dim=1))
-        )
+        enlarged = functional.interpolate(deep, size=fine.shape[2:])
+        return self.classes(self.up(torch.cat([fine, enlarged], dim=1)))
 
 
 def image(random, brightness):
@@ -46,18 +43,17 @@ def image(random, brightness):
     rows, columns = torch.meshgrid(
         torch.linspace(-1, 1, height), torch.linspace(-1, 1, width), indexing="ij"
     )
-    x, y, a, b = (
-        torch.rand(4, generator=random) * 0.5 + torch.tensor([-0.25, -0.25, 0.3, 0.3])
-    ).tolist()
+    ellipse = torch.rand(4, generator=random) * 0.5 + torch.tensor([-0.25, -0.25, 0.3, 0.3])
+    x, y, a, b = ellipse.tolist()  # its center and its radii
     mask = ((columns - x) / a) ** 2 + ((rows - y) / b) ** 2 < 1
-    return (brightness * mask + 0.5 * torch.randn(height, width, generator=random))[
-        None
-    ], mask.long()
+    picture = brightness * mask + 0.5 * torch.randn(height, width, generator=random)
+    return picture.unsqueeze(0), mask.long()
 
 
 def pad(samples):
     """Join images (1, height, width) and masks (height, width) into a batch."""
-    height, width = (max(mask.shape[axis] for _, mask in samples) for axis in (0, 1))
+    height = max(mask.shape[0] for _, mask in samples)
+    width = max(mask.shape[1] for _, mask in samples)
     images = torch.zeros(len(samples), 1, height, width)
     masks = torch.full((len(samples), height, width), PADDING)
     for index, (picture, mask) in enumerate(samples):

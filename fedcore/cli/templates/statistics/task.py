@@ -21,7 +21,8 @@ def patients(context):
     random = np.random.default_rng([context.seed, context.index])
     count = 200 + 100 * context.index
     age = random.normal(55 + 5 * context.index, 12, count).round().clip(0, AGES).astype(int)
-    death, end_of_study = random.exponential(3000 / age), random.uniform(0, MONTHS, count)
+    death = random.exponential(3000 / age)
+    end_of_study = random.uniform(0, MONTHS, count)
     return age, np.minimum(death, end_of_study).astype(int), death <= end_of_study
 
 
@@ -51,9 +52,12 @@ class Statistics(Strategy):
         return Request("counts", reply=reply, reduce="sum")
 
     def update(self, state, totals):
-        values, counts = np.arange(AGES + 1), totals["ages"]
+        values = np.arange(AGES + 1)
+        counts = totals["ages"]
         mean = np.average(values, weights=counts)
+        # The ages of the two patients in the middle, who are the same one if their number is odd.
         middle = np.searchsorted(counts.cumsum(), [(counts.sum() + 1) // 2, counts.sum() // 2 + 1])
+        # A patient is at risk in every month up to the last one of their follow-up.
         at_risk = totals["observed"][::-1].cumsum()[::-1]
         # Kaplan-Meier estimator.
         survival = np.cumprod(1 - totals["deaths"] / np.maximum(at_risk, 1))
