@@ -45,8 +45,10 @@ _METRICS = (
 )
 """What a validation asks the sites for, in addition to the metrics of the training."""
 _SUFFIX = "-validation"
-_KEPT: dict[str, Any] = {
-    **dict.fromkeys(("task", "seed", "profile"), True),
+_INHERITED: dict[str, Any] = {
+    "task": True,
+    "seed": True,
+    "profile": True,
     "workers": {"image", "template", "code"},
     "coordinator": {"image": True, "template": True, "checkpoint": {"ephemeral"}},
     "quorum": {"round_timeout_seconds"},
@@ -91,32 +93,36 @@ def evaluation_project(
         folder = Path(temporary, "project")
         try:
             run_dir = find_run(run, download=True)
-            model, job = find_model(run_dir, best=best), load_job(run_dir / JOB)
-            data = evaluation_job(
-                job, MODEL if ships else str(model.absolute()), hash_file(model), ships=ships
-            )
+            model = find_model(run_dir, best=best)
+            job = load_job(run_dir / JOB)
+            model_path = MODEL if ships else str(model.absolute())
+            data = evaluation_job(job, model_path, hash_file(model), ships=ships)
             code = _find_code(job, run_dir, project, folder)
         except (NoRunError, InvalidJobError, ProjectError) as error:
             raise ValueError(str(error)) from None
-        workers, named = job.spec.workers, {name.strip() for name in sites.split(",")}
-        if trained := [
-            site.name
-            for site in workers.sites
-            if site.name in named and min(site.slots) < workers.trainers
-        ]:
-            problem = (
-                "so the results are optimistic unless the dataset now contains different rows; "
-                "this is not an external validation"
-            )
-            print(
-                f"warning: {', '.join(trained)} took part in training, {problem}", file=sys.stderr
-            )
+        _warn_of_trainers(job, sites)
         folder.mkdir(exist_ok=True)
         if ships:
-            _copy_code(code, folder)
+            if code != folder:
+                _copy_code(code, folder)
             shutil.copyfile(model, folder / MODEL)
+            code = folder
         (folder / JOB).write_text(dump_yaml(data), "utf-8")
-        yield EvaluationProject(folder / JOB, folder if ships else code)
+        yield EvaluationProject(folder / JOB, code)
+
+
+def _warn_of_trainers(job: FederatedJob, sites: str) -> None:
+    """Warn if any of the sites, separated by commas, has trained the job's model."""
+    workers = job.spec.workers
+    evaluators = {name.strip() for name in sites.split(",")}
+    trainers = [site.name for site in workers.sites if min(site.slots) < workers.trainers]
+    both = ", ".join(name for name in trainers if name in evaluators)
+    if both:
+        print(
+            f"warning: {both} took part in training, so the results are optimistic unless the "
+            "dataset now contains different rows; this is not an external validation",
+            file=sys.stderr,
+        )
 
 
 def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -> dict[str, Any]:
@@ -131,29 +137,41 @@ def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -
         raise ValueError(
             f"{job.name} is a Flower app, which evaluates only through its own strategy"
         )
-    spec = job.spec.model_dump(mode="json", by_alias=True, include=_KEPT, exclude_defaults=True)
+
+    spec = job.spec.model_dump(
+        mode="json", by_alias=True, include=_INHERITED, exclude_defaults=True
+    )
     spec["task"] |= {"initialWeights": model, "initialWeightsSha256": sha256}
     spec["workers"] |= {"replicas": 1, "evaluators": 1}
-    # It names the training data.
+    # This parameter names the training data, which --data replaces. Sites keep it, unless it names
+    # a different file for each worker.
     if not ships or "{index}" in job.spec.task.parameters.get("table", ""):
         spec["task"].get("parameters", {}).pop("table", None)
     if ships or job.spec.study is not None:
-        study = job.spec.study or Study()
-        purpose = (
-            f"Measure how well the finished model of {job.name} predicts on this site's data. "
-            "Nothing is trained."
-        )
-        main = (job.spec.evaluation.metric or "").removeprefix("test_")
-        spec["study"] = study.model_dump(by_alias=True) | {
-            "title": f"Validation: {study.title or job.name}"[:200],
-            "purpose": (
-                f"{purpose}{study.purpose and f' The purpose of that job was: {study.purpose}'}"
-            )[:2000],
-            "metrics": list(dict.fromkeys(filter(None, [main, *study.metrics, *_METRICS]))),
-        }
+        spec["study"] = _validation_study(job)
+
     metadata = job.metadata.model_dump(include={"namespace", "labels"}, exclude_none=True)
     metadata["name"] = job.name.removesuffix(_SUFFIX)[: 45 - len(_SUFFIX)] + _SUFFIX
     return {"apiVersion": job.api_version, "kind": job.kind, "metadata": metadata, "spec": spec}
+
+
+def _validation_study(job: FederatedJob) -> dict[str, Any]:
+    """Return the study that tells the sites what the validation of a job's model is for."""
+    study = job.spec.study or Study()
+    purpose = (
+        f"Measure how well the finished model of {job.name} predicts on this site's data. "
+        "Nothing is trained."
+    )
+    if study.purpose:
+        purpose += f" The purpose of that job was: {study.purpose}"
+    main_metric = (job.spec.evaluation.metric or "").removeprefix("test_")
+    metrics = filter(None, [main_metric, *study.metrics, *_METRICS])
+    # The texts are cut to the lengths that a study allows.
+    return study.model_dump(by_alias=True) | {
+        "title": f"Validation: {study.title or job.name}"[:200],
+        "purpose": purpose[:2000],
+        "metrics": list(dict.fromkeys(metrics)),
+    }
 
 
 def _find_code(job: FederatedJob, run_dir: Path, project: Path | None, folder: Path) -> Path:
@@ -167,25 +185,30 @@ def _find_code(job: FederatedJob, run_dir: Path, project: Path | None, folder: P
                 f"{job.name} is a built-in analysis, which has no code; leave out --project"
             )
         return folder
-    if project is None and (archive := HubJob(run_dir).archive).exists():
+    # A hub keeps the code that it has shipped.
+    archive = HubJob(run_dir).archive
+    if project is None and archive.exists():
         unpack(archive.read_bytes(), None, folder)
         return folder
-    found = project or read_project_folder(run_dir)
-    if found is None and job.spec.project is None:
+    source = project or read_project_folder(run_dir)
+    # The job has never had a folder, so its code is installed.
+    if source is None and job.spec.project is None:
         return folder
-    if found is None or not found.is_dir():
+    if source is None or not source.is_dir():
+        place = f" in {source}" if source else ""
         raise ValueError(
-            f"cannot find the code of {job.name}{f' in {found}' if found else ''}; name its "
-            "folder with --project"
+            f"cannot find the code of {job.name}{place}; name its folder with --project"
         )
-    return found.resolve()
+    return source.resolve()
 
 
 def _copy_code(source: Path, target: Path) -> None:
     """Copy a project without the tables that it may have been trained on."""
-    for path in project_files(source) if source != target else ():
-        if not find_data_files([path.name]):
-            (copy := target / path.relative_to(source)).parent.mkdir(parents=True, exist_ok=True)
-            # They have been applied, and might exclude the model.
-            if path.name not in {".gitignore", ".fedcoreignore"}:
-                shutil.copy(path, copy)
+    for path in project_files(source):
+        if find_data_files([path.name]):
+            continue
+        copy = target / path.relative_to(source)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        # Ignore files have been applied already, and might exclude the model.
+        if path.name not in {".gitignore", ".fedcoreignore"}:
+            shutil.copy(path, copy)

@@ -27,10 +27,12 @@ from fedcore.jobs.python_api.errors import TaskSourceError
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-MODULE, STRATEGY_MODULE = "notebook_task", "notebook_strategy"
+MODULE = "notebook_task"
+STRATEGY_MODULE = "notebook_strategy"
 _HEAD = '"""Written by fedcore.run from a notebook or script."""\n'
 _MAIN = "__main__"
 _COMPREHENSIONS = {"listcomp", "setcomp", "dictcomp", "genexpr"}
+_LITERALS = {int, float, bool, str, type(None), list, tuple, dict}
 _SHORT = 20
 """Maximum length of a list that is written out."""
 
@@ -38,15 +40,18 @@ _SHORT = 20
 def task_module(
     task: Callable[..., object], written_to: str = MODULE
 ) -> tuple[str, dict[str, bytes]]:
-    """Return the entrypoint of a task or strategy, and the files that its module consists of; none
-    if it is in a module already.
+    """Return the entrypoint of a task or strategy, and the files that its module consists of.
+
+    There are no files if it can be imported already.
 
     Raises
     ------
     TaskSourceError
         The source of something that it uses is unknown, or a value cannot be pickled.
     """
-    module, name = getattr(task, "__module__", _MAIN), getattr(task, "__qualname__", "")
+    module = getattr(task, "__module__", _MAIN)
+    name = getattr(task, "__qualname__", "")
+    # The name of a lambda or a local function has a part in angle brackets.
     if module != _MAIN and all(map(str.isidentifier, name.split("."))):
         return f"{module}:{name}", {}
     source = _Source(vars(sys.modules[_MAIN]), written_to)
@@ -61,16 +66,16 @@ class _Source:
         self._module = module
         self.files: dict[str, bytes] = {}
         self._namespace = namespace
-        cells = (
-            namespace.get("In") or [Path(namespace["__file__"]).read_text("utf-8")]
-            if {"In", "__file__"} & namespace.keys()
-            else []
-        )
+        # IPython keeps the executed cells in In. A script is one cell.
+        cells = namespace.get("In") or []
+        if not cells and "__file__" in namespace:
+            cells = [Path(namespace["__file__"]).read_text("utf-8")]
         self._definitions = Definitions(cells, namespace)
-        self._imports: dict[str, None] = {}
+        self._imports: list[str] = []
         self._parts: list[str] = []
         self._added: set[str] = set()
         self._later: list[str] = []
+        """Names that are only used inside functions, and so may be defined after them."""
 
     def add_task(self, task: Callable[..., object]) -> str:
         """Complete the files, and return the name of the task in the module."""
@@ -82,13 +87,14 @@ class _Source:
             self._add_value(name, task)
         while self._later:
             self._add(self._later.pop(0))
-        text = "\n\n".join(
-            ["\n".join([_HEAD + self._definitions.future, *self._imports]), *self._parts]
-        )
+        unique_imports = dict.fromkeys(self._imports)
+        head = "\n".join([_HEAD + self._definitions.future, *unique_imports])
+        text = "\n\n".join([head, *self._parts])
         self.files[f"{self._module}.py"] = f"{text}\n".encode()
         return name
 
     def _add(self, name: str) -> None:
+        """Add a global name, after whatever its definition needs."""
         if name in self._added or name not in self._namespace:
             return
         self._added.add(name)
@@ -96,11 +102,10 @@ class _Source:
         if text is None:
             self._add_value(name, self._namespace[name])
         elif text.startswith(("import ", "from ")):
-            self._imports[text] = None
+            self._imports.append(text)
         else:
-            for used, at_once in _names(
-                symtable.symtable(self._definitions.future + text, MODULE, "exec"), at_once=True
-            ):
+            table = symtable.symtable(self._definitions.future + text, MODULE, "exec")
+            for used, at_once in _names(table, at_once=True):
                 if at_once:
                     self._add(used)
                 else:
@@ -108,11 +113,12 @@ class _Source:
             self._parts.append(text)
 
     def _add_value(self, name: str, value: Any) -> None:
+        """Add a value that has no source: as a literal, an import or a pickle."""
         if _is_short(value):
             self._parts.append(f"{name} = {value!r}")
             return
         if isinstance(value, ModuleType) and value.__name__ != _MAIN:
-            self._imports[f"import {value.__name__} as {name}"] = None
+            self._imports.append(f"import {value.__name__} as {name}")
             return
         file = io.BytesIO()
         try:
@@ -129,7 +135,7 @@ class _Source:
         stem = name if self._module == MODULE else f"{self._module}-{name}"
         pickled = f"{stem}-{_checksum(value, self._add_definition)}.pickle"
         self.files[pickled] = file.getvalue()
-        self._imports |= {"import pathlib": None, "import pickle": None}
+        self._imports += ["import pathlib", "import pickle"]
         self._parts.append(
             f'{name} = pickle.loads(pathlib.Path(__file__).with_name("{pickled}").read_bytes())'
         )
@@ -138,8 +144,9 @@ class _Source:
         """Add the function or class that a value refers to."""
         name = value.__qualname__
         root = name.partition(".")[0]
-        held = self._namespace.get(root)
-        text = None if "<" in name else self._definitions.source(root, held)
+        current = self._namespace.get(root)
+        is_local_or_lambda = "<" in name
+        text = None if is_local_or_lambda else self._definitions.source(root, current)
         if text is None:
             hint = (
                 "write it with def or class in a cell without %%magic, outside of other "
@@ -148,7 +155,9 @@ class _Source:
             raise TaskSourceError(
                 f"the workers cannot be given {name}, because its source is unknown; {hint}"
             )
-        if name == root and value is not held and self._definitions.source(root, value) != text:
+        # A cell that was run again has created a new object. That is fine if its source is equal.
+        was_redefined = name == root and value is not current
+        if was_redefined and self._definitions.source(root, value) != text:
             raise TaskSourceError(
                 f"the workers cannot be given an earlier definition of {name}; create the values "
                 "that use it again"
@@ -157,10 +166,10 @@ class _Source:
 
 
 def _names(table: symtable.SymbolTable, *, at_once: bool) -> Iterator[tuple[str, bool]]:
-    """Yield the global names that a piece of source uses, and whether it needs them to be defined,
-    not only when it is called.
-    """
-    at_once = at_once and (table.get_type() != "function" or table.get_name() in _COMPREHENSIONS)
+    """Yield each global name that some source uses, and whether executing the source needs it."""
+    # The body of a function runs only when it is called. A comprehension runs at once.
+    if table.get_type() == "function" and table.get_name() not in _COMPREHENSIONS:
+        at_once = False
     for symbol in table.get_symbols():
         if symbol.is_global():
             yield symbol.get_name(), at_once
@@ -169,6 +178,7 @@ def _names(table: symtable.SymbolTable, *, at_once: bool) -> Iterator[tuple[str,
 
 
 def _is_short(value: Any) -> bool:
+    """Return whether a value can be written as a short literal."""
     if isinstance(value, list | tuple | dict) and len(value) > _SHORT:
         return False
     if type(value) not in _LITERALS:
@@ -180,9 +190,6 @@ def _is_short(value: Any) -> bool:
         return ordered and bool(ast.literal_eval(literal) == value)
     except (ValueError, SyntaxError):
         return False
-
-
-_LITERALS = {int, float, bool, str, type(None), list, tuple, dict}
 
 
 class _Pickler(pickle.Pickler):
@@ -217,13 +224,9 @@ class _StablePickler(_Pickler):
         torch = sys.modules.get("torch")
         if torch is not None and isinstance(value, torch.Tensor):
             dense = value.detach().cpu().to_dense()
-            data = (
-                (dense.dequantize() if dense.is_quantized else dense)
-                .contiguous()
-                .flatten()
-                .view(torch.uint8)
-                .numpy()
-            )
+            if dense.is_quantized:
+                dense = dense.dequantize()
+            data = dense.contiguous().flatten().view(torch.uint8).numpy()
             return f"{value.dtype} {list(value.shape)} {hashlib.sha256(data).hexdigest()}"
         return None
 

@@ -60,12 +60,13 @@ class Trial:
         extended.
         """
         pairs = sorted(self.setting)
-        words = re.sub(r"[^A-Za-z0-9.]+", "-", " ".join(value for _, value in pairs))[
-            :_NAME_LENGTH
-        ].strip("-.")
-        # Different values may have the same words.
-        digest = hashlib.sha256(json.dumps(pairs).encode()).hexdigest()[:8] if pairs else ""
-        return "-".join(filter(None, [words, f"seed{self.seed}", digest]))
+        if not pairs:
+            return f"seed{self.seed}"
+        values = " ".join(value for _, value in pairs)
+        words = re.sub(r"[^A-Za-z0-9.]+", "-", values)[:_NAME_LENGTH].strip("-.")
+        # Different values may have the same words, or none.
+        digest = hashlib.sha256(json.dumps(pairs).encode()).hexdigest()[:8]
+        return f"{words}-seed{self.seed}-{digest}".removeprefix("-")
 
 
 def parse_axis(text: str) -> Axis:
@@ -87,27 +88,32 @@ def parse_axis(text: str) -> Axis:
             f'invalid grid "{text}"; allowed: PATH=VALUE,VALUE, for example '
             "spec.workload.epochs=1,5"
         )
-    path, values = parse_field(name.strip()), _split(listed)
+    path = parse_field(name.strip())
+    values = _split(listed)
     if not all(values):
         raise ValueError(f'"{text}" has an empty value; write "" for an empty string')
     if is_text(path):  # other fields are parsed as YAML, which removes the quotes
-        values = [
-            value[1:-1] if re.fullmatch(r""""[^"]*"|'[^']*'""", value) else value
-            for value in values
-        ]
-    if repeated := next((value for value in values if values.count(value) > 1), None):
-        raise ValueError(f'"{text}" has the value {repeated} more than once')
+        values = [_unquote(value) for value in values]
+    for value in values:
+        if value and values.count(value) > 1:
+            raise ValueError(f'"{text}" has the value {value} more than once')
     return Axis(show_field(path), tuple(values))
 
 
+def _unquote(value: str) -> str:
+    is_quoted = re.fullmatch(r""""[^"]*"|'[^']*'""", value)
+    return value[1:-1] if is_quoted else value
+
+
 def _split(text: str) -> list[str]:
+    """Split a list at the commas that are outside of brackets and quotes."""
     values = [""]
-    closing: list[str] = []
+    closing: list[str] = []  # the signs that close what is open, the innermost last
     for sign in text:
         if closing and sign == closing[-1]:
             closing.pop()
         elif closing and closing[-1] in _QUOTES:
-            pass
+            pass  # inside quotes, no other sign has a meaning
         elif sign in _BRACKETS:
             closing.append(_BRACKETS[sign])
         elif sign in _QUOTES and not values[-1][-1:].isalnum():  # not an apostrophe
@@ -123,27 +129,24 @@ def _split(text: str) -> list[str]:
     return [value.strip() for value in values]
 
 
-def _short_names(setting: Setting) -> list[str]:
-    """Return the last part of each field's path, or the whole path if another field ends alike."""
-    ends = [parse_field(path)[-1] for path, _ in setting]
-    return [
-        end if isinstance(end, str) and ends.count(end) == 1 else path
-        for end, (path, _) in zip(ends, setting, strict=True)
-    ]
-
-
 def describe(setting: Setting) -> str:
     """Return a label such as ``partition=iid, epochs=5``."""
-    return ", ".join(
-        f"{name}={value}" for name, (_, value) in zip(_short_names(setting), setting, strict=True)
-    )
+    last_steps = [parse_field(path)[-1] for path, _ in setting]
+    parts = []
+    for last_step, (path, value) in zip(last_steps, setting, strict=True):
+        # The last step of a path is enough, unless it is an index or another field ends alike.
+        is_clear = isinstance(last_step, str) and last_steps.count(last_step) == 1
+        name = last_step if is_clear else path
+        parts.append(f"{name}={value}")
+    return ", ".join(parts)
 
 
 def expand(
     axes: Sequence[Axis], overrides: Setting, seeds: int, load: Callable[[Setting], FederatedJob]
 ) -> list[Trial]:
-    """Validate all settings and return the trials, ordered by seed, so that an unfinished sweep has
-    results for every setting.
+    """Validate all settings, and return the trials.
+
+    They are ordered by seed, so that an unfinished sweep has results for every setting.
 
     Parameters
     ----------
@@ -162,48 +165,60 @@ def expand(
         The axes conflict, or a setting is invalid or has no effect.
     """
     _check_overlaps(axes, overrides)
-    settings = list(product(*([(axis.path, value) for value in axis.values] for axis in axes)))
-    jobs: dict[Setting, FederatedJob] = {}
-    problems: dict[str, list[Setting]] = {}
-    for setting in settings:
+    jobs = _load_settings(axes, overrides, load)
+
+    largest_seed = at(parse_field(_SEED))["maximum"]
+    settings_by_job: dict[str, Setting] = {}
+    for setting, job in jobs.items():
+        first = settings_by_job.setdefault(dump_job(job), setting)
+        if first != setting:
+            raise SweepError(
+                f"[{describe(first)}] and [{describe(setting)}] give the same job; the values are "
+                "equal, or --simulate overrides the field"
+            )
+        if job.spec.seed + seeds - 1 > largest_seed:
+            raise SweepError(
+                f"{seeds} seeds from {job.spec.seed} exceed the largest seed, {largest_seed}; "
+                f"lower {_SEED}"
+            )
+
+    trials = []
+    for offset in range(seeds):
+        for setting, job in jobs.items():
+            trials.append(Trial(setting, replace_spec(job, seed=job.spec.seed + offset)))
+    return trials
+
+
+def _load_settings(
+    axes: Sequence[Axis], overrides: Setting, load: Callable[[Setting], FederatedJob]
+) -> dict[Setting, FederatedJob]:
+    """Return the job of each setting, or raise a `SweepError` with the problems of all."""
+    paths = [axis.path for axis in axes]
+    combinations = list(product(*(axis.values for axis in axes)))
+    jobs = {}
+    problems: dict[str, list[str]] = {}  # for each problem, labels of the settings that have it
+    for values in combinations:
+        setting = tuple(zip(paths, values, strict=True))
         try:
             jobs[setting] = load((*overrides, *setting))
         except InvalidJobError as error:
             for problem in error.problems:
-                is_axis = any(problem.override == axis.path for axis in axes)
+                is_axis = problem.override in paths
                 text = problem.describe(override_prefix="--grid ") if is_axis else str(problem)
-                problems.setdefault(text, []).append(setting)
-    if problems:
-        lines = [
-            problem
-            if len(found) == len(settings)
-            else f"{problem} (with {first_names([f'[{describe(one)}]' for one in found], 3)})"
-            for problem, found in problems.items()
-        ]
-        raise SweepError(
-            (
-                f"{count(len(problems), 'problem')} in {len(settings) - len(jobs)} of "
-                f"{count(len(settings), 'setting')}"
-            ),
-            *lines,
-        )
-    seen: dict[str, Setting] = {}
-    for setting, job in jobs.items():
-        if (other := seen.setdefault(dump_job(job), setting)) != setting:
-            raise SweepError(
-                f"[{describe(other)}] and [{describe(setting)}] give the same job; the values are "
-                "equal, or --simulate overrides the field"
-            )
-        if job.spec.seed + seeds - 1 > (largest := at(parse_field(_SEED))["maximum"]):
-            raise SweepError(
-                f"{seeds} seeds from {job.spec.seed} exceed the largest seed, {largest}; lower "
-                f"{_SEED}"
-            )
-    return [
-        Trial(setting, _with_seed(job, job.spec.seed + offset))
-        for offset in range(seeds)
-        for setting, job in jobs.items()
-    ]
+                problems.setdefault(text, []).append(f"[{describe(setting)}]")
+    if not problems:
+        return jobs
+
+    total = len(combinations)
+    lines = []
+    for text, labels in problems.items():
+        # A problem that all settings have does not depend on the grid.
+        condition = "" if len(labels) == total else f" (with {first_names(labels, 3)})"
+        lines.append(text + condition)
+    raise SweepError(
+        f"{count(len(problems), 'problem')} in {total - len(jobs)} of {count(total, 'setting')}",
+        *lines,
+    )
 
 
 def _check_overlaps(axes: Sequence[Axis], overrides: Setting) -> None:
@@ -225,6 +240,7 @@ def _check_overlaps(axes: Sequence[Axis], overrides: Setting) -> None:
 
 
 def _contains(outer: str, inner: str) -> bool:
+    """Return whether the field ``inner`` is the field ``outer`` or lies below it."""
     steps = parse_field(outer)
     try:
         return parse_field(inner)[: len(steps)] == steps
@@ -232,5 +248,6 @@ def _contains(outer: str, inner: str) -> bool:
         return False
 
 
-def _with_seed(job: FederatedJob, seed: int) -> FederatedJob:
-    return job.model_copy(update={"spec": job.spec.model_copy(update={"seed": seed})})
+def replace_spec(job: FederatedJob, **fields: object) -> FederatedJob:
+    """Return a job with other values for fields of its spec. They are not validated."""
+    return job.model_copy(update={"spec": job.spec.model_copy(update=fields)})

@@ -1,6 +1,4 @@
-"""Record what a run depends on besides its job, so that runs of different code are
-never averaged.
-"""
+"""Record what a run depends on besides its job, so that runs of different code are not averaged."""
 
 from __future__ import annotations
 
@@ -16,8 +14,7 @@ if TYPE_CHECKING:
 
 
 def read_inputs(job: FederatedJob, job_dir: Path) -> dict[str, str]:
-    """Return checksums of the task's and the strategy's code and of the initial weights, and the
-    path of the data directory, by name.
+    """Return checksums of the code and the initial weights, and the data directory, by name.
 
     Other installed libraries and the contents of data files are not covered.
 

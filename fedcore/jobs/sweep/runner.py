@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.lock import lock_file
@@ -17,6 +17,7 @@ from fedcore._util.text import count, first_names
 from fedcore.jobs.local.resume_command import save_command
 from fedcore.jobs.local.runner import Plan, run_job
 from fedcore.jobs.sweep.errors import SweepError
+from fedcore.jobs.sweep.grid import replace_spec
 from fedcore.jobs.sweep.inputs import read_inputs
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, JOB
@@ -68,11 +69,11 @@ class Sweep:
         jobs = {trial.setting: trial.job for trial in trials}
         self._inputs = {setting: self._read_inputs(job) for setting, job in jobs.items()}
         self._lock = _lock(path)
-        stale = [
-            f"{self.run_dir(trial)}: differs in {first_names(names, 5)}"
-            for trial in trials
-            if (names := self._differences(trial))
-        ]
+        stale = []
+        for trial in trials:
+            names = self._differences(trial)
+            if names:
+                stale.append(f"{self.run_dir(trial)}: differs in {first_names(names, 5)}")
         if stale:
             self.close()
             advice = (
@@ -92,13 +93,14 @@ class Sweep:
         return self.path / RUNS / trial.name
 
     def unfinished(self) -> list[Trial]:
-        """Return the trials that have not ended, or whose strategy has failed and may have been
-        corrected.
-        """
-        ends = ((trial, read_end(self.run_dir(trial))) for trial in self.trials)
-        return [
-            trial for trial, end in ends if end is None or end.reason == EndReason.STRATEGY_FAILED
-        ]
+        """Return the trials that have to be started or resumed."""
+        trials = []
+        for trial in self.trials:
+            end = read_end(self.run_dir(trial))
+            # A strategy that has failed may have been corrected since.
+            if end is None or end.reason == EndReason.STRATEGY_FAILED:
+                trials.append(trial)
+        return trials
 
     def run(
         self,
@@ -107,8 +109,7 @@ class Sweep:
         show: Callable[[Plan], AbstractContextManager[View]],
         arguments: Sequence[str],
     ) -> RunSummary:
-        """Start or resume a trial, and return the summary of its run, which has succeeded or
-        failed.
+        """Start or resume a trial, and return its summary once it has succeeded or failed.
 
         ``show`` returns the view of the run, and ``arguments`` are those with which ``fedcore run``
         would start it.
@@ -126,26 +127,23 @@ class Sweep:
                 f"{first_names(changed, 5)} changed during the sweep; undo the change, and resume "
                 "the sweep"
             )
-        job, stop_requests = self._job_to_run(trial), []
+        job = self._job_to_run(trial)
+        stop_requests = []
         with ExitStack() as stack:
             try:
-                directory = stack.enter_context(
-                    closing(open_run_directory(job, self.run_dir(trial), self.path))
-                )
+                directory = open_run_directory(job, self.run_dir(trial), self.path)
+                stack.callback(directory.close)
                 write_json(directory.path / INPUTS, inputs)
             except (RunDirectoryError, OSError) as error:
                 raise SweepError(str(error)) from None
             save_command(directory.path, arguments, self._job_dir)
-            rpc, metrics = reserve(None, RPC_PORT), reserve(None, METRICS_PORT)
+            rpc = reserve(None, RPC_PORT)
             stack.callback(rpc.release)
+            metrics = reserve(None, METRICS_PORT)
             stack.callback(metrics.release)
             plan = Plan(job, self._job_dir, directory, rpc.port, metrics.port)
-            summary = run_job(
-                plan,
-                stack.enter_context(show(plan)),
-                launcher,
-                on_stop=lambda: stop_requests.append(True),
-            )
+            with show(plan) as view:
+                summary = run_job(plan, view, launcher, on_stop=lambda: stop_requests.append(True))
         if stop_requests or summary.phase == Phase.INTERRUPTED:
             raise KeyboardInterrupt
         return summary
@@ -167,15 +165,15 @@ class Sweep:
         if not has_started and not (run_dir / JOB).exists():
             return []
         try:
-            names = list(_changed(_fields(load_job(run_dir / JOB)), _fields(trial.job)))
+            recorded_job = load_job(run_dir / JOB)
         except InvalidJobError:
             return [f"{JOB}, which cannot be read"]
+        names = list(_changed(_fields(recorded_job), _fields(trial.job)))
+        # A run that has not started has not used its inputs yet.
+        if not has_started:
+            return names
         try:
-            inputs = (
-                dict(json.loads((run_dir / INPUTS).read_text("utf-8")))
-                if has_started
-                else self._inputs[trial.setting]
-            )
+            inputs = dict(json.loads((run_dir / INPUTS).read_text("utf-8")))
         except (OSError, TypeError, ValueError):
             return [f"{INPUTS}, which cannot be read"]
         return [*names, *_changed(inputs, self._inputs[trial.setting])]
@@ -186,15 +184,14 @@ class Sweep:
         A simulation is resumed with its original number of processes, even if the number of cores
         differs.
         """
-        job, before = trial.job, self.run_dir(trial) / JOB
-        if job.spec.simulation is None or not before.exists():
-            return job
-        return job.model_copy(
-            update={"spec": job.spec.model_copy(update={"workers": load_job(before).spec.workers})}
-        )
+        job_file = self.run_dir(trial) / JOB
+        if trial.job.spec.simulation is None or not job_file.exists():
+            return trial.job
+        return replace_spec(trial.job, workers=load_job(job_file).spec.workers)
 
 
 def _lock(path: Path) -> int:
+    """Create and lock a sweep directory, and return the descriptor of the lock."""
     try:
         path.mkdir(parents=True, exist_ok=True)
         if any(path.iterdir()) and not (path / _LOCK).exists():
@@ -210,10 +207,9 @@ def _lock(path: Path) -> int:
 
 
 def _fields(job: FederatedJob) -> dict[str, Any]:
-    """Return the job's name and spec, without the number of processes of a simulation, which
-    affects at most the rounding of batches.
-    """
+    """Return the fields in which a run must equal its trial."""
     spec = job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
+    # The number of processes of a simulation affects at most the rounding of batches.
     if job.spec.simulation is not None:
         del spec["workers"]["replicas"]
     return {"metadata.name": job.metadata.name, "spec": spec}
@@ -224,7 +220,8 @@ def _changed(
 ) -> Iterator[str]:
     """Yield the paths at which two nested mappings differ."""
     for key in sorted({*before, *after}):
-        old, new = before.get(key), after.get(key)
+        old = before.get(key)
+        new = after.get(key)
         if isinstance(old, dict) and isinstance(new, dict):
             yield from _changed(old, new, f"{prefix}{key}.")
         elif old != new:
