@@ -594,6 +594,13 @@ def test_data_that_no_json_can_hold_is_an_invalid_job(value):
             "on",
             id="text that looks like a truth value",
         ),
+        pytest.param(
+            "spec.task.parameters.label",
+            '"a b"',
+            "task.parameters",
+            {"label": '"a b"'},
+            id="text keeps its quotes",
+        ),
         pytest.param("spec.suspend", "true", "suspend", True, id="a truth value"),
         pytest.param(
             "spec.quorum.graceSeconds", "", "quorum.grace_seconds", None, id="nothing means not set"
