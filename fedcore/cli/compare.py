@@ -7,6 +7,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import write_atomically
+from fedcore.cli.error_output import fail
 from fedcore.jobs.local.runs import find_run
 from fedcore.reporting.views.terminal import align
 from fedcore.reporting.write_report import INSTALL_HINT, NoRunError, can_draw
@@ -15,16 +16,14 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-_USAGE = 2
-
 
 def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> int:
-    """Print the comparison and return the exit code: 0, 1 if the page could not be written, 2 if a
-    run was not found.
+    """Print the comparison, and return the exit code.
+
+    That is 1 if the page could not be written, and 2 if a run was not found.
     """
     if html is not None and not can_draw():
-        print(f"error: --html needs matplotlib; {INSTALL_HINT}", file=sys.stderr)
-        return 1
+        return fail(f"--html needs matplotlib; {INSTALL_HINT}", 1)
     from fedcore.reporting.compare import (
         as_json,
         compare_page,
@@ -36,9 +35,9 @@ def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> 
 
     try:
         settings = read_settings([find_run(text, download=True) for text in texts])
-    except NoRunError as problem:
-        print(f"error: {problem}", file=sys.stderr)
-        return _USAGE
+    except NoRunError as error:
+        return fail(error)
+
     if as_one_object:
         print(json.dumps(as_json(settings), ensure_ascii=False, default=str))
     else:
@@ -50,6 +49,7 @@ def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> 
         print("\n\n".join(blocks), flush=True)
     for sentence in find_warnings(settings):
         print(f"warning: {sentence}", file=sys.stderr)
+
     if html is not None:
         from fedcore.reporting.html_page import render
         from fedcore.reporting.plots import draw_compared
@@ -59,9 +59,9 @@ def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> 
             for title, setting in zip(titles(settings), settings, strict=True)
         }
         try:
-            write_atomically(html, render(compare_page(settings, draw_compared(histories))))
+            page = compare_page(settings, draw_compared(histories))
+            write_atomically(html, render(page))
         except OSError as error:
-            print(f"error: {html} cannot be written: {error.strerror or error}", file=sys.stderr)
-            return 1
+            return fail(f"{html} cannot be written: {error.strerror or error}", 1)
         print(f"Report  {html}", file=sys.stderr)
     return 0

@@ -10,11 +10,11 @@ import ast
 import json
 import re
 import shlex
-import sys
 import unicodedata
 from pathlib import Path
 from string import Template
 
+from fedcore.cli.error_output import fail
 from fedcore.version import RELEASE
 
 DEFAULT = "numpy"
@@ -38,6 +38,7 @@ _TABLES_ROW = (
 def templates() -> dict[str, str]:
     """Return each template's description by name, with the default template first."""
     jobs = sorted(_FOLDER.glob("*/job.yaml"), key=lambda path: (path.parent.name != DEFAULT, path))
+    # The code describes a template. One with a built-in task has only its job file.
     files = [next(job.parent.glob("*.py"), job) for job in jobs]
     return {path.parent.name: _description(path) for path in files}
 
@@ -54,56 +55,52 @@ def _description(file: Path) -> str:
 
 
 def job_name(folder: str) -> str:
-    """Return a name for the job and the package in a folder, such as ``my-project`` for
-    ``My_Project``.
-    """
-    letters = "".join(
-        sign for sign in unicodedata.normalize("NFKD", folder) if not unicodedata.combining(sign)
-    )
+    """Return a valid name for the job in a folder: ``my-project`` for ``My_Project``."""
+    # Separate accents from their letters, and drop them.
+    decomposed = unicodedata.normalize("NFKD", folder)
+    letters = "".join(sign for sign in decomposed if not unicodedata.combining(sign))
     name = "-".join(re.findall("[a-z0-9]+", letters.lower()))
-    return (name if name[:1].isalpha() else f"job-{name}")[:_NAME_CHARS].rstrip("-")
+    if not name[:1].isalpha():
+        name = f"job-{name}"
+    return name[:_NAME_CHARS].rstrip("-")
 
 
 def init(path: str, directory: Path, template: str = DEFAULT) -> int:
-    """Create the project ``directory / path`` and print how to run it. The job is named after its
-    folder.
+    """Create the project ``directory / path``, and print how to run it.
 
-    Return the exit code: 0, 1 if the files cannot be written, 2 if the template is unknown or the
-    folder has other than hidden files.
+    The job is named after its folder. Return the exit code: 0, 1 if the files cannot be written, 2
+    if the template is unknown or the folder has other than hidden files.
     """
     if not path:
-        return _refuse('the path is empty; use "." for the current directory', 2)
-    known = templates()
-    if template not in known:
-        listing = [f"  {name:<16}{description}" for name, description in known.items()]
-        return _refuse(
-            "\n".join(
-                [f'unknown template "{template}"; available templates:', *listing, TRAINERS_HINT]
-            ),
-            2,
+        return fail('the path is empty; use "." for the current directory')
+    descriptions = templates()
+    if template not in descriptions:
+        listing = "\n".join(f"  {name:<16}{text}" for name, text in descriptions.items())
+        return fail(
+            f'unknown template "{template}"; available templates:\n{listing}\n{TRAINERS_HINT}'
         )
+
     project = directory / path
     try:
         if project.exists() and not project.is_dir():
-            return _refuse(f"{project} exists and is not a directory", 2)
+            return fail(f"{project} exists and is not a directory")
         files = _files(job_name(project.resolve().name), template)
-        if project.is_dir() and any(
-            one.name in files or not one.name.startswith(".") for one in project.iterdir()
-        ):
-            return _refuse(f"{project} exists and is not empty; choose another name", 2)
         project.mkdir(parents=True, exist_ok=True)
+        for entry in project.iterdir():
+            # Hidden files such as .git may be there, unless one would be overwritten.
+            if entry.name in files or not entry.name.startswith("."):
+                return fail(f"{project} exists and is not empty; choose another name")
         for file, text in files.items():
             (project / file).write_text(text, encoding="utf-8")
     except OSError as error:
-        return _refuse(f"cannot write the project {project}: {error.strerror or error}", 1)
+        return fail(f"cannot write the project {project}: {error.strerror or error}", 1)
+
     print(f"created {project}: {', '.join(files)}")
-    requirements, job = (
-        shlex.quote(str(project / name)) for name in ("requirements.txt", "job.yaml")
-    )
-    install = (
-        f"pip install -r {requirements} && " if _missing(files.get("requirements.txt", "")) else ""
-    )
-    print(f"next: {install}fedcore run {job}")
+    command = shlex.join(["fedcore", "run", str(project / "job.yaml")])
+    if _missing(files.get("requirements.txt", "")):
+        requirements = shlex.quote(str(project / "requirements.txt"))
+        command = f"pip install -r {requirements} && {command}"
+    print(f"next: {command}")
     return 0
 
 
@@ -111,38 +108,34 @@ def _files(name: str, template: str) -> dict[str, str]:
     """Return the texts of a project's files, by their names."""
     from fedcore.spec.loading import plain_type
 
-    own = sorted(path for path in (_FOLDER / template).iterdir() if path.is_file())
-    files = {path.name: path.read_text(encoding="utf-8") for path in own}
+    # Copy the template, and name its job. A name such as "true" needs quotes.
+    paths = sorted((_FOLDER / template).iterdir())
+    files = {path.name: path.read_text(encoding="utf-8") for path in paths if path.is_file()}
     scalar = name if plain_type(name) == "str" else json.dumps(name)
     files["job.yaml"] = files["job.yaml"].replace(f"name: {template}\n", f"name: {scalar}\n", 1)
-    values = {
-        "name": name,
-        "version": RELEASE,
-        "dependencies": json.dumps(files.get("requirements.txt", "").splitlines()),
-    }
+
+    # Add the files that all projects have.
+    requirements = files.get("requirements.txt", "").splitlines()
+    values = {"name": name, "version": RELEASE, "dependencies": json.dumps(requirements)}
     for path in sorted((_FOLDER / "common").iterdir()):
         files[path.stem] = Template(path.read_text(encoding="utf-8")).substitute(values)
-    if "requirements.txt" in files:
-        files["Dockerfile"] = re.sub(
-            r"^# (?=USER|COPY|RUN)", "", files["Dockerfile"], flags=re.MULTILINE
-        )
+
+    # They are written for a task.py without packages or tables. Adapt them to this template.
+    dockerfile = files["Dockerfile"]
+    readme = files["README.md"]
+    if requirements:
+        dockerfile = re.sub(r"(?m)^# (?=USER|COPY|RUN)", "", dockerfile)  # uncomment pip's lines
     if "train.py" in files:  # a script
-        files |= {
-            name: files[name].replace("task.py", "train.py") for name in ("Dockerfile", "README.md")
-        }
+        dockerfile = dockerfile.replace("task.py", "train.py")
+        readme = readme.replace("task.py", "train.py")
     elif "task.py" not in files:  # a built-in task, which reads tables
-        files["Dockerfile"] = (
-            files["Dockerfile"]
-            .replace("task.py needs", "the task needs")
-            .partition("COPY task.py")[0]
-            + _COPY_TABLES
-        )
-        files["README.md"] = re.sub(
-            r"^\| `task.py` .*", _TABLES_ROW, files["README.md"], flags=re.MULTILINE
-        ).replace("`task.py`", "the task")
+        dockerfile = dockerfile.replace("task.py needs", "the task needs")
+        dockerfile = dockerfile.partition("COPY task.py")[0] + _COPY_TABLES
+        readme = re.sub(r"(?m)^\| `task.py` .*", _TABLES_ROW, readme)
+        readme = readme.replace("`task.py`", "the task")
     elif "site-{index}.csv" in files["job.yaml"]:
-        files["Dockerfile"] += _COPY_TABLES
-    return files
+        dockerfile += _COPY_TABLES
+    return files | {"Dockerfile": dockerfile, "README.md": readme}
 
 
 def _missing(requirements: str) -> bool:
@@ -155,8 +148,3 @@ def _missing(requirements: str) -> bool:
     except PackageNotFoundError:
         return True
     return False
-
-
-def _refuse(message: str, exit_code: int) -> int:
-    print(f"error: {message}", file=sys.stderr)
-    return exit_code

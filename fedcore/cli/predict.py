@@ -12,6 +12,7 @@ from fedcore._util.text import printable
 from fedcore.analyses.prediction import load_model
 from fedcore.analyses.prediction.export import export_model
 from fedcore.analyses.prediction.output import write_predictions
+from fedcore.cli.error_output import fail
 from fedcore.jobs.local.runs import find_model, find_run
 from fedcore.protocol.run_files import EVENTS, MODEL, SITE_REPORT
 from fedcore.reporting.write_report import NoRunError
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
     from fedcore.analyses.tables.categories import Treatment
 
-_USAGE = 2
+
 _REFUSALS = (ImportError, OSError, ValueError, NoRunError, InvalidJobError)
 
 
@@ -36,9 +37,7 @@ def predict(
     unknown: str,
     absent: str,
 ) -> int:
-    """Write the predictions, and return the exit code: 0, or 2 if there is no model or the table
-    does not fit it.
-    """
+    """Write the predictions. Return 0, or 2 if there is no model or the table does not fit it."""
     try:
         model = load_model(_locate(run, best=best))
         apply = partial(
@@ -49,46 +48,46 @@ def predict(
         write_predictions(apply, model.columns, table, output, keep, model.describe_gaps)
     except _REFUSALS as error:
         return _refuse(error)
-    for line in model.summary, *(f"{name} is {meaning}" for name, meaning in model.outputs.items()):
-        print(printable(line), file=sys.stderr)
+    print(printable(model.summary), file=sys.stderr)
+    for name, meaning in model.outputs.items():
+        print(printable(f"{name} is {meaning}"), file=sys.stderr)
     return 0
 
 
 def export(run: str, folder: Path, *, best: bool) -> int:
-    """Write the folder, and return the exit code: 0, or 2 if there is no model or the folder cannot
-    be written.
-    """
+    """Write the folder. Return 0, or 2 if there is no model or the folder cannot be written."""
     try:
         export_model(_locate(run, best=best), folder)
     except _REFUSALS as error:
         return _refuse(error)
-    print(f"created {folder}: {', '.join(sorted(path.name for path in folder.iterdir()))}")
-    requirements, script = (
-        shlex.quote(str(folder / name)) for name in ("requirements.txt", "predict.py")
-    )
+    names = ", ".join(sorted(path.name for path in folder.iterdir()))
+    print(f"created {folder}: {names}")
+    requirements = shlex.quote(str(folder / "requirements.txt"))
+    script = shlex.quote(str(folder / "predict.py"))
     print(f"next: pip install -r {requirements} && python {script} TABLE")
     return 0
 
 
 def _locate(run: str, *, best: bool) -> Path:
-    """Return the model's file, given that file, a site's job folder, or anything that `find_run`
-    accepts.
-    """
+    """Return the model's file, given that file, a site's job folder, or a run."""
     path = Path(run)
-    is_site_folder = not (path / EVENTS).exists() and any(
-        (path / name).exists() for name in (MODEL, SITE_REPORT)
-    )
+    has_model = (path / MODEL).exists()
+    # A run directory has a model too, but a site's folder has no events.
+    is_site_folder = (has_model or (path / SITE_REPORT).exists()) and not (path / EVENTS).exists()
     if not (path.is_file() or is_site_folder):
         return find_model(find_run(run, download=True), best=best)
     if best:
         raise ValueError(f"--best needs a run directory, which {run} is not")
-    if is_site_folder and not (path / MODEL).exists():
+    if not is_site_folder:
+        return path
+    if not has_model:
         raise ValueError(
             f"this site has not received a model; {path / SITE_REPORT} says how the job ended"
         )
-    return path / MODEL if is_site_folder else path
+    return path / MODEL
 
 
 def _refuse(error: Exception) -> int:
-    print("error:", "\n".join(map(printable, str(error).splitlines())), file=sys.stderr)
-    return _USAGE
+    # The message may quote the table or the model, which come from others.
+    lines = map(printable, str(error).splitlines())
+    return fail("\n".join(lines))

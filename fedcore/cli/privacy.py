@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import sys
 from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 from rich.table import Table
 
 from fedcore._util.text import printable
+from fedcore.cli.error_output import fail
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, read_ledger
@@ -19,46 +19,48 @@ if TYPE_CHECKING:
 
 
 def show_ledger(path: Path, delta: float, *, as_json: bool) -> int:
-    """Print the epsilon of each run, and the total. Return the exit code: 0, or 2 if the ledger
-    cannot be read.
-    """
+    """Print the epsilon of each run, and the total. Return 0, or 2 if the ledger cannot be read."""
     try:
-        spent = _summarize(read_ledger(path), delta)
+        charges = read_ledger(path)
+        runs = _summarize_runs(charges, delta)
+        epsilon = compute_epsilon(charges, delta)
     except AccountingError as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 2
+        return fail(error)
     if as_json:
-        print(json.dumps(spent))
+        print(json.dumps({"epsilon": epsilon, "delta": delta, "runs": runs}))
         return 0
-    if spent["runs"]:
-        table = Table(*spent["runs"][0], box=None, pad_edge=False)
-        for run in spent["runs"]:
-            table.add_row(
-                *(
-                    f"{value:.3f}" if isinstance(value, float) else printable(str(value))
-                    for value in run.values()
-                )
-            )
+    if runs:
+        table = Table(*runs[0].keys(), box=None, pad_edge=False)
+        for run in runs:
+            table.add_row(*map(_format_cell, run.values()))
         Console(markup=False).print(table)
-    print(f"Total spent: epsilon {spent['epsilon']:.3f} at delta {delta:g}")
+    print(f"Total spent: epsilon {epsilon:.3f} at delta {delta:g}")
     return 0
 
 
-def _summarize(charges: list[Charge], delta: float) -> dict[str, Any]:
-    runs: dict[str, list[Charge]] = {}
-    for charge in charges:
-        runs.setdefault(charge.run, []).append(charge)
-    rows = [
-        {
-            "job": own[0].job,
-            "run": run,
-            "began": own[0].at.date().isoformat(),
-            "unit": own[0].unit,
-            "trainings": sum(one.metrics is None for one in own),
-            "steps": sum(one.steps for one in own if one.metrics is None),
-            "evaluations": sum(one.metrics is not None for one in own),
-            "epsilon": compute_epsilon(own, delta),
-        }
-        for run, own in runs.items()
-    ]
-    return {"epsilon": compute_epsilon(charges, delta), "delta": delta, "runs": rows}
+def _format_cell(value: object) -> str:
+    return f"{value:.3f}" if isinstance(value, float) else printable(str(value))
+
+
+def _summarize_runs(ledger: list[Charge], delta: float) -> list[dict[str, Any]]:
+    """Return a row for each run in a ledger."""
+    charges_by_run: dict[str, list[Charge]] = {}
+    for charge in ledger:
+        charges_by_run.setdefault(charge.run, []).append(charge)
+    rows = []
+    for run, charges in charges_by_run.items():
+        first = charges[0]
+        trainings = [charge for charge in charges if charge.metrics is None]
+        rows.append(
+            {
+                "job": first.job,
+                "run": run,
+                "began": first.at.date().isoformat(),
+                "unit": first.unit,
+                "trainings": len(trainings),
+                "steps": sum(training.steps for training in trainings),
+                "evaluations": len(charges) - len(trainings),
+                "epsilon": compute_epsilon(charges, delta),
+            }
+        )
+    return rows

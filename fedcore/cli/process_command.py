@@ -1,6 +1,4 @@
-"""``fedcore coordinator`` and ``fedcore worker``, whose options are generated from `ProcessOptions`
-models.
-"""
+"""``fedcore coordinator`` and ``fedcore worker``, with options generated from `ProcessOptions`."""
 
 from __future__ import annotations
 
@@ -124,20 +122,21 @@ def _app(
 ) -> typer.Typer:
     """Create a command that parses its options and passes them to ``start``."""
 
-    def command(**given: Any) -> None:
+    def command(**arguments: Any) -> None:
         try:
-            parsed = options.read(os.environ, given)
+            parsed = options.read(os.environ, arguments)
         except InvalidOptionsError as error:
             for problem in error.problems:
                 print(f"error: {problem}", file=sys.stderr)
             raise typer.Exit(_USAGE) from None
         raise typer.Exit(start(parsed))
 
-    fields = sorted(
-        options.model_fields, key=lambda field: not options.model_fields[field].is_required()
-    )
+    # typer takes the help from the docstring, and the options from the signature. Required
+    # options come first.
+    fields = options.model_fields
+    names = sorted(fields, key=lambda name: not fields[name].is_required())
     command.__doc__ = summary
-    command.__signature__ = Signature([_parameter(options, field) for field in fields])  # type: ignore[attr-defined]
+    command.__signature__ = Signature([_parameter(options, name) for name in names])  # type: ignore[attr-defined]
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="rich")
     settings = {"help_option_names": ["-h", "--help"]}
     app.command(
@@ -147,31 +146,40 @@ def _app(
 
 
 def _parameter(options: type[ProcessOptions], field: str) -> Parameter:
-    """Return the parameter from which typer creates the option. The options model validates its
-    value together with the environment.
+    """Return the parameter from which typer creates an option.
+
+    typer only collects the text. The options model validates it together with the environment.
     """
-    info = options.model_fields[field]
-    flag = info.annotation is bool
+    annotation = options.model_fields[field].annotation
+    flag = options.flag(field)
+    kind: Any
+    if annotation is bool:
+        kind = bool
+        flag += f"/--no-{field.replace('_', '-')}"
+        metavar = None
+    else:
+        is_repeatable = "tuple" in str(annotation)
+        kind = list[str] if is_repeatable else str
+        metavar = placeholder(annotation)
+    section = next((title for title, fields in _SECTIONS.items() if field in fields), None)
     option = typer.Option(
         None,
-        f"{options.flag(field)}/--no-{field.replace('_', '-')}" if flag else options.flag(field),
+        flag,
         help=_help(options, field),
         hidden=field in options.INTERNAL,
-        metavar=None if flag else placeholder(info.annotation),
-        rich_help_panel=next(
-            (title for title, fields in _SECTIONS.items() if field in fields), None
-        ),
+        metavar=metavar,
+        rich_help_panel=section,
     )
-    kind = bool if flag else list[str] if "tuple" in str(info.annotation) else str
     return Parameter(field, Parameter.KEYWORD_ONLY, default=option, annotation=kind | None)
 
 
 def _help(options: type[ProcessOptions], field: str) -> str:
+    """Return an option's description, with its default and its environment variable."""
     info = options.model_fields[field]
-    text = " ".join((info.description or "").replace("``", "").split())
-    default = (
-        ""
-        if info.default in {None, "", ()} or info.is_required() or info.default is False
-        else f" Default: {info.default}."
-    )
-    return f"{text}{default} \\[env var: {options.variable(field)}]"
+    description = (info.description or "").replace("``", "")
+    text = " ".join(description.split())
+    # Compare False by identity, because a default of 0 is shown.
+    is_off_by_default = info.default in {None, "", ()} or info.default is False
+    if not (info.is_required() or is_off_by_default):
+        text += f" Default: {info.default}."
+    return f"{text} \\[env var: {options.variable(field)}]"

@@ -1,6 +1,4 @@
-"""Repeatable options that ``fedcore`` and ``kubectl fedjob`` parse in the same way, such as
-``--set``.
-"""
+"""Parse options that can be repeated, such as ``--set``."""
 
 from __future__ import annotations
 
@@ -17,9 +15,7 @@ _Parsed = TypeVar("_Parsed")
 def parse_each(
     flag: str, parse: Callable[[str], _Parsed], texts: Sequence[str] | None
 ) -> list[_Parsed]:
-    """Parse the values of a repeatable option. An invalid one is a usage error that names the
-    option.
-    """
+    """Parse the values of a repeatable option; an invalid one is a usage error that names it."""
     try:
         return [parse(text) for text in texts or ()]
     except ValueError as error:

@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Literal
 import psutil
 
 from fedcore._util.process.ports import METRICS_PORT, RPC_PORT, PortInUseError, reserve
-from fedcore.cli.validate import check_draft_and_entrypoint, count_problems, data_directory
+from fedcore.cli.validate import count_problems
 from fedcore.jobs.local.bucket import open_working_copy
 from fedcore.jobs.local.job_files import find_job_file, read_project
 from fedcore.jobs.local.resume_command import resume_command, save_command
 from fedcore.jobs.local.runner import Plan, run_job
+from fedcore.jobs.local.validation import check_draft_and_entrypoint, data_directory
 from fedcore.protocol.run_files import STATE
 from fedcore.reporting.views.choose_view import make_view
 from fedcore.reporting.views.final_message import final_lines, short

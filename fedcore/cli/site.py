@@ -9,24 +9,26 @@ import time
 from contextlib import closing, contextmanager
 from pathlib import Path
 from textwrap import fill
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeVar
 
 import typer
 
-from fedcore._util.text import count, validation_message
+from fedcore._util.text import count, printable, validation_message
 from fedcore.cli.help import CliGroup
 from fedcore.cli.hints import HintingCommand
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
+    from fedcore.federation.site.pending_releases import PendingRelease
     from fedcore.federation.site.records import JobRecord
     from fedcore.federation.site.runner import SiteSettings
     from fedcore.federation.site.steward import Steward
     from fedcore.spec import Site, Spec
 
 _USAGE = 2
-_LOOK_SECONDS = 0.25
+_POLL_SECONDS = 0.25
+_Command = TypeVar("_Command", bound="Callable[..., None]")
 
 
 class _SiteGroup(CliGroup):
@@ -60,6 +62,12 @@ app = typer.Typer(
 )
 
 
+def _command(example: str, name: str | None = None) -> Callable[[_Command], _Command]:
+    """Return a decorator that adds a command, with example arguments of ``fedcore site``."""
+    epilog = f"Example: [bold]fedcore site {example}[/bold]"
+    return app.command(name, cls=HintingCommand, epilog=epilog)
+
+
 @contextmanager
 def _reporting() -> Iterator[None]:
     """Exit with the error's message if one is raised."""
@@ -70,7 +78,7 @@ def _reporting() -> Iterator[None]:
         raise typer.Exit(_USAGE) from None
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site init hospital-a[/bold]")
+@_command("init hospital-a")
 def init(name: Annotated[str, typer.Argument(help="Name of the site in the job.")]) -> None:
     """Create a site's key without an invitation.
 
@@ -86,23 +94,21 @@ def init(name: Annotated[str, typer.Argument(help="Name of the site in the job."
 
     file = Path(f"{name}.key")
     with _reporting():
+        # Check the name by the rules of a job, before it becomes that of a file.
         try:
             Site.model_validate({"name": name, "indexes": "0", "publicKey": f"ed25519:{'A' * 43}="})
         except ValidationError as error:
             raise ValueError(validation_message(error.errors()[0])) from None
-        made = create_site_key(file)
+        verb = "created" if create_site_key(file) else "found"
         public = public_text(read_site_key(file))
     print(
-        (
-            f"{'created' if made else 'found'} {file}; send these lines to the organizer of the "
-            "job, who chooses the indexes:"
-        ),
+        f"{verb} {file}; send these lines to the organizer of the job, who chooses the indexes:",
         file=sys.stderr,
     )
     print(f'- name: {name}\n  indexes: "0"\n  publicKey: {public}')
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site coordinator token.key[/bold]")
+@_command("coordinator token.key")
 def coordinator(
     key: Annotated[
         Path,
@@ -190,7 +196,9 @@ _Files = Annotated[
     bool,
     typer.Option("--files", help="List the files that an approval covers, with their checksums."),
 ]
-_HERE, _POLICY, _STATE = Path(), Path("site.yaml"), Path("site")
+_HERE = Path()
+_POLICY = Path("site.yaml")
+_STATE = Path("site")
 _Job = Annotated[
     str, typer.Argument(metavar="JOB", help="Name or ID of the job, as shown by fedcore site jobs.")
 ]
@@ -207,13 +215,10 @@ _NO_SANDBOX = (
 )
 
 
-@app.command(
-    cls=HintingCommand,
-    epilog="Example: [bold]fedcore site join federation.invitation hospital-a[/bold]",
-)
+@_command("join federation.invitation hospital-a")
 def join(
     *,
-    invitation: Annotated[Path, typer.Argument(metavar="FILE", help="The organizer's invitation.")],
+    file: Annotated[Path, typer.Argument(metavar="FILE", help="The organizer's invitation.")],
     name: Annotated[str, typer.Argument(help="Name of this site in the invitation.")],
     code_reviewer: Annotated[
         list[str] | None,
@@ -233,17 +238,20 @@ def join(
     Nothing is sent, and each job still needs approval. The private key, NAME.key, never leaves the
     site.
     """
-    from fedcore._util.text import printable
     from fedcore.federation.invitation import Invitation
     from fedcore.federation.site.joining import join_federation
     from fedcore.protocol.auth.keys import show_fingerprint
 
     with _reporting():
-        given = Invitation.read(invitation)
-        reply = join_federation(given, name, _POLICY, code_reviewer or (), replace=replace)
-    print(printable(f"{_POLICY} names the hub at {given.address}; {name}.key is your private key"))
+        invitation = Invitation.read(file)
+        reply = join_federation(invitation, name, _POLICY, code_reviewer or (), replace=replace)
     print(
-        f"fingerprint of the invitation: {given.fingerprint}\n"
+        printable(
+            f"{_POLICY} names the hub at {invitation.address}; {name}.key is your private key"
+        )
+    )
+    print(
+        f"fingerprint of the invitation: {invitation.fingerprint}\n"
         f"fingerprint of your key:       {show_fingerprint(reply.public_key)}"
     )
     if code_reviewer:
@@ -254,12 +262,7 @@ def join(
     )
 
 
-@app.command(
-    cls=HintingCommand,
-    epilog=(
-        "Example: [bold]fedcore site add-dataset stays /data/stays.csv --person patient_id[/bold]"
-    ),
-)
+@_command("add-dataset stays /data/stays.csv --person patient_id")
 def add_dataset(
     *,
     name: Annotated[str, typer.Argument(help="Name by which jobs ask for the dataset.")],
@@ -309,30 +312,27 @@ def add_dataset(
 
     Rules that you leave out stay as they are. A running site applies the change at once.
     """
-    from fedcore._util.text import printable
     from fedcore.federation.site import joining
 
-    given = {
+    options = {
         "person": person,
         "allow": allow,
         "minCount": min_count,
         "minCategoryCount": min_category_count,
     }
-    rules: dict[str, Any] = {
-        key: None if value == "" else value for key, value in given.items() if value is not None
-    }
-    rules |= (
-        {}
-        if columns is None
-        else {
-            "columns": [column.strip() for column in columns.split(",") if column.strip()] or None
-        }
-    )
-    rules |= {} if epsilon is None else {"privacy": {"epsilon": epsilon}}
+    # An option that is left out keeps its rule. An empty one becomes None, which removes the rule.
+    rules: dict[str, Any] = {}
+    for key, value in options.items():
+        if value is not None:
+            rules[key] = None if value == "" else value
+    if columns is not None:
+        names = [column.strip() for column in columns.split(",") if column.strip()]
+        rules["columns"] = names or None
+    if epsilon is not None:
+        rules["privacy"] = {"epsilon": epsilon}
     with _reporting():
-        described = joining.add_dataset(
-            policy, name, path, rules, dict(map(_parse_format, table_format or ()))
-        )
+        format_settings = dict(map(_parse_format, table_format or ()))
+        described = joining.add_dataset(policy, name, path, rules, format_settings)
     print(printable(f"dataset {name}: {described}"))
     if allow == "detailed":
         print(
@@ -342,8 +342,9 @@ def add_dataset(
 
 
 def _parse_format(assignment: str) -> tuple[str, Any]:
-    """Return a setting of a table's format. Lists and mappings are YAML, and all other values stay
-    text, such as ``,`` or ``?``.
+    """Return the name and the value of a setting of a table's format.
+
+    Lists and mappings are YAML. All other values stay text, such as ``,`` or ``?``.
     """
     import yaml
     from pydantic.alias_generators import to_snake
@@ -354,17 +355,15 @@ def _parse_format(assignment: str) -> tuple[str, Any]:
             f'--format: "{assignment}" is not KEY=VALUE with a setting from '
             "docs/reference/tables.md"
         )
+    if not value.startswith(("[", "{")):
+        return to_snake(key), value
     try:
-        return to_snake(key), yaml.load(value, yaml.BaseLoader) if value.startswith(  # noqa: S506 - it makes only text
-            ("[", "{")
-        ) else value
+        return to_snake(key), yaml.load(value, yaml.BaseLoader)  # noqa: S506 - it makes only text
     except yaml.YAMLError:
         raise ValueError(f"--format: the value of {key} is not valid YAML") from None
 
 
-@app.command(
-    cls=HintingCommand, epilog='Example: [bold]fedcore site allow-code "Head of Research IT"[/bold]'
-)
+@_command('allow-code "Head of Research IT"')
 def allow_code(
     *,
     reviewers: Annotated[
@@ -385,17 +384,13 @@ def allow_code(
         if bool(reviewers) == off:
             raise ValueError("pass either the names of the reviewers, or --off")
         set_reviewers(policy, reviewers or ())
-    print(
-        f"code from the hub needs the approval of {' or '.join(reviewers)}\n{_NO_SANDBOX}"
-        if reviewers
-        else "code from the hub is refused"
-    )
+    if reviewers:
+        print(f"code from the hub needs the approval of {' or '.join(reviewers)}\n{_NO_SANDBOX}")
+    else:
+        print("code from the hub is refused")
 
 
-@app.command(
-    cls=HintingCommand,
-    epilog="Example: [bold]fedcore site run --key hospital-a.key --policy site.yaml[/bold]",
-)
+@_command("run --key hospital-a.key --policy site.yaml")
 def run(
     *,
     key: _Key = _HERE,
@@ -425,10 +420,8 @@ def run(
     from fedcore.federation.site.runner import SiteRunner
 
     with _reporting():
-        runner = SiteRunner(
-            _settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure),
-            write_receipt,
-        )
+        settings = _settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure)
+        runner = SiteRunner(settings, write_receipt)
         with closing(start_console(state_dir, policy, console_port)) as console:
             print(f"console: {console.url}", flush=True)
             runner.run()
@@ -465,10 +458,7 @@ def tether(
     raise typer.Exit(run_tethered(command))
 
 
-@app.command(
-    cls=HintingCommand,
-    epilog="Example: [bold]fedcore site unit --key hospital-a.key > fedcore-site.service[/bold]",
-)
+@_command("unit --key hospital-a.key > fedcore-site.service")
 def unit(
     *,
     key: _Key = _HERE,
@@ -491,29 +481,15 @@ def unit(
 
     with _reporting():
         settings = _settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure)
-    arguments = [
-        *COMMAND,
-        "site",
-        "run",
-        "--key",
-        settings.key.absolute(),
-        "--policy",
-        policy.absolute(),
-        "--state-dir",
-        state_dir.absolute(),
-    ]
-    arguments += (
-        [] if settings.hub is None else ["--hub", settings.hub.url, "--hub-key", settings.hub.key]
-    )
-    arguments += [] if ca_file is None else ["--ca-file", ca_file.absolute()]
-    arguments += ["--insecure"] if insecure else []
-    with _reporting():
-        text, secrets = make_unit(
-            settings.site,
-            [str(argument) for argument in arguments],
-            os.environ,
-            state_dir.absolute(),
-        )
+        arguments = [*COMMAND, "site", "run", "--key", str(settings.key.absolute())]
+        arguments += ["--policy", str(policy.absolute()), "--state-dir", str(state_dir.absolute())]
+        if settings.hub is not None:
+            arguments += ["--hub", settings.hub.url, "--hub-key", settings.hub.key]
+        if ca_file is not None:
+            arguments += ["--ca-file", str(ca_file.absolute())]
+        if insecure:
+            arguments.append("--insecure")
+        text, secrets = make_unit(settings.site, arguments, os.environ, state_dir.absolute())
     if secrets is not None:
         print(f"wrote the settings with a password to {secrets}", file=sys.stderr)
     print(text)
@@ -538,15 +514,17 @@ def _settings(
     from fedcore.protocol.auth.keys import read_site_key
 
     if key.is_dir():
-        found = sorted(key.glob("*.key"))
-        if len(found) != 1:
+        keys = list(key.glob("*.key"))
+        if len(keys) != 1:
             raise ValueError(
-                f"--key: specify the site's key; {key.absolute()} has {len(found) or 'no'} "
+                f"--key: specify the site's key; {key.absolute()} has {len(keys) or 'no'} "
                 "NAME.key files"
             )
-        (key,) = found
-    read_site_key(key)
-    hubs = {one.url: one for one in read_policy(policy).hubs}
+        key = keys[0]
+    read_site_key(key)  # refuses an unusable key
+
+    # --hub chooses one hub. Without it, the site connects to all hubs in the policy.
+    hubs = {address.url: address for address in read_policy(policy).hubs}
     chosen = None
     if hub is not None:
         try:
@@ -555,24 +533,28 @@ def _settings(
             raise ValueError(validation_message(error.errors()[0])) from None
         if chosen is None:
             raise ValueError(f"pass --hub-key, or list {hub} and its key under hubs in {policy}")
-        if (listed := hubs.get(chosen.url)) is not None and listed.key == chosen.key:
+        # Prefer the policy's entry for the same hub, which may have further settings.
+        listed = hubs.get(chosen.url)
+        if listed and listed.key == chosen.key:
             chosen = listed
     elif not hubs:
         raise ValueError(f"pass --hub and --hub-key, or list hubs in {policy}")
-    for one in hubs.values() if chosen is None else [chosen]:
-        if not insecure:
-            check_encrypted("--hub", one.url)
+
+    if not insecure:
+        urls = [chosen.url] if chosen else list(hubs)
+        for url in urls:
+            check_encrypted("--hub", url)
     return SiteSettings(key, policy, state_dir, chosen, ca_file, insecure)
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site jobs[/bold]")
+@_command("jobs")
 def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
     """List the jobs that are offered to this site, and their states."""
-    from fedcore._util.text import printable
     from fedcore.federation.site.pending_releases import pending_releases
 
     with _steward(state_dir) as steward:
-        site, problem = steward.site(), steward.store.find_write_problem()
+        site = steward.site()
+        problem = steward.store.find_write_problem()
         for url, error in site.hubs.items():
             if error:
                 print(printable(f"{url}: {error}"), file=sys.stderr)
@@ -581,8 +563,10 @@ def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
         if not site.jobs:
             print("no jobs are offered")
         for job in site.jobs:
+            # A site that cannot write pauses its jobs, and cannot record that either.
             if problem and job.state in {"approved", "paused"}:
-                job.state, job.why = "paused", problem
+                job.state = "paused"
+                job.why = problem
             print(_describe(job, files=files))
         if pending_releases(state_dir):
             print("a release is waiting for approval; see fedcore site release")
@@ -596,14 +580,15 @@ def _steward(state_dir: Path) -> Iterator[Steward]:
         yield Steward(state_dir)
 
 
-def _name(given: str) -> str:
+def _signer(by: str) -> str:
+    """Return the name under which a decision is recorded."""
     try:
-        return given or getpass.getuser()
+        return by or getpass.getuser()
     except (KeyError, OSError):  # a container's user may have no name
         return f"user {os.getuid()}"
 
 
-@app.command("try", cls=HintingCommand, epilog="Example: [bold]fedcore site try study[/bold]")
+@_command("try study", name="try")
 def try_job(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
     """Try a job on this site's data.
 
@@ -614,28 +599,28 @@ def try_job(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
     from fedcore._util.files.lock import lock_file
 
     with _steward(state_dir) as steward:
-        chosen, began = steward.job(job), time.time()
-        steward.request_trial(chosen.id)
-        while (
-            (chosen := steward.job(chosen.id)).trial is None
-            or chosen.trial.at < began
-            or chosen.trial.state == "running"
-        ):
-            if chosen.state == "ended" or chosen.trial_refused_at >= began:
-                why = f" ({chosen.why})" if chosen.why else ""
-                raise ValueError(f"{job} cannot be tried: it is {chosen.state}{why}")
-            if (unused := lock_file(steward.store.run_lock)) is not None:
-                os.close(unused)
+        job_id = steward.job(job).id
+        requested_at = time.time()
+        steward.request_trial(job_id)
+        # `fedcore site run` carries out the trial. Wait for its result.
+        while True:
+            record = steward.job(job_id)
+            result = record.trial
+            if result and result.at >= requested_at and result.state != "running":
+                break
+            if record.state == "ended" or record.trial_refused_at >= requested_at:
+                raise ValueError(f"{job} cannot be tried: it is {_state_and_reason(record)}")
+            # The lock is free only if the site is not running.
+            lock = lock_file(steward.store.run_lock)
+            if lock is not None:
+                os.close(lock)
                 raise ValueError("the trial will run when you start fedcore site run")
-            time.sleep(_LOOK_SECONDS)
-    print(_format(f"{chosen.qualified_name}:", _list_findings(chosen)))
-    raise typer.Exit(int(chosen.trial.state == "failed"))
+            time.sleep(_POLL_SECONDS)
+    print(_format(f"{record.qualified_name}:", _list_findings(record)))
+    raise typer.Exit(int(result.state == "failed"))
 
 
-@app.command(
-    cls=HintingCommand,
-    epilog='Example: [bold]fedcore site review study --by "Head of Research IT"[/bold]',
-)
+@_command('review study --by "Head of Research IT"')
 def review(*, job: _Job, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes = False) -> None:
     """Read and approve the code that the hub has sent.
 
@@ -644,32 +629,27 @@ def review(*, job: _Job, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes 
     """
     with _steward(state_dir) as steward:
         chosen = steward.job(job)
-        for file in (files := steward.code(chosen.id)):
+        files = steward.code(chosen.id)
+        for file in files:
             print(f"==> {file.name} ({file.change})")
-            if file.content is not None:
-                lines = (
-                    ["(not text, so it cannot be shown)"]
-                    if file.lines is None
-                    else [f"  | {line}" for line in file.lines]
-                )
-                print(
-                    *lines,
-                    *(
-                        ["difference from the last approved version:", *file.diff]
-                        if file.diff
-                        else []
-                    ),
-                    sep="\n",
-                )
+            if file.content is None:
+                continue
+            if file.lines is None:
+                lines = ["(not text, so it cannot be shown)"]
+            else:
+                lines = [f"  | {line}" for line in file.lines]
+            if file.diff:
+                lines += ["difference from the last approved version:", *file.diff]
+            print(*lines, sep="\n")
         if files:
             print(_describe(chosen), _NO_SANDBOX, sep="\n")
             if not yes:
                 typer.confirm("Approve this code?", abort=True)
-        steward.review(chosen.id, chosen.version, _name(by))
+        steward.review(chosen.id, chosen.version, _signer(by))
     print("code approved")
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site approve study[/bold]")
+@_command("approve study")
 def approve(
     *,
     job: _Job,
@@ -701,9 +681,9 @@ def approve(
     """
     with _steward(state_dir) as steward:
         chosen = steward.job(job)
-        if (no_metrics and chosen.sharing.metrics) or (
-            share_comparison and chosen.sharing.comparison is False
-        ):
+        cannot_withhold = no_metrics and chosen.sharing.metrics
+        cannot_share = share_comparison and chosen.sharing.comparison is False
+        if cannot_withhold or cannot_share:
             raise ValueError(
                 "that is not a choice for this job: the policy's reveal setting decides it, or "
                 "the job has no metrics"
@@ -717,27 +697,20 @@ def approve(
         steward.approve(
             chosen.id,
             chosen.version,
-            _name(by),
+            _signer(by),
             metrics=not no_metrics,
             comparison=share_comparison,
             force=force,
         )
         review = steward.decisions(chosen.id).review
-    needs_review = chosen.source == "hub" and (review is None or not review.covers(chosen))
-    print(
-        f"approved; its code still needs fedcore site review {chosen.id}"
-        if needs_review
-        else "approved"
-    )
+    is_reviewed = review is not None and review.covers(chosen)
+    if chosen.source == "hub" and not is_reviewed:
+        print(f"approved; its code still needs fedcore site review {chosen.id}")
+    else:
+        print("approved")
 
 
-@app.command(
-    cls=HintingCommand,
-    epilog=(
-        'Example: [bold]fedcore site decline study --note "Not covered by our ethics '
-        'approval."[/bold]'
-    ),
-)
+@_command('decline study --note "Not covered by our ethics approval."')
 def decline(
     *,
     job: _Job,
@@ -750,11 +723,11 @@ def decline(
     Its workers stop. What has already left the site cannot be recalled.
     """
     with _steward(state_dir) as steward:
-        steward.decline(job, _name(by), note)
+        steward.decline(job, _signer(by), note)
     print("declined")
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site tell study[/bold]")
+@_command("tell study")
 def tell(
     *,
     job: _Job,
@@ -769,23 +742,22 @@ def tell(
 
     An error may quote the data, so this is the only way that it leaves the site.
     """
-    from fedcore._util.text import printable
-
     with _steward(state_dir) as steward:
         chosen = steward.job(job)
-        if not (message := text or chosen.error):
+        message = text or chosen.error
+        if not message:
             raise ValueError(f"{job} has no error; pass the text to send")
         print(printable(message))
         if not (text or yes):
             typer.confirm("This may quote the data. Send it to the organizer?", abort=True)
-        steward.tell(chosen.id, _name(by), message)
+        steward.tell(chosen.id, _signer(by), message)
     print(
         "saved; the site sends only your latest message, and only while the hub still offers the "
         "job"
     )
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site receipt study[/bold]")
+@_command("receipt study")
 def receipt(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
     """Show who approved a job, and what has left the site."""
     from fedcore.federation.console.receipt import receipt_text
@@ -794,7 +766,7 @@ def receipt(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
         print(receipt_text(state_dir, steward.job(job).id))
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site report[/bold]")
+@_command("report")
 def report(state_dir: _StateDir = _STATE) -> None:
     """Compare the global model with one that this site trained alone.
 
@@ -819,26 +791,18 @@ def report(state_dir: _StateDir = _STATE) -> None:
                 "evaluation.baselines"
             )
         for path in paths:
-            comparison = SiteComparison.model_validate_json(
-                GuardedPath.locate(path, state_dir).read_bytes()
-            )
+            content = GuardedPath.locate(path, state_dir).read_bytes()
+            comparison = SiteComparison.model_validate_json(content)
             page = path.with_suffix(".html")
-            tables = [
-                f"{align([table.head, *table.rows])}\n{fill(table.note, 100)}"
-                for table in comparison.tables()
-            ]
-            print(
-                (
-                    f"{comparison.site} after {count(comparison.rounds, 'round')} "
-                    f"({page if page.exists() else path})"
-                ),
-                *comparison.notes,
-                *tables,
-                sep="\n",
-            )
+            source = page if page.exists() else path
+            title = f"{comparison.site} after {count(comparison.rounds, 'round')} ({source})"
+            print(title, *comparison.notes, sep="\n")
+            for table in comparison.tables():
+                print(align([table.head, *table.rows]))
+                print(fill(table.note, 100))
 
 
-@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore site release[/bold]")
+@_command("release")
 def release(
     *,
     prefix: Annotated[
@@ -866,45 +830,27 @@ def release(
 
     Exit codes: 0 approved, 1 not approved, 2 no release or several releases are waiting.
     """
-    from fedcore._util.text import printable
     from fedcore.cli.stats import describe
-    from fedcore.federation.site.pending_releases import pending_releases
 
     with _reporting():
-        found = [
-            (one, one.release)
-            for one in pending_releases(state_dir)
-            if one.release.id.startswith(prefix)
-        ]
-        if not found:
-            raise ValueError(
-                f"no {'such ' if prefix else ''}release is waiting in {state_dir}; pass the "
-                "site's directory as --state-dir"
-            )
-        if len({one.id for _, one in found}) > 1:
-            raise ValueError(
-                "several releases are waiting; choose one of "
-                + ", ".join(f"{one.id[:8]} ({one.data})" for _, one in found)
-            )
-    pending, chosen = found[0]
-    log, earlier, risks = pending.log, pending.earlier, pending.risks
-    content = (
-        f"{count(chosen.people, 'person', 'people')}: {printable(chosen.title)}"
-        if chosen.summary is None
-        else describe([chosen.summary])
-    )
+        pending = _find_release(state_dir, prefix)
+    chosen = pending.release
+    if chosen.summary is None:
+        content = f"{count(chosen.people, 'person', 'people')}: {printable(chosen.title)}"
+    else:
+        content = describe([chosen.summary])
     print(
-        f"release {chosen.id[:8]} of dataset {log.dataset} ({chosen.data})\n\n{content}\n\n"
-        f"{count(len(earlier), 'earlier release')}:"
+        f"release {chosen.id[:8]} of dataset {pending.log.dataset} ({chosen.data})\n\n{content}\n\n"
+        f"{count(len(pending.earlier), 'earlier release')}:"
     )
-    for one in earlier:
-        print(
-            f"  {one.at:%Y-%m-%d %H:%M} UTC  {one.data}  {count(one.people, 'person', 'people')}: "
-            f"{printable(one.title)}"
-        )
-    for risk in risks:
+    for earlier in pending.earlier:
+        people = count(earlier.people, "person", "people")
+        title = printable(earlier.title)
+        print(f"  {earlier.at:%Y-%m-%d %H:%M} UTC  {earlier.data}  {people}: {title}")
+    for risk in pending.risks:
         print(f"warning: {printable(risk)}")
-    if risks and not force:
+
+    if pending.risks and not force:
         print(
             "not approved: the difference between the releases could reveal their values; wait "
             "for more data, or pass --force"
@@ -913,14 +859,29 @@ def release(
     if not yes:
         typer.confirm("Release this?", abort=True)
     with _reporting():
-        pending.approve(_name(by), force=force)
+        pending.approve(_signer(by), force=force)
     print("approved")
 
 
-@app.command(
-    cls=HintingCommand,
-    epilog="Example: [bold]fedcore site check job.yaml --policy site.yaml[/bold]",
-)
+def _find_release(state_dir: Path, prefix: str) -> PendingRelease:
+    """Return the waiting release whose ID starts with a prefix; raise ValueError unless unique."""
+    from fedcore.federation.site.pending_releases import pending_releases
+
+    matches = [
+        pending for pending in pending_releases(state_dir) if pending.release.id.startswith(prefix)
+    ]
+    if not matches:
+        subject = "no such release" if prefix else "no release"
+        raise ValueError(
+            f"{subject} is waiting in {state_dir}; pass the site's directory as --state-dir"
+        )
+    if len({match.release.id for match in matches}) > 1:
+        choices = ", ".join(f"{match.release.id[:8]} ({match.release.data})" for match in matches)
+        raise ValueError(f"several releases are waiting; choose one of {choices}")
+    return matches[0]
+
+
+@_command("check job.yaml --policy site.yaml")
 def check(
     *,
     job: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The organizer's job file.")],
@@ -956,8 +917,8 @@ def check(
             loaded = load_job(job)
         except InvalidJobError as error:
             raise ValueError(str(error)) from None
-        own = _find_site(loaded.spec, site)
-    offer = Offer.of(loaded.spec, own, uid="0", name=loaded.name, coordinator_key="")
+        this_site = _find_site(loaded.spec, site)
+    offer = Offer.of(loaded.spec, this_site, uid="0", name=loaded.name, coordinator_key="")
     # No hub has offered the job, so assume the one that its rule is for.
     hub = HubAddress.model_construct(url=rules.rule_for(offer).hub or "", key="")
     record = JobRecord(id="", hub=hub, offer=offer)
@@ -967,33 +928,30 @@ def check(
         decision = decide(admit(rules, record), record, Decisions())
     except ValueError as error:
         decision = SiteDecision("refused", str(error))
-    record.state, record.why, record.terms = (
-        decision.state,
-        decision.why,
-        tuple(describe_terms(offer, rules, decision.grant)),
-    )
+    record.state = decision.state
+    record.why = decision.why
+    record.terms = tuple(describe_terms(offer, rules, decision.grant))
     print(_describe(record, files=files))
     raise typer.Exit(int(decision.state == "refused"))
 
 
 def _find_site(spec: Spec, name: str | None) -> Site | None:
-    """Return the site with this name, or the one whose key is here. Return None if it is unknown,
-    and all sites of the job train.
+    """Return the site with this name, or else the one whose key is in this folder.
+
+    Return None if the site is unknown but that does not matter, because all sites train.
     """
     sites = spec.workers.sites
-    found = [
-        site
-        for site in sites
-        if (Path(f"{site.name}.key").exists() if name is None else site.name == name)
-    ]
-    if len(found) == 1:
-        return found[0]
+    if name is None:
+        matches = [site for site in sites if Path(f"{site.name}.key").exists()]
+    else:
+        matches = [site for site in sites if site.name == name]
+    if len(matches) == 1:
+        return matches[0]
     names = ", ".join(site.name for site in sites) or "none"
     if name is not None:
         raise ValueError(f"--site: the job has no site {name}; its sites: {names}")
-    if any(
-        min(site.slots) in range(spec.workers.trainers, spec.workers.replicas) for site in sites
-    ):
+    evaluators = range(spec.workers.trainers, spec.workers.replicas)
+    if any(min(site.slots) in evaluators for site in sites):
         raise ValueError(
             "the terms differ for sites that only evaluate (workers.evaluators); pass --site "
             f"with one of: {names}"
@@ -1002,9 +960,7 @@ def _find_site(spec: Spec, name: str | None) -> Site | None:
 
 
 def _describe(job: JobRecord, *, files: bool = False) -> str:
-    """Return lines that describe a job's state and, until it has ended, the terms that the site
-    would agree to.
-    """
+    """Describe a job's state and, until it has ended, the terms that the site would agree to."""
     offer = job.offer
     lines = [("id", job.id), ("title", offer.title)]
     if job.state != "ended":
@@ -1013,57 +969,44 @@ def _describe(job: JobRecord, *, files: bool = False) -> str:
             ("contact", offer.contact),
             ("ethics", offer.ethics_reference),
             ("entrypoint", offer.entrypoint),
+            ("codeSha256", job.code_sha256 or "not installed"),
         ]
-        lines += [("codeSha256", job.code_sha256 or "not installed")]
-        lines += (
-            [("files", f"{len(job.files)} {f'in {job.folder}' if job.folder else 'from the hub'}")]
-            if job.files
-            else []
-        )
-        lines += (
-            [("packages", ", ".join(offer.project.requirements))]
-            if job.source == "hub" and offer.project
-            else []
-        )
-        lines += [*job.terms, *_list_findings(job)]
+        if job.files:
+            origin = f"in {job.folder}" if job.folder else "from the hub"
+            lines.append(("files", f"{len(job.files)} {origin}"))
+        if job.source == "hub" and offer.project:
+            lines.append(("packages", ", ".join(offer.project.requirements)))
+        lines += job.terms
+        lines += _list_findings(job)
     if job.state != "waiting":
-        lines += [("last error", job.error)]
+        lines.append(("last error", job.error))
     if files:
         lines += [(digest[:12], name) for name, digest in job.files.items()]
-        lines += [
-            ("not covered", f"{name} ({reason})") for name, reason in sorted(job.left_out.items())
-        ]
-    return _format(f"{job.qualified_name}: {job.state}{f' ({job.why})' if job.why else ''}", lines)
+        for name, reason in sorted(job.left_out.items()):
+            lines.append(("not covered", f"{name} ({reason})"))
+    return _format(f"{job.qualified_name}: {_state_and_reason(job)}", lines)
+
+
+def _state_and_reason(job: JobRecord) -> str:
+    return f"{job.state} ({job.why})" if job.why else job.state
 
 
 def _list_findings(job: JobRecord) -> list[tuple[str, str]]:
-    trial, findings = job.trial, [("warning", one) for one in job.warnings]
-    findings += (
-        [*(("error", one) for one in trial.errors), *(("warning", one) for one in trial.warnings)]
-        if trial
-        else []
-    )
-    outcome = (
-        ""
-        if trial is None
-        else trial.state + (f", with {count(trial.samples, 'record')}" if trial.samples else "")
-    )
-    return [
-        ("trial", outcome),
-        *(line for label, one in findings for line in ((label, one.problem), ("", one.remedy))),
-    ]
+    """Return labelled lines for the outcome of a job's trial, and for each problem and remedy."""
+    lines = []
+    findings = [("warning", finding) for finding in job.warnings]
+    if trial := job.trial:
+        records = f", with {count(trial.samples, 'record')}" if trial.samples else ""
+        lines.append(("trial", trial.state + records))
+        findings += [("error", finding) for finding in trial.errors]
+        findings += [("warning", finding) for finding in trial.warnings]
+    for label, finding in findings:
+        lines += [(label, finding.problem), ("", finding.remedy)]
+    return lines
 
 
 def _format(title: str, lines: list[tuple[str, str]]) -> str:
-    from fedcore._util.text import printable
-
-    return "\n".join(
-        [
-            printable(title),
-            *(
-                printable(f"  {label:<12} {' '.join(text.splitlines())}")
-                for label, text in lines
-                if text
-            ),
-        ]
-    )
+    """Return a title and its labelled lines, without the empty ones, safe for a terminal."""
+    rows = [title]
+    rows += [f"  {label:<12} {' '.join(text.splitlines())}" for label, text in lines if text]
+    return "\n".join(map(printable, rows))

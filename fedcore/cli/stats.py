@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,6 +13,7 @@ from fedcore.analyses.statistics.schema import Schema
 from fedcore.analyses.statistics.summary import summarize
 from fedcore.analyses.statistics.sums import from_sums
 from fedcore.analyses.tables import read_table
+from fedcore.cli.error_output import fail
 from fedcore.jobs.local.runs import find_run
 from fedcore.protocol.run_files import EVENTS, MODEL
 from fedcore.reporting.views.terminal import align
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.analyses.statistics.summary import Summary
-
-_USAGE = 2
 
 
 def stats(
@@ -43,20 +41,25 @@ def stats(
         if schema is not None:
             schema.write_text(combined.model_dump_json(indent=2) + "\n", encoding="utf-8")
     except (ImportError, OSError, ValueError, NoRunError) as error:
-        print(f"error: {error}", file=sys.stderr)
-        return _USAGE
-    print(combined.model_dump_json() if as_json else describe(summaries))
+        return fail(error)
+    if as_json:
+        print(combined.model_dump_json())
+    else:
+        print(describe(summaries))
     return 0
 
 
 def _read(text: str, person: str | None, min_count: int) -> Summary:
+    """Return the statistics in a model file or a run, or compute those of a table."""
     path = Path(text)
-    is_run = (
-        path.suffix == ".safetensors" or (path / EVENTS).exists() or not path.exists()
-    )  # a run directory has CSV files too, but they are not data
-    if not is_run:
+    # A run directory has CSV files too, but they are not data. A run's name or URL is no path.
+    is_run = (path / EVENTS).exists() or not path.exists()
+    if path.suffix == ".safetensors":
+        file = path
+    elif is_run:
+        file = find_run(text, download=True) / MODEL
+    else:
         return summarize(read_table(path, person=person), person, min_count)
-    file = path if path.suffix == ".safetensors" else find_run(text, download=True) / MODEL
     try:
         return from_sums(load_file(file))
     except (KeyError, ValueError, SafetensorError):
@@ -69,4 +72,5 @@ def _read(text: str, person: str | None, min_count: int) -> Summary:
 def describe(summaries: Sequence[Summary]) -> str:
     """Return the combined statistics of tables or jobs as human-readable text."""
     title, rows, notes = describe_summaries(summaries)
-    return "\n\n".join(filter(None, [title, align(rows), "\n".join(notes)]))
+    blocks = [title, align(rows), "\n".join(notes)]
+    return "\n\n".join(filter(None, blocks))

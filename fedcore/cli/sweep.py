@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, one_line
+from fedcore.cli.error_output import fail
 from fedcore.cli.run import RunOptions, load_local_job, run_view
 from fedcore.jobs.local.job_files import find_job_file
 from fedcore.jobs.sweep.errors import SweepError
@@ -28,7 +29,8 @@ if TYPE_CHECKING:
     from fedcore._util.process.launcher import Launcher
     from fedcore.jobs.sweep.grid import Axis, Setting
 
-_FAILED, _INVALID, _INTERRUPTED = 1, 2, 130
+_FAILED = 1
+_INTERRUPTED = 130
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,34 +51,28 @@ def sweep(options: SweepOptions, launcher: Launcher) -> int:
     """Run a sweep and return the exit code."""
     try:
         with interruptible(), closing(_open(options, launcher)) as opened:
-            stopped = _run_trials(opened, options, launcher)
-            failed = _report_failures(opened)
-            print(
-                f"To see the results: fedcore compare {shlex.quote(str(opened.path / RUNS))}/*",
-                flush=True,
-            )
+            stop_code = _run_trials(opened, options, launcher)
+            failure_code = _report_failures(opened)
+            runs = shlex.quote(str(opened.path / RUNS))
+            print(f"To see the results: fedcore compare {runs}/*", flush=True)
     except SweepError as error:
-        print(*error.problems, f"error: {error}; nothing was started", sep="\n", file=sys.stderr)
-        return _INVALID
+        for problem in error.problems:
+            print(problem, file=sys.stderr)
+        return fail(f"{error}; nothing was started")
     except KeyboardInterrupt:
-        stopped = _INTERRUPTED
-    if stopped:
-        data = (
-            [f"FEDCORE_DATA={shlex.quote(folder)}"]
-            if (folder := os.environ.get("FEDCORE_DATA"))
-            else []
-        )
-        print(
-            "To resume the sweep:",
-            *data,
-            shlex.join(["fedcore", "sweep", *options.arguments]),
-            file=sys.stderr,
-        )
-        return stopped
-    return failed
+        stop_code = _INTERRUPTED
+    if not stop_code:
+        return failure_code
+
+    command = shlex.join(["fedcore", "sweep", *options.arguments])
+    if data := os.environ.get("FEDCORE_DATA"):
+        command = f"FEDCORE_DATA={shlex.quote(data)} {command}"
+    print(f"To resume the sweep: {command}", file=sys.stderr)
+    return stop_code
 
 
 def _open(options: SweepOptions, launcher: Launcher) -> Sweep:
+    """Check all settings, and lock the sweep's directory."""
     path = find_job_file(options.job)
     job_dir = path.resolve().parent
     launcher.keep_visible(job_dir)
@@ -92,53 +88,41 @@ def _open(options: SweepOptions, launcher: Launcher) -> Sweep:
         raise SweepError(
             "spec.coordinator.checkpoint.url is the location of a single run; remove it for a sweep"
         )
-    return Sweep(options.sweep_dir or Path("sweeps", trials[0].job.metadata.name), trials, job_dir)
+    sweep_dir = options.sweep_dir or Path("sweeps", trials[0].job.name)
+    return Sweep(sweep_dir, trials, job_dir)
 
 
 def _run_trials(opened: Sweep, options: SweepOptions, launcher: Launcher) -> int:
-    """Run the unfinished trials. Return 0 if all have ended, even by failing, or else the exit
-    code.
-    """
-    waiting, total = opened.unfinished(), len(opened.trials)
+    """Run the unfinished trials. Return 0 if all have ended, even by failing, or an exit code."""
+    waiting = opened.unfinished()
+    total = len(opened.trials)
     finished = total - len(waiting)
-    print(
-        f"{count(total, 'run')} in {short(opened.path)}"
-        + (f", {finished} already finished" if finished else ""),
-        file=sys.stderr,
-    )
+    progress = f", {finished} already finished" if finished else ""
+    print(f"{count(total, 'run')} in {short(opened.path)}{progress}", file=sys.stderr)
     view_options = RunOptions(quiet=not terminal.can_draw())
     try:
         for position, trial in enumerate(waiting, finished + 1):
-            own = (*trial.setting, ("spec.seed", str(trial.seed)))
-            print(f"[{position}/{total}] {one_line(describe(own))}", file=sys.stderr, flush=True)
-            assignments = [
-                word
-                for path, value in (*options.overrides, *own)
-                for word in ("--set", f"{path}={value}")
-            ]
-            arguments = [
-                str(options.job),
-                *assignments,
-                *(["--simulate"] if options.simulate else []),
-            ]
+            setting = (*trial.setting, ("spec.seed", str(trial.seed)))
+            label = one_line(describe(setting))
+            print(f"[{position}/{total}] {label}", file=sys.stderr, flush=True)
+
+            # The arguments with which `fedcore run` would start the same run.
+            arguments = [str(options.job)]
+            for path, value in (*options.overrides, *setting):
+                arguments += ["--set", f"{path}={value}"]
+            if options.simulate:
+                arguments.append("--simulate")
             summary = opened.run(
                 trial, launcher, lambda plan: run_view(plan, view_options), arguments
             )
-            print(
-                " ",
-                headline(
-                    summary.phase,
-                    summary.reason,
-                    summary.rounds_completed,
-                    summary.duration_s,
-                ),
-                file=sys.stderr,
+            outcome = headline(
+                summary.phase, summary.reason, summary.rounds_completed, summary.duration_s
             )
+            print(f"  {outcome}", file=sys.stderr)
     except KeyboardInterrupt:
         return _INTERRUPTED
     except SweepError as error:
-        print(f"error: {error}", file=sys.stderr)
-        return _FAILED
+        return fail(error, _FAILED)
     return 0
 
 
@@ -146,14 +130,9 @@ def _report_failures(opened: Sweep) -> int:
     """Name the runs that have failed, also in an earlier call, and return the exit code."""
     exit_code = 0
     for trial in opened.trials:
-        end = read_end(opened.run_dir(trial))
+        run_dir = opened.run_dir(trial)
+        end = read_end(run_dir)
         if end is not None and end.phase != Phase.SUCCEEDED:
-            print(
-                (
-                    f"error: {short(opened.run_dir(trial))} has failed ({end.reason}); delete it "
-                    "to try again"
-                ),
-                file=sys.stderr,
-            )
-            exit_code = _FAILED
+            message = f"{short(run_dir)} has failed ({end.reason}); delete it to try again"
+            exit_code = fail(message, _FAILED)
     return exit_code

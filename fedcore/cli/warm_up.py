@@ -1,6 +1,4 @@
-"""Work that the fork server does once, when it imports this module, instead of each of
-its forks.
-"""
+"""Work that the fork server does once, on importing this module, instead of in each fork."""
 
 from fedcore.version import build_version
 

@@ -249,7 +249,7 @@ def test_the_disclosure_level_and_the_limits_that_sites_refuse(
     folder, capsys, monkeypatch, fields, level, warning
 ):
     # It would start a process.
-    monkeypatch.setattr("fedcore.cli.validate.check_entrypoint", lambda *_, **__: None)
+    monkeypatch.setattr("fedcore.jobs.local.validation.check_entrypoint", lambda *_, **__: None)
     assert check(JOB, overrides=[(f"spec.{name}", value) for name, value in fields.items()]) == 0
     out, err = capsys.readouterr()
     assert level in out

@@ -4,5 +4,5 @@ its own.
 The processes talk over loopback, and are restarted by the same policy as pods on a cluster. Read
 `runner` first.
 
-`runs` finds, follows and stops runs.
+`runs` finds, follows and stops runs. `validation` checks a job before it starts.
 """
