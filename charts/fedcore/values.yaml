@@ -13,14 +13,34 @@ rbac:
 serviceAccount: {create: true, name: "", annotations: {}}
 
 replicas: 1                        # only one replica is active; the others take over if it fails
+strategy:                          # the old operator runs until the new one is ready, so a failed upgrade stops nothing
+  rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
 resources:
   requests: {cpu: 100m, memory: 128Mi}
   limits: {memory: 512Mi}
+commonLabels: {}                   # labels of all objects of the release
+
+# Settings of all pods of the release: the operator, the gateway and the pod of `helm test`. The pods of jobs follow their profile instead.
 nodeSelector: {}
 tolerations: []
 affinity: {}
+topologySpreadConstraints: []      # without a labelSelector, a constraint spreads the pods of each Deployment
 priorityClassName: ""
+podLabels: {}
 podAnnotations: {}
+podSecurityContext:                # set a field to null to remove it, for example where the cluster assigns user IDs
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  seccompProfile: {type: RuntimeDefault}
+securityContext:                   # of each container
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+extraVolumes: []
+extraVolumeMounts: []              # for each container but the gateway's HAProxy
+extraEnv: []                       # likewise
 
 progress: {pollSeconds: 10}        # seconds between polls of a running coordinator
 log: {level: info, format: json}
@@ -45,6 +65,7 @@ profiles:
       tolerations: []
       serviceAccountName: ""
       env: []
+      template: {}                 # pod template with anything else, such as a priority class, a runtime class, annotations or volumes
       egress: []                   # NetworkPolicy rules, for example to the bucket
     workers:
       image: {repository: fedcore-worker, tag: "", digest: "", pullPolicy: IfNotPresent}
@@ -54,6 +75,7 @@ profiles:
       tolerations: []
       serviceAccountName: ""
       env: []
+      template: {}
       egress: []                   # in addition to the coordinator and DNS
 
 jobs:
@@ -75,7 +97,8 @@ jobs:
   gangScheduler: ""                # scheduler with the Coscheduling plugin, which starts a job only if its quorum fits (docs/guides/gang-scheduling.md)
   networkPolicy: {enabled: true}   # create NetworkPolicies for the pods of each job
 
-# `helm test` tries each profile in this namespace, or in one that the profile lists. Empty: the first of `namespaces`, or else default.
+# `helm test` tries each profile in this namespace, or in one that the profile lists. Empty: the first of `namespaces`, or else default;
+# training if the release itself is in default.
 test: {namespace: ""}
 
 # One address for the sites of all jobs (docs/guides/gateway.md).
@@ -90,6 +113,14 @@ gateway:
     limits: {memory: 1Gi}
   service: {type: LoadBalancer, annotations: {}}
   clusterDomain: cluster.local     # DNS suffix of Services
+  # Each of these replaces the release's value for the gateway's pods, unless it is empty.
+  nodeSelector: {}
+  tolerations: []
+  affinity: {}
+  topologySpreadConstraints: []
+  priorityClassName: ""
+  podLabels: {}
+  podAnnotations: {}
 
 monitoring:
   # NetworkPolicy peers that may scrape the operator and the coordinators: set this to where Prometheus runs.

@@ -13,10 +13,13 @@ from fedcore_operator.api import names
 from fedcore_operator.api.profiles import Profile, RoleProfile
 from fedcore_operator.api.settings import OperatorSettings
 from fedcore_operator.clients.permissions import JOB_PERMISSIONS, OPERATOR_PERMISSIONS
+from fedcore_operator.resources.template_merge import RESERVED_PATHS
+from tests.docs.pages import pages
 
 pytestmark = pytest.mark.apiserver
 CHART = Path(__file__).parents[2] / "charts/fedcore"
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())
+GATEWAY = "--set=gateway.enabled=true,gateway.host=fl.example.org,gateway.tlsSecret=fl"
 RESTRICTED = {
     "allowPrivilegeEscalation": False,
     "readOnlyRootFilesystem": True,
@@ -254,19 +257,104 @@ def test_names_that_yaml_takes_for_something_else_are_names(helm):
     }
 
 
-def test_the_pod_is_placed_and_marked_as_the_values_say(render):
-    wanted = {
+def pods_of(objects):
+    """Return the pods of the operator, the gateway and ``helm test``."""
+    templates = [deployment["spec"]["template"] for deployment in objects.of("Deployment")]
+    assert len(templates) == 2
+    return [*templates, objects.one("Pod", "r-check")]
+
+
+def as_flags(values):
+    return [f"--set-json={name}={json.dumps(value)}" for name, value in values.items()]
+
+
+def test_every_pod_of_the_release_has_the_settings_of_the_values(render):
+    placement = {
         "nodeSelector": {"disk": "ssd"},
         "tolerations": [{"operator": "Exists"}],
         "affinity": {"podAffinity": {}},
+        "priorityClassName": "high",
+        "imagePullSecrets": [{"name": "registry"}],
     }
-    settings = [
-        f"--set-json={name}={json.dumps(value)}"
-        for name, value in {**wanted, "podAnnotations": {"a": "b"}}.items()
-    ]
-    template = render(*settings).one("Deployment", "r")["spec"]["template"]
-    assert {name: template["spec"][name] for name in wanted} == wanted
-    assert template["metadata"]["annotations"] == {"a": "b"}
+    variable = {"name": "HTTPS_PROXY", "value": "http://proxy"}
+    volume = {"name": "trust", "configMap": {"name": "trust"}}
+    mount = {"name": "trust", "mountPath": "/trust"}
+    others = {
+        "topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "zone"}],
+        "commonLabels": {"owner": "ml"},
+        "podLabels": {"team": "a", "app.kubernetes.io/component": "taken"},
+        "podAnnotations": {"a": "b"},
+        "podSecurityContext": {"runAsUser": None, "fsGroup": 1000660000},
+        "securityContext": {"runAsGroup": 7},
+        "extraEnv": [variable],
+        "extraVolumes": [volume],
+        "extraVolumeMounts": [mount],
+    }
+    objects = render(GATEWAY, *as_flags(placement | others))
+    assert {manifest["metadata"]["labels"]["owner"] for manifest in objects} == {"ml"}
+    for pod in pods_of(objects):
+        spec = pod["spec"]
+        labels = pod["metadata"]["labels"]
+        assert placement.items() <= spec.items()
+        assert (labels["team"], pod["metadata"]["annotations"]["a"]) == ("a", "b")
+        assert labels["app.kubernetes.io/component"] in {"operator", "gateway"}
+        (spread,) = spec["topologySpreadConstraints"]
+        assert len(spread["labelSelector"]["matchLabels"]) == 3
+        assert spread["labelSelector"]["matchLabels"].items() <= labels.items()
+        assert "runAsUser" not in spec["securityContext"]
+        assert spec["securityContext"]["fsGroup"] == 1000660000
+        assert volume in spec["volumes"]
+        for container in spec["containers"]:
+            assert container["securityContext"] == RESTRICTED | {"runAsGroup": 7}
+            gets_extras = container["name"] != "haproxy"
+            assert (variable in container["env"]) == gets_extras
+            assert (mount in container["volumeMounts"]) == gets_extras
+
+
+def test_the_gateway_may_be_placed_elsewhere(render):
+    objects = render(GATEWAY, "--set=nodeSelector.pool=system,gateway.nodeSelector.edge=a")
+    selectors = [pod["spec"]["nodeSelector"] for pod in pods_of(objects)]
+    assert selectors == [{"pool": "system"}, {"edge": "a"}, {"pool": "system"}]
+
+
+def test_an_upgrade_keeps_the_old_operator_until_the_new_one_is_ready(render):
+    strategy = render().one("Deployment", "r")["spec"]["strategy"]
+    assert strategy == {"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}
+
+
+def test_the_template_in_the_guide_reaches_the_operator(render):
+    (page,) = [page for page in pages() if page.path == "docs/guides/profiles.md"]
+    (block,) = [block for block in page.blocks if "runtimeClassName" in block.text]
+    template = yaml.safe_load(block.text)["profiles"]["default"]["workers"]["template"]
+    objects = render(*as_flags({"profiles.default.workers.template": template}))
+    assert settings_of(objects).profiles["default"].workers.template == template
+
+
+def test_a_profile_may_not_mount_where_the_operator_does(helm):
+    mounts = [{"name": "a", "mountPath": f"{path}/a"} for path in RESERVED_PATHS]
+    containers = [{"name": "worker", "volumeMounts": mounts}]
+    flags = as_flags({"profiles.default.workers.template.spec.containers": containers})
+    done = helm("template", "r", str(CHART), *flags, check=False)
+    assert [path for path in RESERVED_PATHS if f"{path}/a" not in done.stderr] == []
+
+
+@pytest.mark.parametrize(
+    ("release", "values", "jobs"),
+    [
+        ("default", [], "training"),
+        ("fedcore-system", [], "default"),
+        ("a", ["--set=namespaces={a,b}"], "b"),
+        ("default", ["--set=test.namespace=team"], "team"),
+    ],
+)
+def test_the_first_job_is_never_in_the_operators_namespace(apiserver, release, values, jobs):
+    output = apiserver.helm(
+        "install", "r", CHART, f"--namespace={release}", "--dry-run=client", *values
+    )
+    manifests, _, notes = output.partition("NOTES:")
+    assert f"kubectl apply --namespace {jobs} -f examples/minimal.yaml" in notes
+    assert (f"kubectl create namespace {jobs}" in notes) == (jobs in {"training", "team"})
+    assert re.search(rf"FEDCORE_TEST_NAMESPACE\s+value: {jobs}\n", manifests)
 
 
 def test_with_some_namespaces_the_release_can_do_without_cluster_wide_objects(render):
@@ -291,7 +379,7 @@ def test_an_older_kubernetes_is_refused(helm):
     [
         pytest.param(
             [],
-            ["helm test r --namespace own", "kubectl get fj --watch", "--take-ownership"],
+            ["helm test r --namespace own", "--for=condition=Complete", "--take-ownership"],
             id="defaults",
         ),
         pytest.param(
@@ -423,6 +511,24 @@ def test_versions_are_one(render):
             "--set=profiles.default.workers.nodeSelectors.a=b",
             "nodeSelectors",
             id="a typo in a profile",
+        ),
+        pytest.param(
+            "--set=profiles.default.workers.template.spec.serviceAccountName=a",
+            "set serviceAccountName in profiles.default.workers instead",
+            id="a setting in a profile's template",
+        ),
+        pytest.param(
+            "--set=profiles.default.coordinator.template.spec.volumes[0].name=fedcore-key",
+            "remove fedcore-key, which the operator reserves",
+            id="a volume of the operator",
+        ),
+        pytest.param(
+            "--set=profiles.default.workers.template.spec.containers[0].name=workers",
+            "FedCore's own is called worker",
+            id="a typo in a container's name",
+        ),
+        pytest.param(
+            "--set=namespaces={default}", "release's own namespace", id="no namespace for jobs"
         ),
         pytest.param("--set=monitoring.interval=often", "interval", id="no interval"),
         pytest.param("--set=monitoring.runbookBaseUrl=docs", "runbookBaseUrl", id="no address"),

@@ -224,12 +224,25 @@ def test_jobs_outlive_the_release_that_started_them(cluster, old_chart):
     pods, operator = uids(job), operator_uids(cluster, SYSTEM)
     assert len(pods) == 4
 
+    # An upgrade to an image that does not exist: the old operator stays, and reports progress.
+    cluster.helm(
+        "upgrade",
+        "fedcore",
+        old_chart,
+        f"--namespace={SYSTEM}",
+        "--reuse-values",
+        "--set=image.tag=missing,image.pullPolicy=Never",
+    )
+    wait_until("a second operator pod", lambda: operator_uids(cluster, SYSTEM) > operator)
+    job.wait_round(job.status().progress.round + 2)
+    assert operator_uids(cluster, SYSTEM) > operator
+
     # An upgrade: the CRD has its new field, the operator is another one, the pods of the job are
     # the same.
     with timed("helm upgrade with a changed CRD, until the new operator is ready"):
         cluster.helm("upgrade", *release, *values())
     assert accepts_new_field(cluster)
-    assert not operator & operator_uids(cluster, SYSTEM)
+    wait_until("the old operator's end", lambda: not operator & operator_uids(cluster, SYSTEM))
     reached = job.status().progress.round
     job.wait_round(reached + 2)
     assert uids(job) == pods

@@ -9,10 +9,11 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
 {{- define "fedcore.labels" -}}
-{{ include "fedcore.selector" . }}
-app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
-app.kubernetes.io/managed-by: {{ .Release.Service }}
-helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+{{- $labels := include "fedcore.selector" . | fromYaml -}}
+{{- $_ := set $labels "app.kubernetes.io/version" .Chart.AppVersion -}}
+{{- $_ := set $labels "app.kubernetes.io/managed-by" .Release.Service -}}
+{{- $_ := set $labels "helm.sh/chart" (printf "%s-%s" .Chart.Name .Chart.Version) -}}
+{{- merge $labels (.Values.commonLabels | default dict) | toYaml -}}
 {{- end }}
 
 {{- define "fedcore.gatewaySelector" -}}
@@ -40,6 +41,32 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- if $image.digest }}{{ $image.repository }}@{{ $image.digest }}{{ else }}{{ $image.repository }}:{{ $image.tag | default (index . 1) }}{{ end -}}
 {{- end }}
 
+{{- /*
+Fails if a profile's pod template has a field for which there is a value, or one that belongs to the operator.
+Argument: a list of the path of the role's values, the name of its container, and the template.
+*/ -}}
+{{- define "fedcore.checkTemplate" -}}
+{{- $path := index . 0 -}}
+{{- $role := index . 1 -}}
+{{- $template := index . 2 -}}
+{{- $spec := $template.spec | default dict -}}
+{{- $misplaced := keys (pick $spec "nodeSelector" "affinity" "tolerations" "serviceAccountName" "serviceAccount") -}}
+{{- $reserved := keys (pick $spec "restartPolicy" "hostname" "subdomain" "schedulerName") -}}
+{{- $names := concat (keys (dig "metadata" "labels" dict $template)) (keys (dig "metadata" "annotations" dict $template)) -}}
+{{- range $spec.volumes }}{{ $names = append $names .name }}{{ end -}}
+{{- range $names }}{{ if regexMatch "^fedcore(-|[.]dev/)" . }}{{ $reserved = append $reserved . }}{{ end }}{{ end -}}
+{{- range $spec.containers -}}
+{{- if eq .name $role -}}
+{{- $misplaced = concat $misplaced (keys (pick . "image" "resources" "env")) -}}
+{{- range .volumeMounts }}{{ if regexMatch "^/(etc|var/lib|run|srv)/fedcore(/|$)" (clean .mountPath) }}{{ $reserved = append $reserved .mountPath }}{{ end }}{{ end -}}
+{{- else if not .image -}}
+{{- fail (printf "%s.template: the container %s has no image; FedCore's own is called %s" $path .name $role) -}}
+{{- end -}}
+{{- end -}}
+{{- with $misplaced }}{{ fail (printf "%s.template: set %s in %s instead" $path (join ", " (sortAlpha .)) $path) }}{{ end -}}
+{{- with $reserved }}{{ fail (printf "%s.template: remove %s, which the operator reserves" $path (join ", " (sortAlpha .))) }}{{ end -}}
+{{- end }}
+
 {{- /* The profiles as JSON, with each image as a reference and a pull policy. */ -}}
 {{- define "fedcore.profiles" -}}
 {{- $profiles := deepCopy .Values.profiles -}}
@@ -49,7 +76,8 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- else if and (ne $name "default") (not $profile.namespaces) -}}
 {{- fail (printf "profiles.%s.namespaces: list the namespaces that may use this profile, or [\"*\"] for all" $name) -}}
 {{- end -}}
-{{- range $role := compact (list $profile.coordinator $profile.workers) -}}
+{{- range $part, $role := pick $profile "coordinator" "workers" -}}
+{{- include "fedcore.checkTemplate" (list (printf "profiles.%s.%s" $name $part) (trimSuffix "s" $part) ($role.template | default dict)) -}}
 {{- with $role.image -}}
 {{- with .pullPolicy }}{{ $_ := set $role "imagePullPolicy" . }}{{ end -}}
 {{- $_ := set $role "image" (include "fedcore.image" (list . $.Chart.AppVersion)) -}}
@@ -85,31 +113,71 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- merge (include "fedcore.labels" . | fromYaml) (.Values.monitoring.labels | default dict) | toYaml -}}
 {{- end }}
 
+{{- /* The namespace in which the notes and `helm test` run a first job. It is never the release's own, where jobs are refused. */ -}}
+{{- define "fedcore.jobNamespace" -}}
+{{- $served := without (.Values.namespaces | default list) .Release.Namespace -}}
+{{- if and .Values.namespaces (not $served) -}}
+{{- fail (printf "namespaces: jobs cannot run in the release's own namespace (%s); list another one" .Release.Namespace) -}}
+{{- end -}}
+{{- $chosen := .Values.test.namespace -}}
+{{- if and $chosen (or (eq $chosen .Release.Namespace) (and $served (not (has $chosen $served)))) -}}
+{{- fail (printf "test.namespace: this release runs no jobs in %s; choose a namespace that it serves, other than its own" $chosen) -}}
+{{- end -}}
+{{- $fallback := ternary "training" "default" (eq .Release.Namespace "default") -}}
+{{- coalesce $chosen (first $served) $fallback -}}
+{{- end }}
+
+{{- /*
+The metadata and spec of a pod: what its component needs, and what the values add to every pod of the release. Argument: a dict with
+  root       the chart's context
+  template   the name of the template with the component's metadata and spec
+  overrides  optional values that replace the release's, unless they are empty
+*/ -}}
 {{- define "fedcore.pod" -}}
-serviceAccountName: {{ .account | default (include "fedcore.serviceAccount" .) | quote }}
-enableServiceLinks: false
-{{- with .Values.imagePullSecrets }}
-imagePullSecrets: {{ toJson . }}
-{{- end }}
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  seccompProfile: {type: RuntimeDefault}
+{{- $values := .root.Values -}}
+{{- $overrides := .overrides | default dict -}}
+{{- $pod := include .template .root | fromYaml -}}
+{{- with $pod.Error }}{{ fail . }}{{ end -}}
+{{- $spec := $pod.spec -}}
+
+{{- /* The component's labels and annotations win, because selectors and network policies depend on them. */ -}}
+{{- range $field, $name := dict "labels" "podLabels" "annotations" "podAnnotations" -}}
+{{- with merge dict (get $pod.metadata $field | default dict) (get $overrides $name | default (get $values $name) | default dict) -}}
+{{- $_ := set $pod.metadata $field . -}}
+{{- end -}}
+{{- end -}}
+
+{{- range $name := list "nodeSelector" "tolerations" "affinity" "topologySpreadConstraints" "priorityClassName" "imagePullSecrets" -}}
+{{- with get $overrides $name | default (get $values $name) -}}
+{{- $_ := set $spec $name (deepCopy .) -}}
+{{- end -}}
+{{- end -}}
+
+{{- /* A constraint without a selector would match no pod, so it gets that of the component. */ -}}
+{{- $selector := pick $pod.metadata.labels "app.kubernetes.io/name" "app.kubernetes.io/component" "app.kubernetes.io/instance" -}}
+{{- range $constraint := $spec.topologySpreadConstraints -}}
+{{- $_ := set $constraint "labelSelector" ($constraint.labelSelector | default (dict "matchLabels" $selector)) -}}
+{{- end -}}
+
+{{- $_ := set $spec "enableServiceLinks" false -}}
+{{- $_ := set $spec "securityContext" ($values.podSecurityContext | default dict) -}}
+{{- $_ := set $spec "volumes" (concat $spec.volumes ($values.extraVolumes | default list)) -}}
+{{- range $container := $spec.containers -}}
+{{- $_ := set $container "securityContext" ($values.securityContext | default dict) -}}
+{{- /* HAProxy talks to the internet, so it gets nothing that may hold a credential. */ -}}
+{{- if ne $container.name "haproxy" -}}
+{{- $_ := set $container "env" (concat $container.env ($values.extraEnv | default list)) -}}
+{{- $_ := set $container "volumeMounts" (concat $container.volumeMounts ($values.extraVolumeMounts | default list)) -}}
+{{- end -}}
+{{- end -}}
+{{- toYaml $pod -}}
 {{- end }}
 
-{{- define "fedcore.restricted" -}}
-securityContext:
-  allowPrivilegeEscalation: false
-  readOnlyRootFilesystem: true
-  capabilities: {drop: [ALL]}
-{{- end }}
-
+{{- /* The image, resources and settings that the operator and the pod of `helm test` share. */ -}}
 {{- define "fedcore.container" -}}
 image: {{ include "fedcore.image" (list .Values.image .Chart.AppVersion) | quote }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
-{{ include "fedcore.restricted" . }}
+resources: {{ toJson .Values.resources }}
 env:
   - {name: HOME, value: /tmp}
   - {name: FEDCORE_OPERATOR_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
@@ -146,7 +214,7 @@ env:
   - {name: FEDCORE_GANG_SCHEDULER, value: {{ .Values.jobs.gangScheduler | quote }}}
   - {name: FEDCORE_METRICS_MONITORED, value: {{ include "fedcore.renders" (list . .Values.monitoring.monitors "PodMonitor") | default "false" | quote }}}
   - {name: FEDCORE_MONITORING_FROM, value: {{ .Values.monitoring.from | default list | toJson | quote }}}
-  - {name: FEDCORE_TEST_NAMESPACE, value: {{ .Values.test.namespace | quote }}}
+  - {name: FEDCORE_TEST_NAMESPACE, value: {{ include "fedcore.jobNamespace" . | quote }}}
   - {name: FEDCORE_PROGRESS_POLL_SECONDS, value: {{ .Values.progress.pollSeconds | quote }}}
   - {name: FEDCORE_LOG_LEVEL, value: {{ .Values.log.level }}}
   - {name: FEDCORE_LOG_FORMAT, value: {{ .Values.log.format }}}

@@ -35,75 +35,7 @@ spec:
   replicas: {{ .Values.gateway.replicas }}
   selector:
     matchLabels: {{- include "fedcore.gatewaySelector" . | nindent 6 }}
-  template:
-    metadata:
-      labels: {{- include "fedcore.gatewayLabels" . | nindent 8 }}
-      annotations: {fedcore.dev/configuration: {{ .Files.Get "files/haproxy.cfg" | sha256sum }}}
-    spec:
-      {{- include "fedcore.pod" (merge (dict "account" $name) .) | nindent 6 }}
-      automountServiceAccountToken: false            # only the hub gets it: HAProxy talks to the internet
-      terminationGracePeriodSeconds: 90              # for uploads that have begun
-      containers:
-        - name: haproxy
-          image: {{ include "fedcore.image" (list .Values.gateway.image .Chart.AppVersion) | quote }}
-          imagePullPolicy: {{ .Values.gateway.image.pullPolicy }}
-          {{- include "fedcore.restricted" . | nindent 10 }}
-          # HAProxy does not fall back to IPv4 by itself if the kernel has no IPv6.
-          command: [sh, -c, 'test -e /proc/net/if_inet6 && ANY_ADDRESS=:: || ANY_ADDRESS=0.0.0.0; export ANY_ADDRESS; exec haproxy "$@"', sh]
-          args: [-W, -db, -f, /etc/gateway/haproxy.cfg, -S, /run/gateway/master.sock]
-          env:
-            - {name: CLUSTER_DOMAIN, value: {{ .Values.gateway.clusterDomain | quote }}}
-          ports:
-            - {name: https, containerPort: 8443, protocol: TCP}
-            - {name: health, containerPort: 8404, protocol: TCP}
-          readinessProbe: {httpGet: {path: /, port: health}, periodSeconds: 5, timeoutSeconds: 5}
-          livenessProbe: {httpGet: {path: /, port: health}, periodSeconds: 20, timeoutSeconds: 5, failureThreshold: 3}
-          resources: {{- toYaml .Values.gateway.resources | nindent 12 }}
-          volumeMounts:
-            - {name: configuration, mountPath: /etc/gateway/haproxy.cfg, subPath: haproxy.cfg, readOnly: true}
-            - {name: tls, mountPath: /etc/gateway/tls, readOnly: true}
-            - {name: ca, mountPath: /etc/gateway/ca, readOnly: true}
-            - {name: run, mountPath: /run/gateway}
-        - name: hub
-          image: {{ include "fedcore.image" (list .Values.image .Chart.AppVersion) | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          {{- include "fedcore.restricted" . | nindent 10 }}
-          command: [python, -m, fedcore_operator, hub]
-          env:
-            - {name: HOME, value: /tmp}
-            - {name: FEDCORE_NAMESPACES, value: {{ join "," .Values.namespaces | quote }}}
-            - {name: FEDCORE_PROXY_SOCKET, value: /run/gateway/master.sock}
-            - {name: FEDCORE_PROXY_FILES, value: "/etc/gateway/tls/tls.crt,/etc/gateway/ca/ca.crt"}
-            - {name: FEDCORE_LOG_LEVEL, value: {{ .Values.log.level }}}
-            - {name: FEDCORE_LOG_FORMAT, value: {{ .Values.log.format }}}
-          resources: {{- toYaml .Values.resources | nindent 12 }}
-          volumeMounts:
-            - {name: hub, mountPath: /etc/fedcore/hub, readOnly: true}
-            - {name: tls, mountPath: /etc/gateway/tls, readOnly: true}
-            - {name: ca, mountPath: /etc/gateway/ca, readOnly: true}
-            - {name: run, mountPath: /run/gateway}
-            - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
-      volumes:
-        - name: configuration
-          configMap: {name: {{ $name }}}
-        - name: tls
-          secret:
-            secretName: {{ required "gateway.tlsSecret: name the Secret with the certificate for gateway.host" .Values.gateway.tlsSecret | quote }}
-            defaultMode: 0440
-            items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.crt.key}]
-        - name: ca                                     # only the authority's certificate, never its key
-          secret: {secretName: {{ include "fedcore.caSecret" . | quote }}, defaultMode: 0440, items: [{key: ca.crt, path: ca.crt}]}
-        - name: hub
-          secret: {secretName: {{ $name }}, defaultMode: 0440, items: [{key: key, path: key}]}
-        - name: run
-          emptyDir: {medium: Memory, sizeLimit: 1Mi}
-        - name: token
-          projected:
-            defaultMode: 0440
-            sources:
-              - serviceAccountToken: {path: token, expirationSeconds: 3607}
-              - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
-              - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+  template: {{- include "fedcore.pod" (dict "root" . "template" "fedcore.gatewayPod" "overrides" .Values.gateway) | nindent 4 }}
 ---
 # Ingress: sites, from anywhere. Egress: the API server, DNS and the coordinators.
 apiVersion: networking.k8s.io/v1
@@ -162,4 +94,74 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $cluster }}Role, name: {
 subjects: {{ toJson $subjects }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{- define "fedcore.gatewayPod" }}
+{{- $name := printf "%s-gateway" (include "fedcore.name" .) }}
+metadata:
+  labels: {{- include "fedcore.gatewayLabels" . | nindent 4 }}
+  annotations: {fedcore.dev/configuration: {{ .Files.Get "files/haproxy.cfg" | sha256sum | quote }}}
+spec:
+  serviceAccountName: {{ $name }}
+  automountServiceAccountToken: false            # only the hub gets it: HAProxy talks to the internet
+  terminationGracePeriodSeconds: 90              # for uploads that have begun
+  containers:
+    - name: haproxy
+      image: {{ include "fedcore.image" (list .Values.gateway.image .Chart.AppVersion) | quote }}
+      imagePullPolicy: {{ .Values.gateway.image.pullPolicy }}
+      # HAProxy does not fall back to IPv4 by itself if the kernel has no IPv6.
+      command: [sh, -c, 'test -e /proc/net/if_inet6 && ANY_ADDRESS=:: || ANY_ADDRESS=0.0.0.0; export ANY_ADDRESS; exec haproxy "$@"', sh]
+      args: [-W, -db, -f, /etc/gateway/haproxy.cfg, -S, /run/gateway/master.sock]
+      env:
+        - {name: CLUSTER_DOMAIN, value: {{ .Values.gateway.clusterDomain | quote }}}
+      ports:
+        - {name: https, containerPort: 8443, protocol: TCP}
+        - {name: health, containerPort: 8404, protocol: TCP}
+      readinessProbe: {httpGet: {path: /, port: health}, periodSeconds: 5, timeoutSeconds: 5}
+      livenessProbe: {httpGet: {path: /, port: health}, periodSeconds: 20, timeoutSeconds: 5, failureThreshold: 3}
+      resources: {{ toJson .Values.gateway.resources }}
+      volumeMounts:
+        - {name: configuration, mountPath: /etc/gateway/haproxy.cfg, subPath: haproxy.cfg, readOnly: true}
+        - {name: tls, mountPath: /etc/gateway/tls, readOnly: true}
+        - {name: ca, mountPath: /etc/gateway/ca, readOnly: true}
+        - {name: run, mountPath: /run/gateway}
+    - name: hub
+      image: {{ include "fedcore.image" (list .Values.image .Chart.AppVersion) | quote }}
+      imagePullPolicy: {{ .Values.image.pullPolicy }}
+      command: [python, -m, fedcore_operator, hub]
+      env:
+        - {name: HOME, value: /tmp}
+        - {name: FEDCORE_NAMESPACES, value: {{ join "," .Values.namespaces | quote }}}
+        - {name: FEDCORE_PROXY_SOCKET, value: /run/gateway/master.sock}
+        - {name: FEDCORE_PROXY_FILES, value: "/etc/gateway/tls/tls.crt,/etc/gateway/ca/ca.crt"}
+        - {name: FEDCORE_LOG_LEVEL, value: {{ .Values.log.level }}}
+        - {name: FEDCORE_LOG_FORMAT, value: {{ .Values.log.format }}}
+      resources: {{ toJson .Values.resources }}
+      volumeMounts:
+        - {name: hub, mountPath: /etc/fedcore/hub, readOnly: true}
+        - {name: tls, mountPath: /etc/gateway/tls, readOnly: true}
+        - {name: ca, mountPath: /etc/gateway/ca, readOnly: true}
+        - {name: run, mountPath: /run/gateway}
+        - {name: token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+  volumes:
+    - name: configuration
+      configMap: {name: {{ $name }}}
+    - name: tls
+      secret:
+        secretName: {{ required "gateway.tlsSecret: name the Secret with the certificate for gateway.host" .Values.gateway.tlsSecret | quote }}
+        defaultMode: 0440
+        items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.crt.key}]
+    - name: ca                                     # only the authority's certificate, never its key
+      secret: {secretName: {{ include "fedcore.caSecret" . | quote }}, defaultMode: 0440, items: [{key: ca.crt, path: ca.crt}]}
+    - name: hub
+      secret: {secretName: {{ $name }}, defaultMode: 0440, items: [{key: key, path: key}]}
+    - name: run
+      emptyDir: {medium: Memory, sizeLimit: 1Mi}
+    - name: token
+      projected:
+        defaultMode: 0440
+        sources:
+          - serviceAccountToken: {path: token, expirationSeconds: 3607}
+          - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+          - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
 {{- end }}

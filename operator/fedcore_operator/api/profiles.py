@@ -51,6 +51,8 @@ class RoleProfile(_Values):
     """ServiceAccount in the job's namespace. Empty: ``default``."""
     env: tuple[dict[str, Any], ...] = ()
     """Variables of the container. Those of the coordinator are hidden from its strategy."""
+    template: dict[str, Any] = Field(default_factory=dict)
+    """Pod template with anything else, such as a priority class or volumes. The chart checks it."""
     egress: tuple[dict[str, Any], ...] = ()
     """Egress rules that are added to the job's network policy."""
 
@@ -86,8 +88,9 @@ class Profile(_Values):
         return matches_any(namespace, self.namespaces)
 
     def bucket_prefix(self, namespace: str) -> str:
-        """Return the URL below which a namespace may keep runs, with a slash at its end; empty
-        without a bucket.
+        """Return the URL below which a namespace may keep runs; empty without a bucket.
+
+        It ends with a slash.
         """
         return f"{self.bucket.rstrip('/')}/{namespace}/" if self.bucket else ""
 
@@ -104,15 +107,13 @@ def inherit(profiles: Mapping[str, Any]) -> dict[str, Any]:
         raise ValueError(
             f"the profile {DEFAULT} is for all namespaces, because the others inherit from it"
         )
-    groups = ("checkpointVolume", "coordinator", "workers")
-    return {
-        name: {
-            **default,
-            **own,
-            **{group: {**default.get(group, {}), **own.get(group, {})} for group in groups},
-        }
-        for name, own in profiles.items()
-    }
+    complete = {}
+    for name, profile in profiles.items():
+        complete[name] = default | profile
+        # These are groups of settings, each of which is inherited separately.
+        for group in ("checkpointVolume", "coordinator", "workers"):
+            complete[name][group] = default.get(group, {}) | profile.get(group, {})
+    return complete
 
 
 def profile_name(job: Job) -> str:
@@ -121,58 +122,42 @@ def profile_name(job: Job) -> str:
 
 
 def find_profile(job: Job, profiles: Mapping[str, Profile]) -> Profile | None:
-    """Return a job's profile; None if it does not exist, or if the job's namespace may not
-    use it.
-    """
+    """Return a job's profile; None if it does not exist or is not for the job's namespace."""
     profile = profiles.get(profile_name(job))
-    return profile if profile is not None and profile.allows(job.namespace) else None
+    return profile if profile and profile.allows(job.namespace) else None
 
 
 def profile_of(job: Job, profiles: Mapping[str, Profile]) -> Profile:
-    """Return the profile of a job that `fedcore_operator.controller.job_policy.forbidden_fields`
-    allows.
-    """
+    """Return the profile of a job that `fedcore_operator.controller.job_policy` allows."""
     profile = find_profile(job, profiles)
     assert profile is not None
     return profile
 
 
 def with_bucket(job: Job, profiles: Mapping[str, Profile]) -> Job:
-    """Return the job with a location in its profile's bucket, unless it chooses its own storage.
-
-    A job that has started keeps its own.
-    """
-    checkpoint, profile = job.spec.coordinator.checkpoint, find_profile(job, profiles)
-    if (
-        not checkpoint.needs_claim
-        or checkpoint.volume_claim_template is not None
-        or checkpoint.when_deleted is not None
-    ):
+    """Return the job with a location in its profile's bucket, unless it chooses its own storage."""
+    checkpoint = job.spec.coordinator.checkpoint
+    asks_for_claim = checkpoint.volume_claim_template is not None or checkpoint.when_deleted
+    if asks_for_claim or not checkpoint.needs_claim:
         return job
+
+    profile = find_profile(job, profiles)
+    url = None
     if job.status.checkpoint_claim is not None:
+        # A job that has started keeps its storage, even if the profile changes.
         url = job.status.checkpoint_url
-    else:
-        url = (
-            profile.bucket_prefix(job.namespace) + run_name(job)
-            if profile is not None and profile.bucket
-            else None
-        )
-    coordinator = job.spec.coordinator.model_copy(
-        update={"checkpoint": checkpoint.model_copy(update={"url": url})}
-    )
-    return replace(
-        job,
-        spec=job.spec.model_copy(update={"coordinator": coordinator}),
-        in_profile_bucket=url is not None,
-    )
+    elif profile and profile.bucket:
+        url = profile.bucket_prefix(job.namespace) + run_name(job)
+
+    checkpoint = checkpoint.model_copy(update={"url": url})
+    coordinator = job.spec.coordinator.model_copy(update={"checkpoint": checkpoint})
+    spec = job.spec.model_copy(update={"coordinator": coordinator})
+    return replace(job, spec=spec, in_profile_bucket=url is not None)
 
 
 def matches_any(name: str, patterns: Iterable[str]) -> bool:
-    """Return whether a name matches one of the patterns, in which ``*`` matches any characters,
-    including the ``{index}`` of a claim.
-    """
-    expressions = (".*".join(map(re.escape, pattern.split("*"))) for pattern in patterns)
-    return any(
-        re.fullmatch(expression, name.replace("{index}", "\0"), re.DOTALL)
-        for expression in expressions
-    )
+    """Return whether a name matches one of the patterns, in which ``*`` matches any characters."""
+    # Only a wildcard covers the `{index}` of a claim, so replace it by what no pattern contains.
+    name = name.replace("{index}", "\0")
+    expressions = (re.escape(pattern).replace(r"\*", ".*") for pattern in patterns)
+    return any(re.fullmatch(expression, name, re.DOTALL) for expression in expressions)

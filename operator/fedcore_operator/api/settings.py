@@ -1,6 +1,4 @@
-"""Settings of the operator, read at startup from the ``FEDCORE_*`` variables that the
-chart sets.
-"""
+"""Settings of the operator, read at startup from the ``FEDCORE_*`` variables of the chart."""
 
 from __future__ import annotations
 
@@ -19,11 +17,9 @@ PolicyEntries = Annotated[list[dict[str, Any]], Json]
 
 
 def _split(value: Any) -> Any:
-    return (
-        tuple(part.strip() for part in value.split(",") if part.strip())
-        if isinstance(value, str)
-        else value
-    )
+    if not isinstance(value, str):
+        return value
+    return tuple(part.strip() for part in value.split(",") if part.strip())
 
 
 NameList = Annotated[tuple[str, ...], BeforeValidator(_split)]

@@ -16,6 +16,7 @@ from fedcore_operator.api.job import QUEUE_LABEL
 from fedcore_operator.api.names import Role
 from fedcore_operator.api.profiles import find_profile, matches_any, profile_name
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume
+from fedcore_operator.resources.template_merge import containers_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -44,19 +45,17 @@ _VALUE_CHARS = 80
 
 
 def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
-    """Return the forbidden settings in a job, one sentence each with the field, its value and the
-    rule.
+    """Return the forbidden settings in a job; empty if it is allowed.
 
-    Empty if the job is allowed.
+    Each is a sentence with the field, its value and the rule.
 
     `fedcore_operator.resources.template_merge.template_problems` must have found nothing.
     """
     if job.namespace == settings.operator_namespace:
-        rule = (
-            "pods there could mount the key of the operator's certificate authority; choose "
-            "another namespace"
-        )
-        return [f"metadata.namespace: {job.namespace} is the operator's own, and {rule}"]
+        return [
+            f"metadata.namespace: {job.namespace} is the operator's own, and pods there could "
+            "mount the key of the operator's certificate authority; choose another namespace"
+        ]
     if job.queue is not None:
         return [
             f"metadata.labels: FedCore does not support Kueue; remove {QUEUE_LABEL} to run the "
@@ -64,37 +63,35 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
         ]
     profile = find_profile(job, settings.profiles)
     if profile is None:
-        usable = ", ".join(
-            sorted(name for name, other in settings.profiles.items() if other.allows(job.namespace))
-        )
+        usable = [name for name, other in settings.profiles.items() if other.allows(job.namespace)]
         return [
             f"spec.profile: the namespace {job.namespace} has no profile {profile_name(job)}; it "
-            f"may use {usable}"
+            f"may use {', '.join(sorted(usable))}"
         ]
     if problem := _lost_bucket(job, profile):
         return [problem]
-    policy, is_open = _Policy(settings), settings.templates == "any"
-    return [
-        *_bucket_problems(job, profile),
-        *_project_problems(job, settings),
-        *([] if is_open else policy.problems(job)),
-        *([] if is_open or settings.projects == "always" else policy.code_problems(job)),
-        *policy.credential_problems(job, profile),
-    ]
+
+    policy = _Policy(settings)
+    problems = [*_bucket_problems(job, profile), *_project_problems(job, settings)]
+    if settings.templates != "any":
+        problems += policy.problems(job)
+        # If users may ship code anyway, other ways to run it need not be closed.
+        if settings.projects != "always":
+            problems += policy.code_problems(job)
+    problems += policy.credential_problems(job, profile)
+    return problems
 
 
 def _project_problems(job: Job, settings: OperatorSettings) -> Iterator[str]:
-    if (
-        job.spec.project is None
-        or settings.projects == "always"
-        or (settings.projects, settings.templates) == ("auto", "any")
-    ):
+    """Yield why a job may not ship its code."""
+    if job.spec.project is None or settings.projects == "always":
         return
-    rule = (
-        "jobs.projects.allow=never"
-        if settings.projects == "never"
-        else f"jobs.templates={settings.templates}"
-    )
+    if settings.projects == "never":
+        rule = "jobs.projects.allow=never"
+    elif settings.templates != "any":
+        rule = f"jobs.templates={settings.templates}"
+    else:
+        return  # a template could run any code anyway
     yield (
         f"spec.project: shipped code is forbidden by {rule}; build an image, or ask the "
         "administrator to set jobs.projects.allow=always"
@@ -102,20 +99,17 @@ def _project_problems(job: Job, settings: OperatorSettings) -> Iterator[str]:
 
 
 def _lost_bucket(job: Job, profile: Profile) -> str:
-    """Return what is wrong if a run is in the bucket of a profile, and the job's profile no longer
-    has that bucket; empty otherwise.
-    """
-    name, url, prefix = (
-        profile_name(job),
-        job.spec.coordinator.checkpoint.url,
-        profile.bucket_prefix(job.namespace),
-    )
-    if url is None or not job.in_profile_bucket or (prefix and url.startswith(prefix)):
+    """Return what is wrong if the profile no longer has the bucket of the job's run, if so."""
+    url = job.spec.coordinator.checkpoint.url
+    if url is None or not job.in_profile_bucket:
         return ""
-    found = f"keeps runs below {prefix}" if prefix else "has no bucket"
+    prefix = profile.bucket_prefix(job.namespace)
+    if prefix and url.startswith(prefix):
+        return ""
+    storage = f"keeps runs below {prefix}" if prefix else "has no bucket"
     return (
-        f"spec.profile: the run is kept in {url}, but the profile {name} {found}; the job needs a "
-        "profile with the bucket of its run"
+        f"spec.profile: the run is kept in {url}, but the profile {profile_name(job)} {storage}; "
+        "the job needs a profile with the bucket of its run"
     )
 
 
@@ -145,65 +139,69 @@ def _mount_problems(data: Sequence[DataEntry]) -> Iterator[str]:
 
 
 def _bucket_problems(job: Job, profile: Profile) -> Iterator[str]:
-    """Yield the ways in which a job could use the coordinator's credentials outside the folder of
-    its namespace.
+    """Yield the ways in which a job could misuse the credentials of its coordinator.
 
-    The same credentials may serve several namespaces. So the job must neither name another location
-    nor run code in the coordinator.
+    The same credentials may serve several namespaces. So the job must neither name a location
+    outside the folder of its namespace, nor run code in the coordinator.
     """
-    if not (profile.bucket or _credentials(profile.coordinator)):
+    if not _gives_credentials(profile):
         return
-    name, coordinator, prefix = (
-        profile_name(job),
-        job.spec.coordinator,
-        profile.bucket_prefix(job.namespace),
-    )
-    url = coordinator.checkpoint.url
+    name = profile_name(job)
+    prefix = profile.bucket_prefix(job.namespace)
+    url = job.spec.coordinator.checkpoint.url
     if url is not None and not (prefix and url.startswith(prefix)):
         rule = f"allows only locations below {prefix}" if prefix else "has no bucket"
         yield f"spec.coordinator.checkpoint.url: {url} is forbidden; the profile {name} {rule}"
+
+    forbidden = f"is forbidden; the profile {name} gives the coordinator credentials"
     if url is not None and has_checkpoint_volume(job):
         # Others can write to a volume. A link in it could make the coordinator upload its own
         # credentials.
+        yield f"spec.coordinator.checkpoint.url together with a volume {forbidden}"
+    for field in _fields_beyond_placement(job):
         yield (
-            "spec.coordinator.checkpoint.url together with a volume is forbidden; the profile "
-            f"{name} gives the coordinator credentials"
+            f"spec.coordinator.{field} {forbidden}, so a job may set only its labels, placement "
+            "and resources"
         )
-    template = coordinator.template or {}
+
+
+def _gives_credentials(profile: Profile) -> bool:
+    """Return whether the coordinators of a profile may have credentials."""
+    match profile.coordinator.template:
+        # An annotation can assign a cloud role, and a volume can hold a token.
+        case {"metadata": {"annotations": _}} | {"spec": {"volumes": _}}:
+            return True
+    return bool(profile.bucket or _credentials(profile.coordinator))
+
+
+def _fields_beyond_placement(job: Job) -> Iterator[str]:
+    """Yield what a job sets in ``spec.coordinator`` besides labels, placement and resources."""
+    if job.spec.coordinator.image is not None:
+        yield "image"
+    template = job.spec.coordinator.template or {}
+    # Annotations can assign a cloud role, or hand this one to the strategy's container.
+    if "annotations" in template.get("metadata", {}):
+        yield "template.metadata.annotations"
     pod = template.get("spec", {})
-    fields = [
-        *([] if coordinator.image is None else ["image"]),
-        # Annotations can assign a cloud role, or hand this one to the strategy's container.
-        *(
-            f"template.metadata.{field}"
-            for field in template.get("metadata", {})
-            if field != "labels"
-        ),
-        *(f"template.spec.{field}" for field in pod if field not in _PLACEMENT_FIELDS),
-        *(
-            f"template.spec.{group}[{position}].{field}"
-            for group in ("containers", "initContainers")
-            for position, container in enumerate(pod.get(group, []))
-            for field in container
-            if field not in {"name", "resources"}
-        ),
-    ]
-    rule = (
-        f"the profile {name} gives the coordinator credentials, so a job may set only its labels, "
-        "placement and resources"
-    )
-    yield from (f"spec.coordinator.{field} is forbidden; {rule}" for field in fields)
+    for field in pod:
+        if field not in _PLACEMENT_FIELDS:
+            yield f"template.spec.{field}"
+    for location, container in containers_of(pod).items():
+        for field in container:
+            if field not in {"name", "resources"}:
+                yield f"template.spec.{location}.{field}"
 
 
 def _credentials(role: RoleProfile) -> set[tuple[str, str]]:
-    """Return the ServiceAccount and the Secrets that a profile gives to a role, each as its list in
-    ``jobs.allowed`` and its name.
+    """Return the ServiceAccount and the Secrets that a profile gives to a role.
+
+    Each is a pair of its list in ``jobs.allowed`` and its name.
     """
-    account = [("serviceAccounts", role.service_account_name)] if role.service_account_name else []
-    return {
-        *account,
-        *(("secrets", str(name)) for _, name in _secret_references("", list(role.env))),
-    }
+    references = _secret_references("", [*role.env, role.template])
+    credentials = {("secrets", str(name)) for _, name in references if name}
+    if role.service_account_name:
+        credentials.add(("serviceAccounts", role.service_account_name))
+    return credentials
 
 
 def _secret_references(path: str, value: Any) -> Iterator[tuple[str, Any]]:
@@ -216,13 +214,18 @@ def _secret_references(path: str, value: Any) -> Iterator[tuple[str, Any]]:
             yield from _secret_references(f"{path}[{position}]", item)
     elif isinstance(value, dict):
         for field, below in value.items():
+            is_reference = field.lower().endswith(("secret", "secretref", "secretkeyref"))
             if field.lower() == "secretname":
                 yield f"{path}.{field}", below
-            elif field.lower().endswith(("secret", "secretref", "secretkeyref")) and isinstance(
-                below, dict
-            ):
+            elif is_reference and isinstance(below, dict):
                 yield f"{path}.{field}.name", below.get("name")
             yield from _secret_references(f"{path}.{field}", below)
+
+
+def _pod_specs(job: Job) -> dict[str, Any]:
+    """Return the spec in each of the job's pod templates, by its section of the job."""
+    templates = {"coordinator": job.spec.coordinator.template, "workers": job.spec.workers.template}
+    return {part: (template or {}).get("spec", {}) for part, template in templates.items()}
 
 
 class _Policy:
@@ -231,12 +234,9 @@ class _Policy:
     def __init__(self, settings: OperatorSettings) -> None:
         self._templates = settings.templates
         self._pull_secrets = settings.image_pull_secrets
-        roles = (
-            role
-            for profile in settings.profiles.values()
-            for role in (profile.coordinator, profile.workers)
-        )
-        self._reserved = {credential for role in roles for credential in _credentials(role)}
+        self._reserved: set[tuple[str, str]] = set()
+        for profile in settings.profiles.values():
+            self._reserved |= _credentials(profile.coordinator) | _credentials(profile.workers)
         self._allowed = {
             "images": settings.allowed_images,
             "serviceAccounts": settings.allowed_service_accounts,
@@ -248,65 +248,67 @@ class _Policy:
 
     def credential_problems(self, job: Job, profile: Profile) -> Iterator[str]:
         """Yield the ServiceAccounts and Secrets that a job names and may not use."""
-        for part, template, role in (
-            ("coordinator", job.spec.coordinator.template, profile.coordinator),
-            ("workers", job.spec.workers.template, profile.workers),
-        ):
-            path, pod = f"spec.{part}.template.spec", (template or {}).get("spec", {})
+        for part, pod in _pod_specs(job).items():
+            path = f"spec.{part}.template.spec"
+            role: RoleProfile = getattr(profile, part)
             # The second is deprecated, but works.
             for field in ("serviceAccountName", "serviceAccount"):
                 # Pods have these without asking.
                 if pod.get(field) not in (None, "", "default", role.service_account_name):
-                    yield from self._name(f"{path}.{field}", pod[field], "serviceAccounts")
+                    yield from self._check_name(f"{path}.{field}", pod[field], "serviceAccounts")
             for position, entry in enumerate(pod.get("imagePullSecrets", [])):
                 # Pods have those of the chart anyway.
                 if entry.get("name") not in self._pull_secrets:
-                    yield from self._name(
+                    yield from self._check_name(
                         f"{path}.imagePullSecrets[{position}].name", entry.get("name"), "secrets"
                     )
-            yield from self._secrets(path, pod)
+            yield from self._check_secrets(path, pod)
         for position, data in enumerate(job.spec.workers.data):
-            yield from self._secrets(f"spec.workers.data[{position}].volume", data.volume)
+            yield from self._check_secrets(f"spec.workers.data[{position}].volume", data.volume)
 
-    def _secrets(self, path: str, value: Any) -> Iterator[str]:
+    def _check_secrets(self, path: str, value: Any) -> Iterator[str]:
         for location, name in _secret_references(path, value):
-            yield from self._name(location, name, "secrets")
+            yield from self._check_name(location, name, "secrets")
 
     def problems(self, job: Job) -> Iterator[str]:
         """Yield what else ``placement`` or ``none`` forbids."""
-        coordinator, workers = job.spec.coordinator, job.spec.workers
-        yield from self._name("spec.coordinator.image", coordinator.image, "images")
-        yield from self._template(
+        coordinator = job.spec.coordinator
+        workers = job.spec.workers
+        yield from self._check_name("spec.coordinator.image", coordinator.image, "images")
+        yield from self._check_template(
             "spec.coordinator.template", coordinator.template or {}, Role.COORDINATOR
         )
-        yield from self._name(
+        yield from self._check_name(
             "spec.coordinator.checkpoint.claimName", coordinator.checkpoint.claim_name, "claims"
         )
-        yield from self._claim(
+        yield from self._check_claim(
             "spec.coordinator.checkpoint.volumeClaimTemplate",
             coordinator.checkpoint.volume_claim_template,
         )
-        yield from self._name("spec.workers.image", workers.image, "images")
-        yield from self._template("spec.workers.template", workers.template or {}, Role.WORKER)
-        yield from self._name("spec.workers.stateClaimName", workers.state_claim_name, "claims")
-        yield from self._claim("spec.workers.stateClaimTemplate", workers.state_claim_template)
+        yield from self._check_name("spec.workers.image", workers.image, "images")
+        yield from self._check_template(
+            "spec.workers.template", workers.template or {}, Role.WORKER
+        )
+        yield from self._check_name(
+            "spec.workers.stateClaimName", workers.state_claim_name, "claims"
+        )
+        yield from self._check_claim(
+            "spec.workers.stateClaimTemplate", workers.state_claim_template
+        )
         for position, entry in enumerate(workers.data):
             path = f"spec.workers.data[{position}]"
-            yield from self._name(f"{path}.claimName", entry.claim_name, "claims")
+            yield from self._check_name(f"{path}.claimName", entry.claim_name, "claims")
             for kind, source in (entry.volume or {}).items():
-                yield from self._volume(f"{path}.volume.{kind}", kind, source)
+                yield from self._check_volume(f"{path}.volume.{kind}", kind, source)
             if self._templates == "none":
                 placement = {"nodeSelector": entry.node_selector, "resources": entry.resources}
                 rule = "leaves nodes and resources to the profile"
-                yield from (
-                    self._problem(f"{path}.{field}", value, rule)
-                    for field, value in placement.items()
-                    if value
-                )
+                for field, value in placement.items():
+                    if value:
+                        yield self._problem(f"{path}.{field}", value, rule)
 
     def code_problems(self, job: Job) -> Iterator[str]:
-        """Yield the ways other than ``spec.project`` in which a job could make an allowed image run
-        code of its own.
+        """Yield the ways besides ``spec.project`` in which a job could run its own code.
 
         Too many variables (``PYTHONPATH``, ``LD_PRELOAD``) and scripts (``timeit.py``) can do that
         for a list of forbidden ones.
@@ -314,42 +316,37 @@ class _Policy:
         spec = job.spec
         yield from _mount_problems(spec.workers.data)
         if spec.task.script is not None:
-            yield from self._name("spec.task.script.path", spec.task.script.path, "scripts")
-        for part, template in (
-            ("coordinator", spec.coordinator.template),
-            ("workers", spec.workers.template),
-        ):
-            for position, container in enumerate(
-                (template or {}).get("spec", {}).get("containers", [])
-            ):
+            yield from self._check_name("spec.task.script.path", spec.task.script.path, "scripts")
+        for part, pod in _pod_specs(job).items():
+            for position, container in enumerate(pod.get("containers", [])):
                 path = f"spec.{part}.template.spec.containers[{position}].env"
                 for number, variable in enumerate(container.get("env", [])):
-                    yield from self._name(
+                    yield from self._check_name(
                         f"{path}[{number}].name", variable.get("name"), "variables"
                     )
 
-    def _template(self, path: str, template: Mapping[str, Any], role: Role) -> Iterator[str]:
+    def _check_template(self, path: str, template: Mapping[str, Any], role: Role) -> Iterator[str]:
         if self._templates == "none":
-            yield from self._fields(path, template, ())
+            yield from self._check_fields(path, template, ())
             return
         pod = template.get("spec", {})
-        yield from self._fields(path, template, {"spec"})
-        yield from self._fields(f"{path}.spec", pod, _POD_FIELDS)
+        yield from self._check_fields(path, template, {"spec"})
+        yield from self._check_fields(f"{path}.spec", pod, _POD_FIELDS)
         for position, container in enumerate(pod.get("containers", [])):
             location = f"{path}.spec.containers[{position}]"
             if container.get("name") != role:
                 yield self._problem(location, container, f"allows only the container {role}")
                 continue
-            yield from self._fields(location, container, _CONTAINER_FIELDS)
+            yield from self._check_fields(location, container, _CONTAINER_FIELDS)
 
-    def _volume(self, path: str, kind: str, source: Any) -> Iterator[str]:
+    def _check_volume(self, path: str, kind: str, source: Any) -> Iterator[str]:
         match kind, source:
             case "configMap" | "secret", _:
                 pass
             case "image", {"reference": name}:
-                yield from self._name(f"{path}.reference", name, "images")
+                yield from self._check_name(f"{path}.reference", name, "images")
             case "ephemeral", {"volumeClaimTemplate": {"spec": {}} as template}:
-                yield from self._claim(f"{path}.volumeClaimTemplate", template)
+                yield from self._check_claim(f"{path}.volumeClaimTemplate", template)
             case _:  # nfs and csi name data by its address, which no pattern covers
                 yield self._problem(
                     path,
@@ -360,29 +357,28 @@ class _Policy:
                     ),
                 )
 
-    def _claim(self, path: str, template: Mapping[str, Any] | None) -> Iterator[str]:
+    def _check_claim(self, path: str, template: Mapping[str, Any] | None) -> Iterator[str]:
         if template is not None:
-            yield from self._fields(path, template, {"spec"})
-            yield from self._fields(f"{path}.spec", template.get("spec", {}), _CLAIM_FIELDS)
+            yield from self._check_fields(path, template, {"spec"})
+            yield from self._check_fields(f"{path}.spec", template.get("spec", {}), _CLAIM_FIELDS)
 
-    def _fields(
-        self, path: str, given: Mapping[str, Any], allowed: Collection[str]
+    def _check_fields(
+        self, path: str, fields: Mapping[str, Any], allowed: Collection[str]
     ) -> Iterator[str]:
         rule = (
             f"allows only {', '.join(sorted(allowed))} here" if allowed else "allows no templates"
         )
-        return (
-            self._problem(f"{path}.{name}", value, rule)
-            for name, value in given.items()
-            if name not in allowed
-        )
+        for name, value in fields.items():
+            if name not in allowed:
+                yield self._problem(f"{path}.{name}", value, rule)
 
     def _problem(self, path: str, value: Any, rule: str) -> str:
         text = value if isinstance(value, str) else json.dumps(value, default=str)
-        short = text if len(text) <= _VALUE_CHARS else f"{text[:_VALUE_CHARS]}..."
-        return f"{path}: {short} is forbidden; jobs.templates={self._templates} {rule}"
+        if len(text) > _VALUE_CHARS:
+            text = f"{text[:_VALUE_CHARS]}..."
+        return f"{path}: {text} is forbidden; jobs.templates={self._templates} {rule}"
 
-    def _name(self, path: str, name: Any, kind: str) -> Iterator[str]:
+    def _check_name(self, path: str, name: Any, kind: str) -> Iterator[str]:
         patterns = self._allowed[kind]
         if (kind, str(name)) in self._reserved:
             yield (

@@ -22,9 +22,9 @@ def mounted_claim(job: Job) -> str:
 
     A job that has started keeps what it has.
     """
-    checkpoint, status = job.spec.coordinator.checkpoint, job.status
-    if status.checkpoint_claim is not None:
-        return status.checkpoint_claim
+    if job.status.checkpoint_claim is not None:
+        return job.status.checkpoint_claim
+    checkpoint = job.spec.coordinator.checkpoint
     if checkpoint.claim_name is not None:
         return checkpoint.claim_name
     return claim_name(job) if checkpoint.needs_claim else ""
@@ -51,28 +51,28 @@ def run_volume_source(job: Job) -> dict[str, Any]:
 def checkpoint_claim(
     job: Job, settings: OperatorSettings, coordinator: Manifest
 ) -> Manifest | None:
-    """Return the PersistentVolumeClaim to create for the coordinator's pod; None if it mounts none,
-    or the user's own.
-    """
-    checkpoint, pod = job.spec.coordinator.checkpoint, coordinator["spec"]
+    """Return the claim to create for the coordinator's pod; None if it needs no new one."""
+    checkpoint = job.spec.coordinator.checkpoint
     if checkpoint.claim_name is not None or not has_checkpoint_volume(job):
         return None
-    volume = profile_of(job, settings.profiles).checkpoint_volume
-    storage_class = {"storageClassName": volume.storage_class} if volume.storage_class else {}
+
+    # The claim records how to start a pod that reads it, because it outlives the job.
+    pod = coordinator["spec"]
     reader = {
         "image": pod["containers"][0]["image"],
         "pod": {name: pod[name] for name in READER_FIELDS if name in pod},
     }
-    defaults = {
-        "metadata": {
-            "labels": {UID_LABEL: job.uid},
-            "annotations": {READER_ANNOTATION: json.dumps(reader)},
-        },
-        "spec": {"resources": {"requests": {"storage": volume.size}}, **storage_class},
+    metadata = {
+        "labels": {UID_LABEL: job.uid},
+        "annotations": {READER_ANNOTATION: json.dumps(reader)},
     }
-    claim = new_claim(
-        job, mounted_claim(job), strategic_merge(defaults, checkpoint.volume_claim_template or {})
-    )
+    volume = profile_of(job, settings.profiles).checkpoint_volume
+    spec: Manifest = {"resources": {"requests": {"storage": volume.size}}}
+    if volume.storage_class:
+        spec["storageClassName"] = volume.storage_class
+    defaults = {"metadata": metadata, "spec": spec}
+    template = strategic_merge(defaults, checkpoint.volume_claim_template or {})
+    claim = new_claim(job, mounted_claim(job), template)
     if checkpoint.when_deleted != "Delete":
         del claim["metadata"]["ownerReferences"]
         # Argo CD can track objects by this label, and would prune one that has no owner.

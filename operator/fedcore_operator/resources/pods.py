@@ -1,5 +1,4 @@
-"""The pods of a job: secure defaults, with the job's profile and then its pod template merged over
-them.
+"""The pods of a job: secure defaults, then the job's profile, then its pod template.
 
 They are bare pods, not Jobs or a StatefulSet: the operator decides and counts every restart, the
 coordinator and the workers follow different rules, and a single worker can come back into an open
@@ -8,6 +7,7 @@ round while the others train on.
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.addresses import ALL_INTERFACES
@@ -25,7 +25,7 @@ from fedcore_operator.resources.secrets import TOKENS_PER_SECRET
 from fedcore_operator.resources.template_merge import strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source
 from fedcore_operator.resources.worker_data import add_data, data_path, distinct_workers
-from fedcore_operator.resources.worker_state import mounted_state_claim, state_claim
+from fedcore_operator.resources.worker_state import mounted_state_claim, state_claim, state_folder
 
 if TYPE_CHECKING:
     from fedcore_operator.api.job import Job
@@ -38,8 +38,9 @@ _JOIN_DIR = "/etc/fedcore/join"
 _TLS_DIR = "/etc/fedcore/tls"
 _JOB_DIR = "/etc/fedcore/job"
 _CA_DIR = "/etc/fedcore/ca"
-_STATE_DIR = "/var/lib/fedcore"
+STATE_DIR = "/var/lib/fedcore"
 _RUN_DIR = "/run/fedcore"
+_TMP_DIR = "/tmp"  # noqa: S108 - a volume of the pod's own
 _READY_FILE = f"{_RUN_DIR}/ready"
 _TERMINATION_FILE = "/dev/termination-log"
 """File from which the kubelet reads a container's termination message. This is its default; it is
@@ -64,10 +65,10 @@ def resolve_images(job: Job, settings: OperatorSettings) -> Images:
     """
     if job.status.images is not None and not is_finished(job.status):
         return job.status.images
-    spec, profile = job.spec, profile_of(job, settings.profiles)
+    profile = profile_of(job, settings.profiles)
     return Images(
-        coordinator=spec.coordinator.image or profile.coordinator.image,
-        worker=spec.workers.image or profile.workers.image,
+        coordinator=job.spec.coordinator.image or profile.coordinator.image,
+        worker=job.spec.workers.image or profile.workers.image,
     )
 
 
@@ -75,26 +76,23 @@ def coordinator_pod(
     job: Job, settings: OperatorSettings, images: Images, attempt: int, input_json: str
 ) -> Manifest:
     """Return the pod of one attempt of the coordinator; ``input_json`` is its `job_input`."""
-    tls, profile = job.spec.security.tls, profile_of(job, settings.profiles)
+    profile = profile_of(job, settings.profiles)
     env = {
         **_common_env(job, settings, Role.COORDINATOR, attempt),
         "FEDCORE_JOB_FILE": f"{_JOB_DIR}/job.json",
-        "FEDCORE_RUN_DIR": f"{_STATE_DIR}/{names.run_name(job)}",
+        "FEDCORE_RUN_DIR": f"{STATE_DIR}/{names.run_name(job)}",
         "FEDCORE_TOKEN_KEY_FILE": f"{_KEY_DIR}/token.key",
-        **(
-            {
-                "FEDCORE_TLS_CERT_FILE": f"{_JOB_DIR}/tls.crt",
-                "FEDCORE_TLS_KEY_FILE": f"{_TLS_DIR}/tls.key",
-            }
-            if tls
-            else {}
-        ),
-        **({"FEDCORE_METRICS_MONITORED": "1"} if settings.metrics_monitored else {}),
     }
+    job_files = {"job.json": names.JOB_INPUT_ANNOTATION}
+    if job.spec.security.tls:
+        env["FEDCORE_TLS_CERT_FILE"] = f"{_JOB_DIR}/tls.crt"
+        env["FEDCORE_TLS_KEY_FILE"] = f"{_TLS_DIR}/tls.key"
+        job_files["tls.crt"] = names.CERTIFICATES_ANNOTATION
+    if settings.metrics_monitored:
+        env["FEDCORE_METRICS_MONITORED"] = "1"
+
     container = {
-        **_container(
-            Role.COORDINATOR, images.coordinator, profile.coordinator.image_pull_policy, env
-        ),
+        **_container(Role.COORDINATOR, images.coordinator, profile.coordinator, env),
         "ports": [
             {"name": "rpc", "containerPort": names.RPC_PORT, "protocol": "TCP"},
             {"name": "metrics", "containerPort": names.METRICS_PORT, "protocol": "TCP"},
@@ -103,52 +101,34 @@ def coordinator_pod(
         "startupProbe": _probe("/readyz", period=5, failures=60),
         "readinessProbe": _probe("/readyz", period=5, failures=3),
         "livenessProbe": _probe("/healthz", period=10, failures=3),
-        "volumeMounts": [
-            _mount("fedcore-run", _STATE_DIR),
-            _mount("fedcore-job", _JOB_DIR, read_only=True),
-            _mount("fedcore-key", _KEY_DIR, read_only=True),
-            *([_mount("fedcore-tls", _TLS_DIR, read_only=True)] if tls else []),
-            _mount("tmp", "/tmp"),  # noqa: S108 - a volume of the pod's own
-        ],
     }
-    annotations = {
-        "job.json": names.JOB_INPUT_ANNOTATION,
-        **({"tls.crt": names.CERTIFICATES_ANNOTATION} if tls else {}),
-    }
-    volumes = [
-        {"name": "fedcore-run", **run_volume_source(job)},
-        _annotations_volume("fedcore-job", annotations),
-        _secret_volume("fedcore-key", names.key_secret_name(job)),
-        *([_secret_volume("fedcore-tls", names.tls_secret_name(job, attempt))] if tls else []),
-        {"name": "tmp", "emptyDir": {}},
-    ]
-    labels = {names.ROLE_LABEL: str(Role.COORDINATOR), names.ATTEMPT_LABEL: str(attempt)}
-    metadata = child_metadata(job, names.pod_name(job, None, attempt), labels)
-    metadata["annotations"] = {
-        _DEFAULT_CONTAINER: str(Role.COORDINATOR),
+    pod = _new_pod(job, settings, container, attempt)
+    pod["spec"]["hostname"] = names.COORDINATOR_HOSTNAME
+    pod["spec"]["terminationGracePeriodSeconds"] = 60
+    pod["metadata"]["annotations"] |= {
         names.JOB_INPUT_ANNOTATION: input_json,
         # Prevent consolidation by autoscalers. These do not prevent spot interruption, node expiry
         # or repair.
         "karpenter.sh/do-not-disrupt": "true",
         "cluster-autoscaler.kubernetes.io/safe-to-evict": "false",
     }
-    spec = {
-        **_common_spec(job, settings, names.COORDINATOR_HOSTNAME, grace_seconds=60),
-        "containers": [container],
-        "volumes": volumes,
-    }
-    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
-    if shipped_weights(job) is not None or (
-        job.spec.project is not None and job.spec.project.for_sites
-    ):
-        pod = add_project(job, settings, pod, str(Role.COORDINATOR), runs_code=False)
+
+    _mount(pod, "fedcore-run", STATE_DIR, run_volume_source(job))
+    _mount(pod, "fedcore-job", _JOB_DIR, _annotations_source(job_files))
+    _mount(pod, "fedcore-key", _KEY_DIR, _secret_source(names.key_secret_name(job)))
+    if job.spec.security.tls:
+        _mount(pod, "fedcore-tls", _TLS_DIR, _secret_source(names.tls_secret_name(job, attempt)))
+    _mount(pod, "tmp", _TMP_DIR, {"emptyDir": {}})
+
+    # The coordinator never runs the project's code, but reads weights from it or hands it to sites.
+    project = job.spec.project
+    if project and (project.for_sites or shipped_weights(job)):
+        pod = add_project(job, settings, pod, runs_code=False)
     if job.spec.strategy is not None:
-        pod = add_project(
-            job, settings, strategic_merge(pod, _strategy_sidecar(job, settings, images)), _STRATEGY
-        )
-    pod = strategic_merge(
-        _add_profile(pod, profile.coordinator), job.spec.coordinator.template or {}
-    )
+        pod = strategic_merge(pod, _strategy_sidecar(job, settings, images))
+        pod = add_project(job, settings, pod, "initContainers")
+    pod = _add_profile(pod, profile.coordinator)
+    pod = strategic_merge(pod, job.spec.coordinator.template or {})
     return _add_limits(pod, profile, profile.coordinator)
 
 
@@ -158,18 +138,16 @@ def _strategy_sidecar(job: Job, settings: OperatorSettings, images: Images) -> M
     It shares a socket, but no keys, volume or cloud identity.
     """
     assert job.spec.strategy is not None
-    socket, shared = f"{_RUN_DIR}/strategy.sock", _mount("fedcore-strategy", _RUN_DIR)
+    socket = f"{_RUN_DIR}/strategy.sock"
+    shared = {"name": "fedcore-strategy", "mountPath": _RUN_DIR}
+    scratch = {"name": "fedcore-strategy-tmp", "mountPath": _TMP_DIR}
+    workers = profile_of(job, settings.profiles).workers
     sidecar = {
-        **_container(
-            Role.WORKER,
-            images.worker,
-            profile_of(job, settings.profiles).workers.image_pull_policy,
-            _process_env(settings),
-        ),
+        **_container(Role.WORKER, images.worker, workers, _process_env(settings)),
         "name": _STRATEGY,
         "command": ["fedcore", _STRATEGY, job.spec.strategy.entrypoint, f"--socket={socket}"],
         "restartPolicy": "Always",
-        "volumeMounts": [shared, _mount("fedcore-strategy-tmp", "/tmp")],  # noqa: S108 - a volume of the container's own
+        "volumeMounts": [shared, scratch],
     }
     coordinator = {
         "name": str(Role.COORDINATOR),
@@ -177,10 +155,11 @@ def _strategy_sidecar(job: Job, settings: OperatorSettings, images: Images) -> M
         "volumeMounts": [shared],
     }
     volumes: list[Manifest] = [
-        {"name": name, "emptyDir": {}} for name in ("fedcore-strategy", "fedcore-strategy-tmp")
+        {"name": mount["name"], "emptyDir": {}} for mount in (shared, scratch)
     ]
     spec = {"initContainers": [sidecar], "containers": [coordinator], "volumes": volumes}
-    match job.spec.workers.template:
+    # The sidecar has the workers' image, so it needs their pull secrets.
+    match strategic_merge(workers.template, job.spec.workers.template or {}):
         case {"spec": {"imagePullSecrets": list(secrets)}}:
             spec["imagePullSecrets"] = secrets
     return {
@@ -193,26 +172,10 @@ def worker_pod(
     job: Job, settings: OperatorSettings, images: Images, index: int, attempt: int
 ) -> Manifest:
     """Return the pod of one attempt of a worker."""
-    tls, profile = job.spec.security.tls, profile_of(job, settings.profiles)
-    path = data_path(job, index)
-    state = mounted_state_claim(job, index)
-    env = {
-        **_common_env(job, settings, Role.WORKER, attempt),
-        "FEDCORE_INDEX": str(index),
-        "FEDCORE_COORDINATOR": f"{'https' if tls else 'http'}://{names.coordinator_address(job)}",
-        "FEDCORE_ENTRYPOINT": job.spec.task.worker_entrypoint,
-        "FEDCORE_TOKEN_FILE": f"{_JOIN_DIR}/token",
-        "FEDCORE_READY_FILE": _READY_FILE,
-        # The kubelet publishes the termination message, and an exception may quote the data.
-        "FEDCORE_TERMINATION_DETAIL": "0",
-        **({"FEDCORE_CA_FILE": f"{_CA_DIR}/ca.crt"} if tls else {}),
-        **({} if path is None else {"FEDCORE_DATA": path}),
-        # Without a claim the worker creates a temporary folder, and logs that it is lost with the
-        # pod.
-        **({} if state is None else {"FEDCORE_STATE_DIR": f"{_STATE_DIR}/{names.run_name(job)}"}),
-    }
+    profile = profile_of(job, settings.profiles)
+    env = _common_env(job, settings, Role.WORKER, attempt) | _worker_env(job, index)
     container = {
-        **_container(Role.WORKER, images.worker, profile.workers.image_pull_policy, env),
+        **_container(Role.WORKER, images.worker, profile.workers, env),
         # Ready means registered with the coordinator. There is no liveness probe: a worker that
         # trains may not answer in time, and the coordinator notices when its heartbeats stop.
         "readinessProbe": {
@@ -221,34 +184,11 @@ def worker_pod(
             "timeoutSeconds": 5,
             "failureThreshold": 1,
         },
-        "volumeMounts": [
-            *([] if state is None else [_mount("fedcore-state", _STATE_DIR)]),
-            _mount("fedcore-ready", _RUN_DIR),
-            _mount("fedcore-join", _JOIN_DIR, read_only=True),
-            *([_mount("fedcore-ca", _CA_DIR, read_only=True)] if tls else []),
-            _mount("tmp", "/tmp"),  # noqa: S108 - a volume of the pod's own
-            _mount("fedcore-shm", "/dev/shm"),  # noqa: S108
-        ],
     }
-    volumes: list[dict[str, Any]] = [
-        *([] if state is None else [{"name": "fedcore-state", **claim_source(state)}]),
-        {"name": "fedcore-ready", "emptyDir": {}},
-        _secret_volume(
-            "fedcore-join",
-            names.join_secret_name(job, index // TOKENS_PER_SECRET, attempt),
-            {"token": f"worker-{index}"},
-        ),
-        *(
-            [_annotations_volume("fedcore-ca", {"ca.crt": names.CERTIFICATES_ANNOTATION})]
-            if tls
-            else []
-        ),
-        {"name": "tmp", "emptyDir": {}},
-        # PyTorch's data loaders pass batches through shared memory. By default a container has only
-        # 64 MB of it.
-        {"name": "fedcore-shm", "emptyDir": {"medium": "Memory"}},
-    ]
-    spread = [
+    pod = _new_pod(job, settings, container, attempt, index)
+    pod["metadata"]["labels"][names.INDEX_LABEL] = str(index)
+    pod["spec"]["hostname"] = f"{Role.WORKER}-{index}"
+    pod["spec"]["topologySpreadConstraints"] = [
         {
             "maxSkew": 1,
             "topologyKey": key,
@@ -257,72 +197,95 @@ def worker_pod(
         }
         for key in ("kubernetes.io/hostname", "topology.kubernetes.io/zone")
     ]
-    labels = {
-        names.ROLE_LABEL: str(Role.WORKER),
-        names.INDEX_LABEL: str(index),
-        names.ATTEMPT_LABEL: str(attempt),
-    }
-    spec = {
-        **_common_spec(job, settings, f"{Role.WORKER}-{index}", grace_seconds=30),
-        "topologySpreadConstraints": spread,
-        "containers": [container],
-        "volumes": volumes,
-    }
-    metadata = child_metadata(job, names.pod_name(job, index, attempt), labels)
-    metadata["annotations"] = {_DEFAULT_CONTAINER: str(Role.WORKER)}
-    pod = add_project(
-        job,
-        settings,
-        {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec},
-        str(Role.WORKER),
-    )
-    pod = add_data(
-        job,
-        index,
-        strategic_merge(_add_profile(pod, profile.workers), job.spec.workers.template or {}),
-        str(Role.WORKER),
-    )
+
+    claim = mounted_state_claim(job, index)
+    if claim is not None:
+        _mount(pod, "fedcore-state", STATE_DIR, claim_source(claim))
+    _mount(pod, "fedcore-ready", _RUN_DIR, {"emptyDir": {}})
+    # The Secret has the tokens of a block of workers, of which the pod sees only its own.
+    tokens = names.join_secret_name(job, index // TOKENS_PER_SECRET, attempt)
+    token = {"key": f"worker-{index}", "path": "token"}
+    _mount(pod, "fedcore-join", _JOIN_DIR, _secret_source(tokens, items=[token]))
+    if job.spec.security.tls:
+        authorities = _annotations_source({"ca.crt": names.CERTIFICATES_ANNOTATION})
+        _mount(pod, "fedcore-ca", _CA_DIR, authorities)
+    _mount(pod, "tmp", _TMP_DIR, {"emptyDir": {}})
+    # PyTorch's data loaders pass batches through shared memory. By default a container has only
+    # 64 MB of it.
+    _mount(pod, "fedcore-shm", "/dev/shm", {"emptyDir": {"medium": "Memory"}})  # noqa: S108
+
+    pod = add_project(job, settings, pod)
+    pod = _add_profile(pod, profile.workers)
+    pod = strategic_merge(pod, job.spec.workers.template or {})
+    pod = add_data(job, index, pod, str(Role.WORKER))
     return _add_limits(pod, profile, profile.workers)
 
 
-def dry_run_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest, ...]:
-    """Return one manifest of each kind that the job will need: the API server's dry run of them
-    decides whether the job is accepted.
+def _worker_env(job: Job, index: int) -> dict[str, str]:
+    """Return the variables that only workers have."""
+    scheme = "https" if job.spec.security.tls else "http"
+    env = {
+        "FEDCORE_INDEX": str(index),
+        "FEDCORE_COORDINATOR": f"{scheme}://{names.coordinator_address(job)}",
+        "FEDCORE_ENTRYPOINT": job.spec.task.worker_entrypoint,
+        "FEDCORE_TOKEN_FILE": f"{_JOIN_DIR}/token",
+        "FEDCORE_READY_FILE": _READY_FILE,
+        # The kubelet publishes the termination message, and an exception may quote the data.
+        "FEDCORE_TERMINATION_DETAIL": "0",
+    }
+    if job.spec.security.tls:
+        env["FEDCORE_CA_FILE"] = f"{_CA_DIR}/ca.crt"
+    if path := data_path(job, index):
+        env["FEDCORE_DATA"] = path
+    # Without a claim the worker creates a temporary folder, and logs that it is lost with the pod.
+    if mounted_state_claim(job, index):
+        env["FEDCORE_STATE_DIR"] = f"{STATE_DIR}/{state_folder(job)}"
+    return env
 
-    These are the coordinator's pod, a worker's pod for each distinct set of data entries, the
-    claims of the checkpoint volume and of a worker's state, and the PodGroup for a gang scheduler.
+
+def dry_run_manifests(job: Job, settings: OperatorSettings) -> tuple[Manifest, ...]:
+    """Return one manifest of each kind that the job will need.
+
+    The API server's dry run of them decides whether the job is accepted. They are the coordinator's
+    pod, a worker's pod for each distinct set of data entries, the claims of the checkpoint volume
+    and of a worker's state, and the PodGroup for a gang scheduler.
     """
     images = resolve_images(job, settings)
     coordinator = coordinator_pod(
         job, settings, images, job.status.coordinator.attempt, job_input(job, (), None)
     )
-    return (
-        coordinator,
-        *(
-            worker_pod(job, settings, images, index, job.status.attempt_base)
-            for index in distinct_workers(job)
-        ),
-        *(
-            claim
-            for claim in (checkpoint_claim(job, settings, coordinator), state_claim(job, 0))
-            if claim is not None
-        ),
-        *([] if choose_scheduler(job, settings) is None else [pod_group(job, job.status)]),
-    )
+    manifests = [coordinator]
+    manifests += [
+        worker_pod(job, settings, images, index, job.status.attempt_base)
+        for index in distinct_workers(job)
+    ]
+    claims = (checkpoint_claim(job, settings, coordinator), state_claim(job, 0))
+    manifests += [claim for claim in claims if claim is not None]
+    if choose_scheduler(job, settings):
+        manifests.append(pod_group(job, job.status))
+    return tuple(manifests)
 
 
-def _common_spec(
-    job: Job, settings: OperatorSettings, hostname: str, grace_seconds: int
-) -> dict[str, Any]:
-    return {
+def _new_pod(
+    job: Job,
+    settings: OperatorSettings,
+    container: Manifest,
+    attempt: int,
+    index: int | None = None,
+) -> Manifest:
+    """Return a pod with one container and no volumes; ``index`` is None for the coordinator."""
+    role = container["name"]
+    labels = {names.ROLE_LABEL: role, names.ATTEMPT_LABEL: str(attempt)}
+    metadata = child_metadata(job, names.pod_name(job, index, attempt), labels)
+    metadata["annotations"] = {_DEFAULT_CONTAINER: role}
+    spec = {
         "restartPolicy": "Never",
-        "hostname": hostname,
         "subdomain": job.name,
         # Otherwise a Service called "fedcore" would put FEDCORE_PORT=tcp://... into the
         # environment.
         "enableServiceLinks": False,
         "automountServiceAccountToken": False,
-        "terminationGracePeriodSeconds": grace_seconds,
+        "terminationGracePeriodSeconds": 30,
         # With the container's security context, this is what the restricted pod security level
         # requires, and a read-only root.
         "securityContext": {
@@ -343,19 +306,19 @@ def _common_spec(
             }
             for taint in ("not-ready", "unreachable")
         ],
-        **(
-            {"imagePullSecrets": [{"name": name} for name in settings.image_pull_secrets]}
-            if settings.image_pull_secrets
-            else {}
-        ),
+        "containers": [container],
+        "volumes": [],
     }
+    if settings.image_pull_secrets:
+        spec["imagePullSecrets"] = [{"name": name} for name in settings.image_pull_secrets]
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
-def _container(role: Role, image: str, pull_policy: str, env: dict[str, str]) -> dict[str, Any]:
+def _container(role: Role, image: str, profile: RoleProfile, env: dict[str, str]) -> Manifest:
     return {
         "name": str(role),
         "image": image,
-        "imagePullPolicy": pull_policy,
+        "imagePullPolicy": profile.image_pull_policy,
         "command": ["fedcore", str(role)],
         "env": [{"name": name, "value": value} for name, value in env.items()],
         "securityContext": {
@@ -366,18 +329,19 @@ def _container(role: Role, image: str, pull_policy: str, env: dict[str, str]) ->
         "terminationMessagePath": _TERMINATION_FILE,
         # The end of a worker's log may contain data, which then would be in the job's status.
         "terminationMessagePolicy": "File" if role is Role.WORKER else "FallbackToLogsOnError",
+        "volumeMounts": [],
     }
 
 
 def _process_env(settings: OperatorSettings) -> dict[str, str]:
-    return {
-        "HOME": "/tmp",  # noqa: S108 - the root is read-only, and libraries write below their home
-        **({"FEDCORE_LOG_FORMAT": "json"} if settings.job_log_format == "json" else {}),
-    }
+    env = {"HOME": _TMP_DIR}  # the root is read-only, and libraries write below their home
+    if settings.job_log_format == "json":
+        env["FEDCORE_LOG_FORMAT"] = "json"
+    return env
 
 
 def _common_env(job: Job, settings: OperatorSettings, role: Role, attempt: int) -> dict[str, str]:
-    return {
+    env = {
         **_process_env(settings),
         "FEDCORE_JOB": job.name,
         "FEDCORE_NAMESPACE": job.namespace,
@@ -385,8 +349,10 @@ def _common_env(job: Job, settings: OperatorSettings, role: Role, attempt: int) 
         "FEDCORE_ATTEMPT": str(attempt),
         "FEDCORE_TERMINATION_FILE": _TERMINATION_FILE,
         "FEDCORE_METRICS_HOST": ALL_INTERFACES,  # network policies decide who reaches the port
-        **({} if job.spec.security.tls else {"FEDCORE_INSECURE": "1"}),
     }
+    if not job.spec.security.tls:
+        env["FEDCORE_INSECURE"] = "1"
+    return env
 
 
 def _probe(path: str, period: int, failures: int) -> dict[str, Any]:
@@ -398,12 +364,17 @@ def _probe(path: str, period: int, failures: int) -> dict[str, Any]:
     }
 
 
-def _mount(volume: str, path: str, *, read_only: bool = False) -> dict[str, Any]:
-    return {"name": volume, "mountPath": path, **({"readOnly": True} if read_only else {})}
+def _mount(pod: Manifest, name: str, path: str, source: Manifest) -> None:
+    """Add a volume to a new pod, and mount it in the pod's container."""
+    mount: Manifest = {"name": name, "mountPath": path}
+    if "secret" in source or "downwardAPI" in source:
+        mount["readOnly"] = True
+    pod["spec"]["volumes"].append({"name": name, **source})
+    pod["spec"]["containers"][0]["volumeMounts"].append(mount)
 
 
-def _annotations_volume(name: str, annotations: dict[str, str]) -> dict[str, Any]:
-    """Return a volume with a file for each of these annotations of the pod.
+def _annotations_source(annotations: dict[str, str]) -> Manifest:
+    """Return the source of a volume with a file for each of these annotations of the pod.
 
     The kubelet updates it within two minutes of a change.
     """
@@ -411,71 +382,66 @@ def _annotations_volume(name: str, annotations: dict[str, str]) -> dict[str, Any
         {"path": path, "fieldRef": {"fieldPath": f"metadata.annotations['{key}']"}}
         for path, key in annotations.items()
     ]
-    return {"name": name, "downwardAPI": {"items": items}}
+    return {"downwardAPI": {"items": items}}
 
 
-def _secret_volume(name: str, secret: str, files: dict[str, str] | None = None) -> dict[str, Any]:
-    """Return a volume with all of a Secret, or with a file for each of these entries."""
-    items = {"items": [{"key": key, "path": path} for path, key in files.items()]} if files else {}
+def _secret_source(secret: str, **fields: Any) -> Manifest:
+    """Return the source of a volume with the files of a Secret."""
     # Mode 0440: fsGroup makes the files readable by our user.
-    return {"name": name, "secret": {"secretName": secret, "defaultMode": 0o440, **items}}
+    return {"secret": {"secretName": secret, "defaultMode": 0o440, **fields}}
 
 
 def _add_profile(pod: Manifest, role: RoleProfile) -> Manifest:
-    """Return the pod with the placement and identity of its profile."""
-    spec = {
+    """Return the pod with the placement, the identity and the pod template of its profile."""
+    container = pod["spec"]["containers"][0]
+    settings = {
         "nodeSelector": role.node_selector,
         "affinity": role.affinity,
         "tolerations": list(role.tolerations),
         "serviceAccountName": role.service_account_name,
-        "containers": [{"name": pod["spec"]["containers"][0]["name"], "env": list(role.env)}],
+        "containers": [{"name": container["name"], "env": list(role.env)}],
     }
-    return strategic_merge(pod, {"spec": {name: value for name, value in spec.items() if value}})
+    spec = {name: value for name, value in settings.items() if value}
+    pod = strategic_merge(pod, {"spec": spec})
+    return strategic_merge(pod, role.template)
 
 
 def _add_limits(pod: Manifest, profile: Profile, role: RoleProfile) -> Manifest:
-    """Return the pod with the profile's size limit for emptyDir volumes and its resources for our
-    containers, unless the job sets them.
+    """Return the pod with the profile's resources and scratch size, unless the job sets them.
 
     Otherwise a pod could fill the disk of its node, and would be the first to be evicted if another
     one does.
     """
+    pod = deepcopy(pod)  # it shares parts with the job and the profile
     spec = pod["spec"]
-    own, *others = spec["containers"]
-    volumes = [
-        {**volume, "emptyDir": {"sizeLimit": profile.scratch_size, **volume["emptyDir"]}}
-        if isinstance(volume.get("emptyDir"), dict)
-        else volume
-        for volume in spec["volumes"]
-    ]
-    sidecars = [
-        _add_resources(one, role) if one.get("name") == _STRATEGY else one
-        for one in spec.get("initContainers", ())
-    ]
-    containers = {
-        "containers": [_add_resources(own, role), *others],
-        **({"initContainers": sidecars} if sidecars else {}),
-    }
-    return {**pod, "spec": {**spec, **containers, "volumes": volumes}}
+    for volume in spec["volumes"]:
+        if isinstance(volume.get("emptyDir"), dict):
+            volume["emptyDir"].setdefault("sizeLimit", profile.scratch_size)
+    _add_resources(spec["containers"][0], role)
+    for container in spec.get("initContainers", ()):
+        if container.get("name") == _STRATEGY:
+            _add_resources(container, role)
+    return pod
 
 
-def _add_resources(container: Manifest, role: RoleProfile) -> Manifest:
-    """Return the container with the profile's requests and limits for the resources that the job
-    does not mention.
-    """
-    own = container.get("resources") or {}
-    requested, limited = own.get("requests") or {}, own.get("limits") or {}
+def _add_resources(container: Manifest, role: RoleProfile) -> None:
+    """Add the profile's requests and limits for the resources that the job does not mention."""
+    resources = container.get("resources", {})
+    job_requests = resources.get("requests") or {}
+    job_limits = resources.get("limits") or {}
+    # A limit of the job is also its request, unless it sets one.
     requests = {
         name: amount
         for name, amount in role.resources.get("requests", {}).items()
-        if name not in limited
+        if name not in job_limits
     }
     limits = {
-        name: requested.get(name, amount)
+        name: job_requests.get(name, amount)
         for name, amount in role.resources.get("limits", {}).items()
         # An extended resource, such as a GPU, needs a limit that equals its request.
-        if name not in requested or "/" in name
+        if name not in job_requests or "/" in name
     }
-    return strategic_merge(
-        {"resources": {"requests": requests, **({"limits": limits} if limits else {})}}, container
-    )
+    defaults = {"requests": requests}
+    if limits:
+        defaults["limits"] = limits
+    container["resources"] = strategic_merge(defaults, resources)

@@ -24,35 +24,36 @@ _ARCHIVE_VOLUME = "fedcore-project"
 
 
 def add_project(
-    job: Job, settings: OperatorSettings, pod: Manifest, name: str, *, runs_code: bool = True
+    job: Job,
+    settings: OperatorSettings,
+    pod: Manifest,
+    group: str = "containers",
+    *,
+    runs_code: bool = True,
 ) -> Manifest:
-    """Return the pod with a writable copy of the job's project in the container ``name``.
+    """Return the pod with a writable copy of the job's project in one container.
 
-    If it runs the code, it gets the packages too.
+    This is the first in ``group``, a list of the pod's spec. If it runs the code, it gets the
+    packages too.
     """
     project = job.spec.project
     if project is None:
         return pod
-    group, container = next(
-        (group, one)
-        for group in ("containers", "initContainers")
-        for one in pod["spec"].get(group, ())
-        if one["name"] == name
-    )
+    container = pod["spec"][group][0]
+
     options = [f"--parts={_PARTS_DIR}", f"--sha256={project.sha256}", f"--into={_WORK_DIR}"]
+    env = []
     if runs_code:
         options += [f"--requirement={requirement}" for requirement in project.requirements]
-    installs = runs_code and may_install(job, settings)
-    if installs:
-        options.append(f"--index={settings.project_index}")
+        if may_install(job, settings):
+            options.append(f"--index={settings.project_index}")
+            env = _credentials(settings.project_index_secret)
     program, *command = container["command"]
-    copy = f"{_ARCHIVE_VOLUME}-{name}"
+    copy = f"{_ARCHIVE_VOLUME}-{container['name']}"
     changes = {
-        "name": name,
+        "name": container["name"],
         "command": [program, "unpack", *options, "--", *command],
-        "env": _credentials(settings.project_index_secret)
-        if installs and settings.project_index_secret
-        else [],
+        "env": env,
         "volumeMounts": [
             {"name": _ARCHIVE_VOLUME, "mountPath": _PARTS_DIR, "readOnly": True},
             {"name": copy, "mountPath": _WORK_DIR},
@@ -79,6 +80,8 @@ def _credentials(secret: str) -> list[Manifest]:
 
     They are optional, because the image may satisfy the requirements.
     """
+    if not secret:
+        return []
     return [
         {
             "name": variable,
@@ -90,20 +93,13 @@ def _credentials(secret: str) -> list[Manifest]:
 
 def may_install(job: Job, settings: OperatorSettings) -> bool:
     """Return whether the containers that run the job's code may reach the package index."""
-    return (
-        job.spec.project is not None
-        and bool(job.spec.project.requirements)
-        and bool(settings.project_index)
-    )
+    project = job.spec.project
+    return bool(project and project.requirements and settings.project_index)
 
 
 def shipped_weights(job: Job) -> str | None:
-    """Return the path of ``task.initialWeights`` in the coordinator's copy of the project; None if
-    it is not a file of the project.
-    """
+    """Return the coordinator's path of ``task.initialWeights``, if it is in the project."""
     path = job.spec.task.initial_weights
-    return (
-        None
-        if job.spec.project is None or path is None or posixpath.isabs(path)
-        else posixpath.join(_WORK_DIR, "project", path)
-    )
+    if job.spec.project is None or path is None or posixpath.isabs(path):
+        return None
+    return posixpath.join(_WORK_DIR, "project", path)

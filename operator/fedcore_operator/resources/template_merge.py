@@ -1,5 +1,4 @@
-"""Users' pod templates: how they are merged over the operator's defaults, and what they must not
-contain.
+"""Pod templates: how they are merged over the defaults, and what they must not contain.
 
 `template_problems` runs first, so that `strategic_merge` can rely on the shape of a template.
 Everything else that may be wrong with one is left to the API server's dry run.
@@ -7,6 +6,7 @@ Everything else that may be wrong with one is left to the API server's dry run.
 
 from __future__ import annotations
 
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from fedcore_operator.api.names import LABEL_PREFIX, Role
@@ -58,77 +58,70 @@ _CONTAINER_LISTS = ("env", "volumeMounts", "ports")
 
 
 def template_problems(spec: Spec) -> list[str]:
-    """Return what is wrong with a job's pod templates, data mounts and volume claim templates, one
-    sentence each.
-    """
+    """Return what is wrong with a job's pod templates, mounts and claims, one sentence each."""
+    workers = spec.workers
+    checkpoint = spec.coordinator.checkpoint
     problems = [
-        *_pod_problems(spec.coordinator.template, "coordinator", Role.COORDINATOR, COORDINATOR_ENV)
+        *_pod_problems(
+            spec.coordinator.template or {}, "coordinator", Role.COORDINATOR, COORDINATOR_ENV
+        ),
+        *_pod_problems(workers.template or {}, "workers", Role.WORKER, WORKER_ENV),
     ]
-    problems += _pod_problems(spec.workers.template, "workers", Role.WORKER, WORKER_ENV)
-    for position, entry in enumerate(spec.workers.data):
+    for position, entry in enumerate(workers.data):
         if entry.mount_path is not None and _is_reserved(entry.mount_path):
             problems.append(
                 f"spec.workers.data[{position}].mountPath: {entry.mount_path} is reserved for the "
                 "operator"
             )
-    problems += _claim_problems(
-        spec.coordinator.checkpoint.volume_claim_template,
-        "spec.coordinator.checkpoint.volumeClaimTemplate",
+    problems += _outline_problems(
+        checkpoint.volume_claim_template or {}, "spec.coordinator.checkpoint.volumeClaimTemplate"
     )
-    problems += _claim_problems(
-        spec.workers.state_claim_template, "spec.workers.stateClaimTemplate"
+    problems += _outline_problems(
+        workers.state_claim_template or {}, "spec.workers.stateClaimTemplate"
     )
-    workers, checkpoint = spec.workers, spec.coordinator.checkpoint
+
+    # A privacy ledger must outlive the pod that writes it.
+    forgets = "spec.privacy: a new pod would forget the budget already spent"
     if spec.client_privacy is not None and checkpoint.ephemeral:
-        problems.append(
-            "spec.privacy: a new pod would forget the budget already spent; remove "
-            "coordinator.checkpoint.ephemeral"
-        )
-    if (
-        spec.privacy_plan is not None
-        and workers.own_slots
-        and workers.state_claim_template is None
-        and workers.state_claim_name is None
-    ):
-        problems.append(
-            "spec.privacy: a new pod would forget the budget already spent; set "
-            "workers.stateClaimTemplate or stateClaimName"
-        )
+        problems.append(f"{forgets}; remove coordinator.checkpoint.ephemeral")
+    keeps_state = workers.state_claim_template is not None or workers.state_claim_name
+    if spec.privacy_plan is not None and workers.own_slots and not keeps_state:
+        problems.append(f"{forgets}; set workers.stateClaimTemplate or stateClaimName")
     return problems
 
 
 def _pod_problems(
-    template: Mapping[str, Any] | None, field: str, role: Role, variables: tuple[str, ...]
+    template: Mapping[str, Any], field: str, role: Role, variables: tuple[str, ...]
 ) -> Iterator[str]:
-    if template is None:
-        return
     path = f"spec.{field}.template"
-    yield from _unknown_fields(template, path)
-    yield from _metadata_problems(template.get("metadata", {}), f"{path}.metadata")
+    yield from _outline_problems(template, path)
     pod = template.get("spec", {})
     if not isinstance(pod, dict):
-        yield f"{path}.spec: must be a mapping"
         return
-    yield from (
-        f"{path}.spec.{name}: set by the operator; remove it"
-        for name in _RESERVED_POD_FIELDS
-        if name in pod
-    )
+    for name in _RESERVED_POD_FIELDS:
+        if name in pod:
+            yield f"{path}.spec.{name}: set by the operator; remove it"
     for name in _POD_LISTS:
         if not _is_list_of_mappings(pod.get(name, [])):
             yield f"{path}.spec.{name}: must be a list of mappings"
             return
-    yield from (
-        f"{path}.spec.volumes: the name {volume['name']} is reserved for the operator"
-        for volume in pod.get("volumes", [])
-        if str(volume.get("name", "")).startswith(_RESERVED_VOLUMES)
-    )
-    for name in ("containers", "initContainers"):
-        for position, container in enumerate(pod.get(name, [])):
-            is_ours = name == "containers" and container.get("name") == str(role)
-            yield from _container_problems(
-                container, f"{path}.spec.{name}[{position}]", variables if is_ours else ()
-            )
+    for volume in pod.get("volumes", []):
+        if str(volume.get("name")).startswith(_RESERVED_VOLUMES):
+            yield f"{path}.spec.volumes: the name {volume['name']} is reserved for the operator"
+    for location, container in containers_of(pod).items():
+        # The operator sets variables only in its own container.
+        is_ours = location.startswith("containers") and container.get("name") == role
+        reserved = variables if is_ours else ()
+        yield from _container_problems(container, f"{path}.spec.{location}", reserved)
+
+
+def containers_of(pod: Mapping[str, Any]) -> dict[str, Any]:
+    """Return all containers in the spec of a pod by their paths, such as ``initContainers[0]``."""
+    containers = {}
+    for group in ("containers", "initContainers"):
+        for position, container in enumerate(pod.get(group, [])):
+            containers[f"{group}[{position}]"] = container
+    return containers
 
 
 def _container_problems(
@@ -167,28 +160,19 @@ def _metadata_problems(metadata: Any, path: str) -> Iterator[str]:
         if not isinstance(entries, dict):
             yield f"{path}.{name}: must be a mapping"
             continue
-        yield from (
-            f"{path}.{name}: {key} is reserved for the operator"
-            for key in entries
-            if str(key).startswith(LABEL_PREFIX)
-        )
+        for key in entries:
+            if str(key).startswith(LABEL_PREFIX):
+                yield f"{path}.{name}: {key} is reserved for the operator"
 
 
-def _claim_problems(claim: Mapping[str, Any] | None, path: str) -> Iterator[str]:
-    if claim is None:
-        return
-    yield from _unknown_fields(claim, path)
-    yield from _metadata_problems(claim.get("metadata", {}), f"{path}.metadata")
-    if not isinstance(claim.get("spec", {}), dict):
+def _outline_problems(template: Mapping[str, Any], path: str) -> Iterator[str]:
+    """Yield what is wrong with the template of a pod or a claim, outside of its spec."""
+    for name in template:
+        if name not in {"metadata", "spec"}:
+            yield f"{path}.{name}: unknown field; choose from metadata, spec"
+    yield from _metadata_problems(template.get("metadata", {}), f"{path}.metadata")
+    if not isinstance(template.get("spec", {}), dict):
         yield f"{path}.spec: must be a mapping"
-
-
-def _unknown_fields(template: Mapping[str, Any], path: str) -> Iterator[str]:
-    return (
-        f"{path}.{name}: unknown field; choose from metadata, spec"
-        for name in template
-        if name not in {"metadata", "spec"}
-    )
 
 
 def _is_list_of_mappings(value: Any) -> bool:
@@ -196,11 +180,9 @@ def _is_list_of_mappings(value: Any) -> bool:
 
 
 def _is_reserved(path: str) -> bool:
-    parts = [part for part in path.split("/") if part not in {"", "."}]
-    return any(
-        parts[: len(reserved)] == reserved
-        for reserved in (directory.strip("/").split("/") for directory in RESERVED_PATHS)
-    )
+    # Kubernetes treats a relative path, and one with several leading slashes, as absolute.
+    absolute = PurePosixPath("/", path.lstrip("/"))
+    return any(absolute.is_relative_to(directory) for directory in RESERVED_PATHS)
 
 
 _MERGE_KEYS: dict[str, tuple[str, ...]] = {
@@ -220,20 +202,17 @@ variable or mount can have one source."""
 
 
 def strategic_merge(default: Mapping[str, Any], user: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the default with the user's values merged over it, as `kubectl apply` does; the
-    arguments are not changed.
+    """Return the default with the user's values merged over it, as `kubectl apply` does.
+
+    The arguments are not changed.
 
     Maps are merged by key. Lists in `_MERGE_KEYS` are merged by those keys, the default's entries
     first. Other lists are replaced.
     """
     merged = dict(default)
     for name, value in user.items():
-        current = merged.get(name)
-        if (
-            isinstance(current, dict)
-            and isinstance(value, dict)
-            and not _changes_probe_type(current, value)
-        ):
+        current: Any = merged.get(name)
+        if _are_mergeable_maps(current, value):
             merged[name] = strategic_merge(current, value)
         elif isinstance(current, list) and isinstance(value, list) and name in _MERGE_KEYS:
             merged[name] = _merge_lists(current, value, name)
@@ -242,17 +221,15 @@ def strategic_merge(default: Mapping[str, Any], user: Mapping[str, Any]) -> dict
     return merged
 
 
-def _changes_probe_type(current: Mapping[str, Any], value: Mapping[str, Any]) -> bool:
-    """Return whether the user replaces a probe by one of another type.
-
-    A probe may have only one, so the two cannot be merged.
-    """
-    types = {"httpGet", "exec", "tcpSocket", "grpc"}
-    return (
-        bool(types & current.keys())
-        and bool(types & value.keys())
-        and not types & current.keys() & value.keys()
-    )
+def _are_mergeable_maps(current: Any, value: Any) -> bool:
+    """Return whether both values are maps that can be merged by key."""
+    if not (isinstance(current, dict) and isinstance(value, dict)):
+        return False
+    # A probe may have only one type, so a probe of another type replaces ours.
+    probe_types = {"httpGet", "exec", "tcpSocket", "grpc"}
+    our_type = probe_types & current.keys()
+    their_type = probe_types & value.keys()
+    return not our_type or not their_type or our_type <= their_type
 
 
 def _merge_lists(default: Sequence[Any], user: Sequence[Any], name: str) -> list[Any]:

@@ -1,6 +1,4 @@
-"""Volumes that outlive a pod: from an existing PersistentVolumeClaim, or from one that the operator
-creates with a template in the job.
-"""
+"""Volumes that outlive a pod: existing claims, and those that the operator creates."""
 
 from __future__ import annotations
 

@@ -14,10 +14,8 @@ if TYPE_CHECKING:
 
 
 def add_data(job: Job, index: int, pod: Manifest, container: str) -> Manifest:
-    """Return a worker's pod with the volumes, node selector and resources of its data entries,
-    which win over the pod template.
-    """
-    for position, entry in _entries(job, index):
+    """Return a worker's pod with the volumes, node selector and resources of its data entries."""
+    for position, entry in _entries(job, index).items():
         spec: dict[str, Any] = {}
         worker: dict[str, Any] = {"name": container}
         source = _volume_source(entry, index)
@@ -37,34 +35,35 @@ def add_data(job: Job, index: int, pod: Manifest, container: str) -> Manifest:
 
 def data_path(job: Job, index: int) -> str | None:
     """Return the mount path of a worker's first volume; None if it has none."""
-    return next(
-        (entry.mount_path for _, entry in _entries(job, index) if entry.mount_path is not None),
-        None,
-    )
+    for entry in _entries(job, index).values():
+        if entry.mount_path is not None:
+            return entry.mount_path
+    return None
 
 
 def distinct_workers(job: Job) -> tuple[int, ...]:
-    """Return the lowest index for each distinct set of data entries: workers with the same entries
-    have the same kind of pod.
+    """Return the lowest index for each distinct set of data entries.
+
+    Workers with the same entries have the same kind of pod.
     """
-    lowest: dict[tuple[int, ...], int] = {}
-    ranges = [parse_indexes(entry.indexes) for entry in job.spec.workers.data]
-    for index in sorted(
-        set(range(job.spec.workers.replicas)).union(*ranges) - job.spec.workers.site_slots
-    ):
-        lowest.setdefault(
-            tuple(position for position, indexes in enumerate(ranges) if index in indexes), index
-        )
-    return tuple(sorted(lowest.values()))
+    workers = job.spec.workers
+    ranges = [parse_indexes(entry.indexes) for entry in workers.data]
+    # Entries may name workers that the job gets only when it is scaled up.
+    indexes = set(range(workers.replicas)).union(*ranges) - workers.site_slots
+    lowest: dict[tuple[bool, ...], int] = {}
+    for index in sorted(indexes):
+        has_entry = tuple(index in covered for covered in ranges)
+        lowest.setdefault(has_entry, index)
+    return tuple(lowest.values())
 
 
-def _entries(job: Job, index: int) -> tuple[tuple[int, DataEntry], ...]:
-    """Return the data entries for a worker, each with its position in the list."""
-    return tuple(
-        (position, entry)
+def _entries(job: Job, index: int) -> dict[int, DataEntry]:
+    """Return the data entries for a worker, by their position in the list."""
+    return {
+        position: entry
         for position, entry in enumerate(job.spec.workers.data)
         if index in parse_indexes(entry.indexes)
-    )
+    }
 
 
 def _volume_source(entry: DataEntry, index: int) -> dict[str, Any] | None:

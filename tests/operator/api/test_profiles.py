@@ -3,6 +3,7 @@ profile changes.
 """
 
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -14,7 +15,7 @@ from fedcore_operator.controller.job_policy import forbidden_fields
 from fedcore_operator.resources.pods import dry_run_manifests
 from support.cluster_model import Cluster
 from support.fedjob_objects import why
-from support.operator_objects import make_job, make_settings
+from support.operator_objects import UID, make_job, make_settings
 from tests.operator.controller.test_continuation import end, settle
 from tests.operator.controller.test_delivery import see, succeeded
 
@@ -115,6 +116,67 @@ def test_the_template_wins_over_the_profile():
         "requests": {"cpu": "2"},
         "limits": {"nvidia.com/gpu": 2},
     }
+
+
+TEMPLATE = {
+    "metadata": {"annotations": {"cost": "research"}},
+    "spec": {
+        "priorityClassName": "batch",
+        "runtimeClassName": "nvidia",
+        "containers": [{"name": "worker", "volumeMounts": [{"name": "keys", "mountPath": "/k"}]}],
+        "volumes": [{"name": "keys", "secret": {"secretName": "licence"}}],
+    },
+}
+
+
+def test_the_template_of_a_profile_is_merged_before_that_of_the_job():
+    settings = make_settings({"workers": {"template": TEMPLATE}})
+    job = make_job({"workers.template": {"spec": {"priorityClassName": "urgent"}}})
+    assert forbidden_fields(job, settings) == []
+    coordinator_pod, worker, *_ = dry_run_manifests(job, settings)
+    spec = worker["spec"]
+    assert worker["metadata"]["annotations"]["cost"] == "research"
+    assert (spec["priorityClassName"], spec["runtimeClassName"]) == ("urgent", "nvidia")
+    assert TEMPLATE["spec"]["volumes"][0] in spec["volumes"]
+    assert {"/k", "/tmp"} <= {mount["mountPath"] for mount in spec["containers"][0]["volumeMounts"]}
+    assert "runtimeClassName" not in coordinator_pod["spec"]
+
+
+def test_a_secret_in_the_template_of_a_profile_is_only_for_that_profile():
+    profile = {"namespaces": ["team"], "workers": {"template": TEMPLATE}}
+    settings = make_settings(licensed=profile).model_copy(update=ANYTHING)
+    (problem,) = forbidden_fields(make_job({"workers.template": TEMPLATE}), settings)
+    assert "licence is forbidden; it belongs to a profile" in problem
+    other = {"spec": {"volumes": [{"name": "keys", "secret": {"secretName": "mine"}}]}}
+    assert forbidden_fields(make_job({"workers.template": other}), settings) == []
+
+
+@pytest.mark.parametrize(
+    ("template", "is_guarded"),
+    [
+        ({"metadata": {"annotations": {"iam.amazonaws.com/role": "writer"}}}, True),
+        ({"spec": {"volumes": [{"name": "token", "csi": {"driver": "vault"}}]}}, True),
+        ({"spec": {"priorityClassName": "high"}}, False),
+    ],
+)
+def test_a_template_that_may_give_credentials_guards_the_coordinator(template, is_guarded):
+    settings = make_settings({"coordinator": {"template": template}})
+    assert bool(forbidden_fields(make_job({"coordinator.image": "mine"}), settings)) == is_guarded
+
+
+def test_a_restored_job_finds_its_run_and_the_state_of_its_workers():
+    def state_dir(uid, location=None):
+        changes = {"profile": "gpu", "workers.stateClaimName": "state"}
+        if location:
+            changes |= url(location)
+        job = with_bucket(replace(make_job(changes), uid=uid), SETTINGS.profiles)
+        assert forbidden_fields(job, SETTINGS) == []
+        env = dry_run_manifests(job, SETTINGS)[1]["spec"]["containers"][0]["env"]
+        return {variable["name"]: variable["value"] for variable in env}["FEDCORE_STATE_DIR"]
+
+    original = state_dir(UID)
+    assert state_dir("restored", URL) == original
+    assert state_dir("another run") != original
 
 
 def test_the_strategy_does_not_get_the_variables_of_the_coordinator():

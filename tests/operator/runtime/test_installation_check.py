@@ -111,6 +111,21 @@ def test_the_pod_has_the_policy_and_identity_of_a_coordinator():
     ]
 
 
+def test_the_pod_has_the_volumes_of_the_profile_but_not_its_other_containers():
+    mount = {"name": "trust", "mountPath": "/trust"}
+    spec = {
+        "containers": [
+            {"name": "coordinator", "volumeMounts": [mount]},
+            {"name": "logs", "image": "logs:1"},
+        ],
+        "volumes": [{"name": "trust", "configMap": {"name": "trust"}}],
+    }
+    pod = manifests(make_settings({"coordinator": {"template": {"spec": spec}}}))["Pod"]["spec"]
+    (container,) = pod["containers"]
+    assert mount in container["volumeMounts"]
+    assert [volume["name"] for volume in pod["volumes"]] == ["fedcore-run", "tmp", "trust"]
+
+
 def test_everything_is_deleted_with_the_job():
     owners = {
         kind: one["metadata"]["ownerReferences"][0]["uid"]

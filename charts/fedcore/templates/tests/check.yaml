@@ -1,5 +1,8 @@
 apiVersion: v1
 kind: Pod
+{{ include "fedcore.pod" (dict "root" . "template" "fedcore.checkPod") }}
+
+{{- define "fedcore.checkPod" }}
 metadata:
   name: {{ include "fedcore.name" . }}-check
   namespace: {{ .Release.Namespace | quote }}
@@ -8,20 +11,14 @@ metadata:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
-  {{- include "fedcore.pod" . | nindent 2 }}
+  serviceAccountName: {{ include "fedcore.serviceAccount" . | quote }}
   restartPolicy: Never
-  {{- with .Values.nodeSelector }}
-  nodeSelector: {{ toJson . }}
-  {{- end }}
-  {{- with .Values.tolerations }}
-  tolerations: {{ toJson . }}
-  {{- end }}
   containers:
     - name: check
       command: [python, -m, fedcore_operator, check]
       {{- include "fedcore.container" . | nindent 6 }}
-      resources: {{- toYaml .Values.resources | nindent 8 }}
       volumeMounts:
         - {name: tmp, mountPath: /tmp}
   volumes:
     - {name: tmp, emptyDir: {}}
+{{- end }}
