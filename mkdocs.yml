@@ -66,6 +66,7 @@ nav:
           - Submit a project to a cluster: guides/submit.md
           - Set up Prometheus and Grafana: guides/monitoring.md
           - Store checkpoints and models: guides/storage.md
+          - Back up jobs and move them to a new cluster: guides/backup.md
           - Offer GPUs and data through profiles: guides/profiles.md
           - Connect outside sites to a cluster: guides/gateway.md
           - Queue jobs with gang scheduling: guides/gang-scheduling.md

@@ -6,7 +6,7 @@ IMAGE is one of operator, coordinator, worker, worker-numpy, gateway; default: a
 the architecture of this machine. The build uses this machine's pip configuration. `--values FILE`
 writes the digests of pushed images as values for the chart:
 
-    helm install fedcore charts/fedcore --namespace fedcore --create-namespace --values FILE
+    helm install fedcore charts/fedcore -n fedcore-system --create-namespace --values FILE
 
 Run `buildah login REGISTRY` before the first push. Each Dockerfile has a public base image. Another
 one must have Python 3.11 or newer with the venv module, and libstdc++.

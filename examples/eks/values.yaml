@@ -1,5 +1,5 @@
 # Values of the chart for managed node groups (cluster.yaml): coordinators run on demand, and workers on spot nodes.
-nodeSelector: {eks.amazonaws.com/capacityType: ON_DEMAND}     # keeps the operator off spot nodes
+nodeSelector: {eks.amazonaws.com/capacityType: ON_DEMAND}     # keeps the operator and the gateway off spot nodes
 test: {namespace: training}
 jobs:
   allowed: {serviceAccounts: [mnist-data]}     # for examples/eks-irsa.yaml

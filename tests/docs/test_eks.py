@@ -68,6 +68,11 @@ def test_make_knows_the_targets_and_variables():
             assert f"$({variable.partition('=')[0]})" in recipe[1], variable
 
 
+def test_the_release_is_in_the_namespace_that_all_guides_use():
+    commands = [words for words in of("helm") if "fedcore" in words]
+    assert {dict(pairwise(words))["--namespace"] for words in commands} == {"fedcore-system"}
+
+
 def test_the_images_of_the_first_step_are_images():
     (small,) = {word for words in of("make") for word in words if word.startswith("IMAGES=")}
     assert set(small.removeprefix("IMAGES=").split()) <= set(IMAGES)
@@ -108,14 +113,16 @@ def test_the_chart_takes_the_values_and_keeps_coordinators_off_spot_nodes(
     values = [
         f"--values={REPOSITORY / folder / 'values.yaml'}",
         f"--values={tmp_path / 'images.yaml'}",
+        f"--values={REPOSITORY / 'examples/eks/gateway.yaml'}",
     ]
     rendered = apiserver.helm("template", install[2], REPOSITORY / install[3], *values)
-    (deployment,) = [
+    deployment, gateway = [
         one for one in yaml.safe_load_all(rendered) if one and one["kind"] == "Deployment"
     ]
     spec = deployment["spec"]["template"]["spec"]
     assert spec["containers"][0]["image"] == f"{registry}/fedcore-operator@{digests['operator']}"
     assert spec["nodeSelector"] == {label: on_demand}
+    assert gateway["spec"]["template"]["spec"]["nodeSelector"] == {label: on_demand}
     profiles = OperatorSettings.read(
         {one["name"]: one.get("value", "x") for one in spec["containers"][0]["env"]}
     ).profiles

@@ -1,10 +1,13 @@
-"""The pages for a cluster as a reader types them: quick start, install, and EKS as far as it goes
-without AWS.
+"""The pages for a cluster as a reader types them, and the commands in the chart's notes.
+
+The pages are the README, the quick start, the installation guide, and EKS as far as it goes without
+AWS.
 
 On a cluster of their own, as each makes a release that serves all namespaces; what cannot run there
 is rehearsed (tests/docs/session.py).
 """
 
+import itertools
 import re
 import shlex
 
@@ -12,11 +15,13 @@ import pytest
 import yaml
 
 from images.build import CHART_VALUES
+from tests.cluster.commands import wait_until
 from tests.cluster.fixtures import uninstall_all, without_release
 from tests.cluster.images import reference
 from tests.docs.pages import Block, pages
 from tests.docs.session import SHELL, run
 from tests.e2e.figures import record_figure
+from tests.e2e.jobs import Job
 
 pytestmark = pytest.mark.e2e
 
@@ -29,6 +34,7 @@ WATCH_SECONDS = 10
 """A reader ends ``--watch`` when nothing more happens; so long it is looked at, then it is
 interrupted."""
 SECONDS = 540.0
+PLAIN_INSTALLATION = "helm install fedcore charts/fedcore"
 PAGES = {page.path: page for page in pages()}
 EKS = (
     "## 1. What you need",
@@ -49,26 +55,28 @@ def cluster(cluster):
         yield running
 
 
-@pytest.fixture
-def typed(cluster, tmp_path):
-    """Type blocks of a page, with kubectl and helm in place and the images of this checkout as
-    those that were pushed.
-    """
+def cluster_programs(cluster):
+    """Return kubectl and helm for a session, which reach a cluster."""
     environment = f"export KUBECONFIG={shlex.quote(str(cluster.kubeconfig))}"
-    kubectl, helm = (
-        shlex.quote(str(path)) for path in (cluster.kubectl_program, cluster.helm_program)
-    )
+    kubectl = shlex.quote(str(cluster.kubectl_program))
+    helm = shlex.quote(str(cluster.helm_program))
     watch = (
         f'*--watch*) timeout --signal=INT {WATCH_SECONDS} {kubectl} "$@"; test $? -eq 124; exit;;'
     )
-    programs = {
+    return {
         "kubectl": f'{environment}\ncase "$*" in {watch} esac\nexec {kubectl} "$@"',
-        # Where a page takes the images by their names alone, without a registry.
-        "helm": (
-            f'{environment}\ncase "$1" in install|upgrade) set -- "$@" --values '
-            f'build/images.yaml;; esac\nexec {helm} "$@"'
-        ),
+        "helm": f'{environment}\nexec {helm} "$@"',
     }
+
+
+@pytest.fixture
+def typed(cluster, tmp_path):
+    """Type blocks of a page, with the images of this checkout as those that were pushed."""
+    programs = cluster_programs(cluster)
+    # Where a page takes the images by their names alone, without a registry.
+    with_images = 'case "$1" in install|upgrade) set -- "$@" --values build/images.yaml;; esac'
+    programs["helm"] = f"{with_images}\n{programs['helm']}"
+    sessions = itertools.count()
 
     def typed(blocks):
         pushed = Block(
@@ -84,7 +92,8 @@ def typed(cluster, tmp_path):
             if block.language in SHELL and not re.search("^fedcore ", block.text, re.MULTILINE)
         ]
         assert wanted
-        session = run([pushed, *wanted], tmp_path / "checkout", programs=programs, seconds=SECONDS)
+        checkout = tmp_path / f"checkout-{next(sessions)}"
+        session = run([pushed, *wanted], checkout, programs=programs, seconds=SECONDS)
         print(session.said)
         assert session.code == 0, session.said[-6000:]
         ran = sum(words[0] in programs for words in session.commands)
@@ -118,14 +127,51 @@ def sections(page, headings):
     return [block for block in page.blocks if block.line in chosen]
 
 
-def test_the_quick_start_on_a_cluster(typed, cluster):
-    said = typed(PAGES["docs/tutorials/quickstart.md"].blocks)
+def assert_succeeds_and_leaves_no_unmet_budget(cluster, namespace):
+    job = Job(cluster, namespace, "minimal")
+    assert job.wait_end() == "Completed"
+
+    def has_settled():
+        if any(pod["status"]["phase"] == "Running" for pod in job.pods()):
+            return False
+        # Without running workers, no budget could be met.
+        return not job.get("poddisruptionbudgets")["items"]
+
+    wait_until("no running pod and no unmet disruption budget", has_settled)
+
+
+def test_the_readme_and_the_quick_start_on_a_cluster(typed, cluster):
+    (readme,) = sections(PAGES["README.md"], ["## Run on Kubernetes"])
+    typed([readme])
+    assert_succeeds_and_leaves_no_unmet_budget(cluster, "default")
+
+    # The quick start goes on from there, because it installs with the same command.
+    installation, *rest = sections(PAGES["docs/tutorials/quickstart.md"], ["## On a cluster"])
+    assert installation.text.splitlines()[-1] in readme.text.splitlines()
+    said = typed(rest)
     assert "✔ Succeeded: 3 rounds" in said
     assert "Job minimal" in said
     assert "condition met" in said
     assert "round_closed" in said
     assert "Completed" in said
     assert "federatedjobs" not in cluster.kubectl("get", "crd", "--output=name")
+
+
+@pytest.mark.long
+def test_a_plain_installation_and_the_commands_in_its_notes(typed, cluster):
+    said = typed([Block("a plain installation", 0, "sh", None, PLAIN_INSTALLATION)])
+    notes = said.partition("NOTES:")[2]
+    *commands, remove_crds = re.findall(r"^  ((?:kubectl|helm) .*)$", notes, re.MULTILINE)
+
+    said = typed([Block("the notes", 0, "sh", None, "\n".join(commands))])
+    assert "federatedjob.fedcore.dev/minimal condition met" in said
+    assert_succeeds_and_leaves_no_unmet_budget(cluster, "training")
+    assert cluster.get("pods", "--namespace=default", "--selector=fedcore.dev/job")["items"] == []
+
+    typed([Block("the notes", 0, "sh", None, remove_crds)])
+    assert "federatedjobs" not in cluster.kubectl("get", "crd", "--output=name")
+    # The EKS guide creates this namespace too.
+    cluster.kubectl("delete", "namespace", "training")
 
 
 @pytest.mark.long

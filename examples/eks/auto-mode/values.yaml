@@ -1,6 +1,6 @@
 # Values of the chart for EKS Auto Mode (cluster.yaml and setup.yaml): coordinators run on demand, and workers on spot nodes.
 # DNS runs on each node there. That needs no value, because the operator allows the name server that pods are given.
-nodeSelector: {karpenter.sh/capacity-type: on-demand}     # keeps the operator off spot nodes
+nodeSelector: {karpenter.sh/capacity-type: on-demand}     # keeps the operator and the gateway off spot nodes
 test: {namespace: training}
 jobs:
   allowed: {serviceAccounts: [mnist-data]}     # for examples/eks-irsa.yaml
