@@ -19,8 +19,15 @@ PROGRAMS = ("kubectl", "helm")
 COMMAND = re.compile(r"^(?:kubectl|helm) ", re.MULTILINE)
 TRAINS = re.compile(r"^(?:\S*/)?(?:fedcore|python) ", re.MULTILINE)
 INLINE = re.compile(r"(?:kubectl|helm) [a-z]")
-DEEPER = {"create": 2, "config": 2, "rollout": 2, "certificate": 2, "create secret": 3}
-"""Commands of kubectl with commands of their own, and how many words name one."""
+DEEPER = {
+    "create": 2,
+    "config": 2,
+    "rollout": 2,
+    "certificate": 2,
+    "create secret": 3,
+    "get values": 2,
+}
+"""Commands with commands of their own, and how many words name one."""
 PLUGINS = {"fedjob", "krew"}
 
 
