@@ -74,7 +74,7 @@ def check(words, known):
     if verb in PLUGINS or not re.fullmatch(r"[a-z-]+", verb):
         return
     depth = DEEPER.get(" ".join(words[1:3]), DEEPER.get(verb, 1))
-    verbs = [word for word in words[1 : depth + 1] if re.fullmatch(r"[a-z-]+", word)]
+    verbs = [word for word in words[1 : depth + 1] if re.fullmatch(r"[a-z][a-z-]*", word)]
     flags = known(program, *verbs)
     for flag in (word.partition("=")[0] for word in rest if re.match(r"--?[a-z]", word)):
         assert flag in flags, (words, flag)
