@@ -16,7 +16,7 @@ from fedcore_operator.metrics import catalogue as metrics
 from fedcore_operator.metrics.job_series import Sample, job_samples, phase_samples
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Mapping
+    from collections.abc import Awaitable, Callable, Iterator
 
     from prometheus_client import CollectorRegistry
     from prometheus_client.core import Metric as Family
@@ -41,7 +41,7 @@ class StateCollector(Collector):
         self._cache = cache
         self._queue = queue
         self._is_leader = is_leader
-        self._parsed: dict[JobKey, tuple[Mapping[str, Any], StoredJob]] = {}
+        self._parsed: dict[JobKey, tuple[dict[str, Any], StoredJob]] = {}
         """Jobs of the last scrape: parsing one takes 0.2 ms, and most have not changed since."""
 
     def describe(self) -> Iterator[Family]:
