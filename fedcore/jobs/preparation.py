@@ -71,6 +71,7 @@ def prepare_project(
     find_sites: Callable[[Draft], Collection[str] | None],
     *,
     for_cluster: bool,
+    draft: Draft | None = None,
 ) -> PreparedProject:
     """Read a job, give it its sites, pack its folder, and check both.
 
@@ -82,6 +83,8 @@ def prepare_project(
     for_cluster : bool
         Whether the coordinator also gets its files from the archive. That of a hub reads a copy of
         the folder, so its archive is only for the sites.
+    draft : Draft, optional
+        A job that was submitted earlier and gets new files. The job file is then not read.
 
     Raises
     ------
@@ -91,7 +94,7 @@ def prepare_project(
     file = _find_job_file(request.path)
     folder = file.parent.resolve()
     with refusing_project(file):
-        draft = read_job(file, request.assignments)
+        draft = draft or read_job(file, request.assignments)
         members = find_sites(draft)
         if members is not None:
             assign_sites(draft, members, request.sites, request.validation_sites)

@@ -15,8 +15,10 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from fedcore.cli.init import init
-from fedcore.jobs.kubernetes.submit import SubmitOptions, prepare
+from fedcore.jobs.interface import RunRequest
+from fedcore.jobs.kubernetes.submit import prepare
 from fedcore_operator.resources.pods import coordinator_pod, resolve_images
+from support.messenger import Transcript
 from support.operator_objects import SETTINGS, make_job
 from support.private_index import CANARY, CREDENTIALS, PrivateHandler
 from support.wheels import wheel
@@ -47,7 +49,7 @@ def start(tmp_path):
 
     def start(requirements, index="", change=bytes, secret=None):
         (tmp_path / "mine/requirements.txt").write_text(requirements)
-        submission = prepare(tmp_path / "mine", SubmitOptions())
+        submission = prepare(RunRequest(tmp_path / "mine"), lambda _: [], Transcript())
         job = make_job(submission.job["spec"])
         settings = SETTINGS.model_copy(
             update={"project_index": index, "project_index_secret": "package-index"}

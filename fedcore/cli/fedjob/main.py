@@ -24,7 +24,7 @@ from fedcore.version import build_version
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from fedcore.jobs.kubernetes.api_client import Http
+    from fedcore.jobs.kubernetes.backend import KubernetesBackend, KubernetesJob
 
 _TERMINATED = 143
 _INTERRUPTED = 130
@@ -176,11 +176,10 @@ Kubeconfig = Annotated[
 def _errors() -> Iterator[None]:
     """End the command with the message and exit code of an error."""
     from fedcore.jobs.errors import JobError
-    from fedcore.jobs.kubernetes.errors import CommandError
 
     try:
         yield
-    except (CommandError, JobError) as error:
+    except JobError as error:
         print(f"error: {error}", file=sys.stderr)
         raise typer.Exit(error.exit_code) from None
     except KeyboardInterrupt:
@@ -190,18 +189,54 @@ def _errors() -> Iterator[None]:
 @contextmanager
 def _cluster(
     namespace: str | None, context: str | None, kubeconfig: Path | None
-) -> Iterator[tuple[Http, str]]:
-    """Connect to the cluster, and handle errors."""
-    from fedcore.jobs.kubernetes.kubectl import Target, connect
+) -> Iterator[KubernetesBackend]:
+    """Return the backend, and handle errors."""
+    from fedcore.jobs.kubernetes.backend import KubernetesBackend
+    from fedcore.jobs.kubernetes.kubectl import Target
+    from fedcore.jobs.messenger import TerminalMessenger
 
-    with _errors(), connect(Target(namespace, context, kubeconfig)) as (http, chosen):
-        yield http, chosen
+    target = Target(namespace, context, kubeconfig)
+    with _errors(), KubernetesBackend(target, TerminalMessenger(), "kubectl fedjob") as backend:
+        yield backend
+
+
+def _show(job: KubernetesJob, seconds: float | None = None, log_format: str = "text") -> int:
+    """Follow a job, print its result, and return its exit code."""
+    import time
+
+    from fedcore.jobs.errors import TIMED_OUT, JobError
+    from fedcore.reporting.views.choose_view import make_view
+    from fedcore.reporting.views.final_message import headline
+    from fedcore.reporting.views.worker_status import WorkerState
+
+    spec = job.definition().spec
+    began = time.monotonic()
+    with make_view(
+        job.name,
+        spec.rounds,
+        spec.workers.replicas,
+        spec.quorum,
+        evaluators=spec.workers.evaluators,
+        registered=WorkerState.READY,
+        log_format="json" if log_format == "json" else "text",
+    ) as view:
+        for event in job.events(follow=True):
+            if event is not None:
+                view.event(event)
+            elif seconds is not None and time.monotonic() - began >= seconds:
+                raise JobError(f"--timeout expired; job {job.name} continues", TIMED_OUT)
+            view.refresh()
+    summary = job.summary()
+    print(headline(summary.phase, summary.reason, summary.rounds_completed, summary.duration_s))
+    print(f"  {summary.message}")
+    print(f"  Next    {job.command('why' if summary.exit_code else 'report')}")
+    return summary.exit_code
 
 
 @_command(
     epilog=(
         "Examples: [bold]kubectl fedjob submit my-project --set spec.rounds=20[/bold]  ·  "
-        "[bold]kubectl fedjob submit my-project --continue[/bold]  ·  [bold]kubectl fedjob submit "
+        "[bold]kubectl fedjob resume my-project --project .[/bold]  ·  [bold]kubectl fedjob submit "
         "my-project --dry-run > all.yaml[/bold]"
     )
 )
@@ -241,15 +276,6 @@ def submit(
     validation_sites: Annotated[
         str, typer.Option(metavar="NAMES", help="Sites that only evaluate, separated by commas.")
     ] = "",
-    continues: Annotated[
-        bool,
-        typer.Option(
-            "--continue",
-            help=(
-                "Ship the folder to a job that has ended, and continue from its latest checkpoint."
-            ),
-        ),
-    ] = False,
     replace: Annotated[
         bool,
         typer.Option(
@@ -279,52 +305,20 @@ def submit(
     Exit codes: 0 succeeded, 1 failed or deleted, 2 the project or job is invalid or refused, 3 too
     few workers, 4 cluster unreachable or access denied, 130 interrupted.
     """
-    if continues and (replace or dry_run):
-        raise typer.BadParameter(
-            "cannot be combined with --replace or --dry-run", param_hint="--continue"
-        )
-    from datetime import UTC, datetime
+    from fedcore.jobs.interface import RunRequest
 
-    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
-    from fedcore.jobs.kubernetes.sites import admitted_sites
-    from fedcore.jobs.kubernetes.submit import SubmitOptions, continue_job, prepare
-    from fedcore.jobs.kubernetes.submit import submit as create
-    from fedcore.jobs.kubernetes.watch import WatchOptions
-    from fedcore.jobs.kubernetes.watch import watch as watch_now
-
-    def find_sites(wanted: str | None) -> list[str]:
-        with _cluster(wanted, context, kubeconfig) as (http, chosen):
-            return admitted_sites(http, chosen, datetime.now(UTC))
-
-    options = SubmitOptions(
-        name,
-        namespace,
-        image,
-        tuple(parse_assignments(assignments)),
-        _names(sites),
-        _names(validation_sites),
-    )
-    with _errors():
-        submission = prepare(folder, options, None if dry_run else find_sites)
-    if dry_run:
-        print(submission.to_yaml(), end="")
-        return
-    target = Target(submission.namespace, context, kubeconfig)
-    with _cluster(target.namespace, context, kubeconfig) as (http, chosen):
-        if continues:
-            continue_job(http, Kubectl(target, chosen), submission)
-        else:
-            create(http, Kubectl(target, chosen), submission, replace=replace)
-        job = shlex.join([submission.name, "-n", chosen, *target.flags])
-        if detach:
-            print(f"next: kubectl fedjob watch {job}")
+    shortcuts = {"metadata.name": name, "spec.workers.image": image}
+    changes = list(parse_assignments(assignments))
+    changes += [(field, value) for field, value in shortcuts.items() if value is not None]
+    request = RunRequest(folder, tuple(changes), _names(sites), _names(validation_sites), replace)
+    with _cluster(namespace, context, kubeconfig) as backend:
+        if dry_run:
+            print(backend.manifests(request), end="")
             return
-        code = watch_now(http, chosen, submission.name, WatchOptions())
-    if code == 0:
-        print(
-            f"  Next    kubectl fedjob report {job}{' --model' if submission.keeps_model else ''}"
-        )
-    raise typer.Exit(code)
+        job = backend.submit(request)
+        if not detach:
+            raise typer.Exit(_show(job))
+        print(f"next: {job.command('watch')}")
 
 
 @_command(epilog="Example: [bold]kubectl fedjob evaluate runs/my-model --sites hospital-d[/bold]")
@@ -428,14 +422,8 @@ def watch(
             f'invalid log format "{log_format}"; choose text or json', param_hint="--log-format"
         )
     seconds = _seconds(timeout)
-    from fedcore.jobs.kubernetes.watch import WatchOptions
-    from fedcore.jobs.kubernetes.watch import watch as watch_now
-
-    options = WatchOptions(
-        timeout_seconds=seconds, log_format="json" if log_format == "json" else "text"
-    )
-    with _cluster(namespace, context, kubeconfig) as (http, chosen):
-        raise typer.Exit(watch_now(http, chosen, job, options))
+    with _cluster(namespace, context, kubeconfig) as backend:
+        raise typer.Exit(_show(backend.find(job), seconds, log_format))
 
 
 @_command(
@@ -453,37 +441,30 @@ def resume(
             min=1, help="New total number of rounds. To continue a job that succeeded, increase it."
         ),
     ] = None,
+    project: Annotated[
+        Path | None, typer.Option(metavar="FOLDER", help="Ship the changed files of this folder.")
+    ] = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
 ) -> None:
     """Continue a job from its latest checkpoint.
 
-    Works for failed, succeeded and suspended jobs. It runs the same files as before; submit
-    --continue ships changed ones.
+    Works for failed, succeeded and suspended jobs.
 
     Exit codes: 0 it continues, 2 job not found or it cannot continue, 4 cluster unreachable or
     access denied.
     """
-    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
-    from fedcore.jobs.kubernetes.resume import resume as resume_now
-
-    target = Target(namespace, context, kubeconfig)
-    with _cluster(namespace, context, kubeconfig) as (http, chosen):
-        resume_now(http, Kubectl(target, chosen), job, rounds)
-    print(f"next: kubectl fedjob watch {shlex.join([job, '-n', chosen, *target.flags])}")
+    with _cluster(namespace, context, kubeconfig) as backend:
+        handle = backend.find(job)
+        handle.resume(project=project, assignments=[("spec.rounds", str(rounds))] if rounds else [])
+        print(f"next: {handle.command('watch')}")
 
 
 @_command("open", epilog="Example: [bold]kubectl fedjob open mnist -n team[/bold]")
 def open_(
     job: Job,
     *,
-    port: Annotated[
-        int,
-        typer.Option(
-            min=0, max=65535, help="Local port. Default: any free port.", show_default=False
-        ),
-    ] = 0,
     browser: Annotated[
         bool,
         typer.Option(
@@ -499,12 +480,15 @@ def open_(
     Exit codes: 0 the job has ended, 1 deleted, 2 job not found or already ended, 4 cluster
     unreachable or access denied, 130 interrupted.
     """
-    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
-    from fedcore.jobs.kubernetes.open import open_page
+    import webbrowser
 
-    with _cluster(namespace, context, kubeconfig) as (http, chosen):
-        kubectl = Kubectl(Target(namespace, context, kubeconfig), chosen)
-        raise typer.Exit(open_page(http, kubectl, job, port=port, browser=browser))
+    with _cluster(namespace, context, kubeconfig) as backend:
+        handle = backend.find(job)
+        with handle.live_page() as address:
+            print(f"Live page: {address or 'none, because the job has ended'}", flush=True)
+            if address and browser:
+                webbrowser.open(address)
+            raise typer.Exit(_show(handle))
 
 
 @_command(
@@ -525,13 +509,9 @@ def report(
             )
         ),
     ] = None,
-    model: Annotated[
+    model: Annotated[  # noqa: ARG001 - the model is always copied
         bool, typer.Option("--model", help="Also download the final and the best model.")
     ] = False,
-    claim: Annotated[
-        str | None,
-        typer.Option(help="Read this PersistentVolumeClaim, left by an earlier job of this name."),
-    ] = None,
     namespace: Namespace = None,
     context: Context = None,
     kubeconfig: Kubeconfig = None,
@@ -544,13 +524,11 @@ def report(
     Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 job
     not found or nothing to copy yet, 4 cluster unreachable or access denied.
     """
-    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
-    from fedcore.jobs.kubernetes.report import ReportOptions
-    from fedcore.jobs.kubernetes.report import report as write_report
+    from fedcore.cli.report import report as write_report
 
-    with _cluster(namespace, context, kubeconfig) as (http, chosen):
-        kubectl = Kubectl(Target(namespace, context, kubeconfig), chosen)
-        raise typer.Exit(write_report(http, kubectl, job, ReportOptions(run_dir, model, claim)))
+    with _cluster(namespace, context, kubeconfig) as backend:
+        copy = backend.find(job).files(run_dir)
+    raise typer.Exit(write_report(str(copy)))
 
 
 @_command(
@@ -580,10 +558,6 @@ def logs(
             "--previous", "-p", help="Show the previous attempt, for example to see why it ended."
         ),
     ] = False,
-    attempt: Annotated[
-        int | None,
-        typer.Option(min=1, help="Show only this attempt, the last number in a pod's name."),
-    ] = None,
     follow: Annotated[
         bool,
         typer.Option(
@@ -611,23 +585,14 @@ def logs(
         )
     if index and role == "coordinator":
         raise typer.BadParameter("the coordinator has no index", param_hint="--index")
-    if previous and (attempt is not None or follow):
-        raise typer.BadParameter(
-            "cannot be combined with --attempt or --follow", param_hint="--previous"
-        )
-    from fedcore.jobs.kubernetes.logs import LogsOptions
-    from fedcore.jobs.kubernetes.logs import logs as print_logs
+    if previous and follow:
+        raise typer.BadParameter("cannot be combined with --follow", param_hint="--previous")
+    from fedcore.jobs.interface import LogSelection
 
-    options = LogsOptions(
-        role="coordinator" if role == "coordinator" else "worker" if role == "worker" else None,
-        indexes=tuple(index or ()),
-        attempt=attempt,
-        previous=previous,
-        follow=follow,
-        tail=tail,
-    )
-    with _cluster(namespace, context, kubeconfig) as (http, chosen):
-        raise typer.Exit(print_logs(http, chosen, job, options))
+    selection = LogSelection(role, tuple(index or ()), tail, follow, previous)  # type: ignore[arg-type]
+    with _cluster(namespace, context, kubeconfig) as backend:
+        for line in backend.find(job).logs(selection):
+            print(line, flush=follow)
 
 
 @_command(
@@ -661,16 +626,13 @@ def invite(
     Exit codes: 0 written, 2 no gateway or an invalid option, 4 cluster unreachable or access
     denied.
     """
-    from fedcore.jobs.kubernetes.federation import invite as write_invitation
-    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
-
-    with _cluster(gateway_namespace, context, kubeconfig) as (_, chosen):
-        written = write_invitation(
-            Kubectl(Target(chosen, context, kubeconfig), chosen),
+    with _cluster(None, context, kubeconfig) as backend:
+        written = backend.invite(
             _names(sites),
             invitation,
-            address,
-            ca_file,
+            address=address,
+            ca_file=ca_file,
+            gateway_namespace=gateway_namespace,
         )
     print(
         f"wrote {invitation} for {written.address}; send it to the sites, and compare its "
@@ -700,20 +662,12 @@ def admit(
 
     Exit codes: 0 admitted, 2 a reply cannot be used, 4 cluster unreachable or access denied.
     """
-    from fedcore.jobs.kubernetes.federation import admit as create_sites
-    from fedcore.jobs.kubernetes.federation import read_replies
-    from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
-    from fedcore.protocol.auth.keys import show_fingerprint
-
-    with _errors():
-        answers = read_replies(replies, invitation)
-    with _cluster(namespace, context, kubeconfig) as (http, chosen):
-        create_sites(
-            http, Kubectl(Target(namespace, context, kubeconfig), chosen), answers, replace=replace
-        )
-    print(f"admitted to namespace {chosen}; compare each fingerprint with its site by phone:")
-    print("\n".join(f"  {show_fingerprint(reply.public_key)}  {reply.site}" for reply in answers))
-    print(f"next: kubectl fedjob submit FOLDER -n {chosen}")
+    with _cluster(namespace, context, kubeconfig) as backend:
+        backend.admit(replies, replace=replace, invitation=invitation)
+        print("compare each fingerprint with its site by phone:")
+        for site in backend.sites():
+            print(f"  {site.fingerprint}  {site.name}")
+        print(f"next: kubectl fedjob submit FOLDER -n {backend.kubectl.namespace}")
 
 
 @_command(epilog="Example: [bold]kubectl fedjob sites -n study[/bold]")
@@ -724,12 +678,9 @@ def sites(
 
     Exit codes: 0 listed, 4 cluster unreachable or access denied.
     """
-    from datetime import UTC, datetime
-
-    from fedcore.jobs.kubernetes.sites import list_sites
-
-    with _cluster(namespace, context, kubeconfig) as (http, chosen):
-        print(list_sites(http, chosen, datetime.now(UTC)))
+    with _cluster(namespace, context, kubeconfig) as backend:
+        for site in backend.sites():
+            print(site.name, site.state, site.note, sep="  ")
 
 
 @_command(epilog="Example: [bold]kubectl fedjob why mnist -n team[/bold]")
@@ -740,24 +691,11 @@ def why(
 
     Exit codes: 0 explained, 2 job not found, 4 cluster unreachable or access denied.
     """
-    import shlex
-    from datetime import UTC, datetime
-
-    from fedcore.jobs.kubernetes.explain import explain
-    from fedcore.jobs.kubernetes.watcher import JobSource
     from fedcore.reporting.views.explanations import paragraphs
     from fedcore.reporting.views.terminal import wrapped
 
-    with _cluster(namespace, context, kubeconfig) as (http, chosen):
-        source = JobSource(http, chosen, job)
-        snapshot = source.read()
-    for sentence in source.hidden:
-        print(f"note: {sentence}", file=sys.stderr)
-
-    def command(verb: str, *arguments: str) -> str:
-        return shlex.join(["kubectl", "fedjob", verb, job, "-n", chosen, *arguments])
-
-    print(wrapped(paragraphs(explain(snapshot, datetime.now(UTC), command))))
+    with _cluster(namespace, context, kubeconfig) as backend:
+        print(wrapped(paragraphs(backend.find(job).explain())))
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
-"""Submit, watch and debug a FederatedJob on a cluster, and fetch its results.
+"""Submit, follow, stop and resume a FederatedJob on a cluster, and fetch its results.
 
-These modules carry out the commands of ``kubectl fedjob``. They reach the cluster through
-`kubectl`, and most of them work on a `snapshot` of a job and its pods.
+Read `backend` first. It reaches the cluster through `kubectl`, and most other modules work on a
+`snapshot` of a job and its pods.
 """

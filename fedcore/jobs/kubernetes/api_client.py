@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 from fedcore.jobs.kubernetes.errors import ApiError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Callable, Iterator, Mapping
     from pathlib import Path
 
 _SECONDS = 30.0
@@ -30,12 +30,18 @@ class _SocketConnection(HTTPConnection):
 
 
 class Http:
-    """Client of the API server, given the path of the socket and the name of the kubeconfig context
-    for error messages.
+    """Client of the API server.
+
+    Parameters
+    ----------
+    find_socket : callable
+        Returns the path of the socket. It is called for each request, so it can start a proxy.
+    context : str
+        Name of the kubeconfig context, for error messages.
     """
 
-    def __init__(self, path: Path, context: str) -> None:
-        self._path = path
+    def __init__(self, find_socket: Callable[[], Path], context: str) -> None:
+        self._find_socket = find_socket
         self.context = context
 
     def get(self, path: str, **query: str) -> dict[str, Any]:
@@ -54,6 +60,10 @@ class Http:
         finally:
             connection.close()
         return dict(answer)
+
+    def items(self, path: str, **query: str) -> list[dict[str, Any]]:
+        """Return the objects of the list at a path. Raise `ApiError` as `get` does."""
+        return self.get(path, **query).get("items") or []
 
     def lines(self, path: str, seconds: float | None, **query: str) -> Iterator[bytes]:
         """Yield the lines of a stream until it ends. Fail if no line arrives within ``seconds``.
@@ -74,9 +84,9 @@ class Http:
     def _ask(
         self, path: str, query: Mapping[str, str], seconds: float | None
     ) -> tuple[HTTPConnection, HTTPResponse]:
-        connection = _SocketConnection(self._path, seconds)
+        connection = _SocketConnection(self._find_socket(), seconds)
         try:
-            connection.request("GET", f"{path}?{urlencode(query)}" if query else path)
+            connection.request("GET", f"{path}?{urlencode(query)}")
             response = connection.getresponse()
             if response.status == 200:
                 return connection, response
@@ -90,23 +100,22 @@ class Http:
     def _error(self, code: int, body: bytes) -> ApiError:
         try:
             status = json.loads(body)
-            message, kind = (
-                str(status["message"]),
-                str((status.get("details") or {}).get("kind", "")),
-            )
+            message = str(status["message"])
+            details = status.get("details") or {}
+            kind = str(details.get("kind", ""))
         except (ValueError, KeyError, TypeError, AttributeError):
             # An error from kubectl's proxy, such as a failed login, or from an intermediate proxy.
-            message, kind = body.decode(errors="replace").strip().partition("\n")[0], ""
+            message = body.decode(errors="replace").strip().partition("\n")[0]
+            kind = ""
         if code == 401:
             return ApiError(
-                (
-                    f"the cluster of context {self.context} rejected your login: {message}; log "
-                    "in again"
-                ),
+                f"the cluster of context {self.context} rejected your login: {message}; log in "
+                "again",
                 code=code,
             )
         if code == 403:
             return ApiError(f"access denied: {message}", code=code, kind=kind)
+        # The proxy answers with 500 if it cannot connect.
         if code == 500 and not kind:
             return self._unreachable(message)
         return ApiError(f"the API server returned {code}: {message}", code=code, kind=kind)

@@ -20,22 +20,6 @@ def is_invalid(text: str) -> bool:
     return " is invalid" in text
 
 
-def is_immutable(text: str) -> bool:
-    """Return whether a field was changed that cannot change."""
-    return "immutable" in text
-
-
-def is_quota_exceeded(text: str) -> bool:
-    """Return whether a ResourceQuota has no room for the object."""
-    return "exceeded quota" in text
-
-
-def with_job_name(text: str, trial_name: str, name: str) -> str:
-    """Make a refusal of a trial job's objects read as if it were about the job itself."""
-    # The API server and its webhooks quote names of objects, which contain the name of their job.
-    return text.replace(trial_name, name)
-
-
 def without_stdin(text: str) -> str:
     """Remove kubectl's remark that the manifest came from its standard input."""
     return text.replace('error when creating "STDIN": ', "")

@@ -13,13 +13,13 @@ import secrets
 import shutil
 import subprocess
 import tarfile
+import tempfile
 import threading
 from contextlib import contextmanager, suppress
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import IO, TYPE_CHECKING, Any
 
-from fedcore.jobs.kubernetes.errors import UNREACHABLE, USAGE, ApiError, CommandError
-from fedcore.jobs.kubernetes.pods import COORDINATOR
+from fedcore.jobs.errors import UNREACHABLE, JobError
+from fedcore.jobs.kubernetes.errors import ApiError
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.spec.retained_claim import READER_ANNOTATION, READER_FIELDS, UID_LABEL
 
@@ -27,15 +27,37 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.jobs.kubernetes.api_client import Http
     from fedcore.jobs.kubernetes.kubectl import Kubectl
     from fedcore.jobs.kubernetes.snapshot import Snapshot
+    from fedcore.jobs.kubernetes.watcher import JobSource
 
-CONTAINER = "reader"
+READER_CONTAINER = "reader"
 _STATE = "/var/lib/fedcore"
 _USER = 65532
-_SECONDS = 1200
+_JOB_LABEL = "fedcore.dev/job"
+_READER_SECONDS = 1200
 """The pod exits after this long, in case the command that started it was killed."""
+_FETCH_SECONDS = 900
+_READY_SECONDS = 180
+_PLAIN_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
+# The program that runs in the pod. It follows links, because the best model may be a hard link to
+# the last one, and it takes the size from the open file, because the file may be replaced.
+_SEND = """\
+import os, sys, tarfile
+root = os.environ["FEDCORE_RUN_DIR"] + "/"
+names = sys.argv[1:]
+for folder in sys.argv[1:]:
+    if os.path.isdir(root + folder):
+        names += [folder + "/" + name for name in sorted(os.listdir(root + folder))]
+with tarfile.open(fileobj=sys.stdout.buffer, mode="w|gz", dereference=True) as tar:
+    for name in names:
+        try:
+            file = open(root + name, "rb")
+        except (FileNotFoundError, IsADirectoryError):
+            continue
+        with file:
+            tar.addfile(tar.gettarinfo(arcname=name, fileobj=file), file)
+"""
 
 
 def run_dir_of(snapshot: Snapshot) -> str:
@@ -43,37 +65,36 @@ def run_dir_of(snapshot: Snapshot) -> str:
     return f"{_STATE}/{snapshot.name}-{snapshot.uid[:8]}"
 
 
-def retained_runs(http: Http, namespace: str, name: str) -> list[Snapshot]:
-    """Return the runs on the claims that were created for jobs of this name, oldest first.
+def find_retained_run(source: JobSource) -> Snapshot | None:
+    """Return the run on the claim with the source's name, or the last that a job of that name left.
 
-    Each is a job without pods.
+    The run has the form of a suspended job without pods. Return None if there is no such claim.
     """
+    path = f"{source.core_path}/persistentvolumeclaims"
     try:
-        found = http.get(
-            f"/api/v1/namespaces/{namespace}/persistentvolumeclaims",
-            labelSelector=f"fedcore.dev/job={name},{UID_LABEL}",
-        )
-    except ApiError:
-        return []
+        claims = source.kubectl.http.items(path, labelSelector=f"{_JOB_LABEL},{UID_LABEL}")
+    except ApiError:  # not everyone may list claims
+        return None
     runs = []
-    for claim in (item["metadata"] for item in found.get("items") or []):
-        if "deletionTimestamp" in claim or READER_ANNOTATION not in claim.get("annotations", {}):
+    for claim in claims:
+        metadata = claim["metadata"]
+        job_name = metadata["labels"][_JOB_LABEL]
+        reader = metadata.get("annotations", {}).get(READER_ANNOTATION)
+        is_readable = reader is not None and "deletionTimestamp" not in metadata
+        if not is_readable or source.name not in {job_name, metadata["name"]}:
             continue
-        reader = json.loads(claim["annotations"][READER_ANNOTATION])
+        images = {"coordinator": json.loads(reader)["image"], "worker": ""}
         job = {
-            "metadata": {**claim, "name": name, "uid": claim["labels"][UID_LABEL]},
-            "spec": {"suspend": True, "coordinator": {"template": {"spec": reader["pod"]}}},
-            "status": {
-                "checkpointClaim": claim["name"],
-                "images": {"coordinator": reader["image"], "worker": ""},
-            },
+            "metadata": {**metadata, "name": job_name, "uid": metadata["labels"][UID_LABEL]},
+            "spec": {"suspend": True},
+            "status": {"phase": "Suspended", "checkpointClaim": metadata["name"], "images": images},
         }
-        runs.append(replace(take_snapshot(job), deleting=True))
-    return sorted(runs, key=lambda run: run.created)
+        runs.append(take_snapshot(job))
+    return max(runs, key=lambda run: run.created, default=None)
 
 
-def reader_pod(
-    snapshot: Snapshot, name: str, image: str, like: Mapping[str, Any]
+def reader_manifest(
+    snapshot: Snapshot, name: str, image: str, coordinator_spec: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return the manifest of a pod that mounts the run directory read-only.
 
@@ -83,7 +104,7 @@ def reader_pod(
         Name of the pod.
     image : str
         Image with Python. The coordinator's is already on a node.
-    like : Mapping
+    coordinator_spec : Mapping
         Spec of the coordinator's pod.
     """
     security = {
@@ -99,9 +120,9 @@ def reader_pod(
         "seccompProfile": {"type": "RuntimeDefault"},
     }
     container = {
-        "name": CONTAINER,
+        "name": READER_CONTAINER,
         "image": image,
-        "command": ["python", "-c", f"import time; time.sleep({_SECONDS})"],
+        "command": ["python", "-c", f"import time; time.sleep({_READER_SECONDS})"],
         "env": [{"name": "FEDCORE_RUN_DIR", "value": run_dir_of(snapshot)}],
         "resources": {"requests": {"cpu": "10m", "memory": "32Mi"}, "limits": {"memory": "256Mi"}},
         "securityContext": security,
@@ -109,7 +130,7 @@ def reader_pod(
     }
     spec = {
         "restartPolicy": "Never",
-        "activeDeadlineSeconds": _SECONDS,
+        "activeDeadlineSeconds": _READER_SECONDS,
         "terminationGracePeriodSeconds": 1,
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
@@ -117,7 +138,7 @@ def reader_pod(
         "containers": [container],
         "volumes": [{"name": "run", "persistentVolumeClaim": {"claimName": snapshot.claim}}],
     }
-    spec |= {key: like[key] for key in READER_FIELDS if key in like}
+    spec |= {key: coordinator_spec[key] for key in READER_FIELDS if key in coordinator_spec}
     # Without the job's labels, because its Service, its policies and the operator must not select
     # this pod.
     labels = {"app.kubernetes.io/name": "fedcore-report"}
@@ -129,175 +150,105 @@ def reader_pod(
     }
 
 
-_FETCH_SECONDS = 900
-_READY_SECONDS = 180
-_PLAIN_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
-_SEND = """\
-import os, sys, tarfile
-def expand(name):
-    path = os.path.join(os.environ["FEDCORE_RUN_DIR"], name)
-    return [name + "/" + one for one in sorted(os.listdir(path))] if os.path.isdir(path) else [name]
-with tarfile.open(fileobj=sys.stdout.buffer, mode="w|gz", dereference=True) as tar:  # the best model may be a hard link
-    for name in [one for given in sys.argv[1:] for one in expand(given)]:
-        try:
-            file = open(os.path.join(os.environ["FEDCORE_RUN_DIR"], name), "rb")
-        except (FileNotFoundError, IsADirectoryError):
-            continue
-        with file:  # gettarinfo takes the size of the open file, which may grow
-            tar.addfile(tar.gettarinfo(arcname=name, fileobj=file), file)
-"""  # noqa: E501
-
-
 @contextmanager
-def open_reader(
-    http: Http, kubectl: Kubectl, snapshot: Snapshot
-) -> Iterator[tuple[str, str] | None]:
-    """Return the pod and container from which the run directory can be read, or None if no pod or
-    volume has it.
+def reader_pod(source: JobSource, snapshot: Snapshot) -> Iterator[str]:
+    """Run a pod that mounts the job's claim until the end of the block, and return its name.
 
     Raises
     ------
-    CommandError
-        The coordinator is not running at the moment, or the temporary pod does not start.
+    JobError
+        The pod is refused, or does not start.
     """
-    coordinator = snapshot.current.get(None)
-    if (
-        coordinator is not None
-        and coordinator.started
-        and not coordinator.over
-        and not coordinator.deleting
-    ):
-        yield coordinator.name, COORDINATOR
-    elif snapshot.claim and (snapshot.end is not None or snapshot.suspend):
-        with _reader(http, kubectl, snapshot) as name:
-            yield name, CONTAINER
-    elif snapshot.end is None and not snapshot.suspend and not snapshot.url:
-        why = f"`kubectl fedjob why {snapshot.name} -n {snapshot.namespace}` explains why"
-        raise CommandError(
-            f"the coordinator of job {snapshot.name} is not running; try again later. {why}", USAGE
-        )
-    else:
-        yield None
-
-
-@contextmanager
-def _reader(http: Http, kubectl: Kubectl, snapshot: Snapshot) -> Iterator[str]:
     if snapshot.status.images is None:
-        raise CommandError(f"job {snapshot.name} has never started", USAGE)
+        raise JobError(f"job {snapshot.name} has never started")
+    kubectl = source.kubectl
     name = f"{snapshot.name}-report-{secrets.token_hex(3)}"
-    manifest = reader_pod(
-        snapshot, name, snapshot.status.images.coordinator, _coordinator_spec(http, snapshot)
-    )
+    image = snapshot.status.images.coordinator
+    manifest = reader_manifest(snapshot, name, image, _coordinator_spec(source, snapshot))
     kubectl.run("create", "--filename=-", stdin=json.dumps(manifest))
     try:
-        try:
-            kubectl.run(
-                "wait",
-                "--for=condition=Ready",
-                f"pod/{name}",
-                f"--timeout={_READY_SECONDS}s",
-                seconds=_READY_SECONDS + 30,
-            )
-        except CommandError as error:
-            raise CommandError(
-                (
-                    f"pod {name}, which reads claim {snapshot.claim}, does not start: "
-                    f"{error}{_last_event(http, snapshot, name)}"
-                ),
-                UNREACHABLE,
-            ) from None
+        _wait_until_ready(source, name, snapshot.claim)
         yield name
     finally:
         kubectl.run("delete", f"pod/{name}", "--wait=false", "--ignore-not-found")
 
 
-def _coordinator_spec(http: Http, snapshot: Snapshot) -> Mapping[str, Any]:
+def _coordinator_spec(source: JobSource, snapshot: Snapshot) -> Mapping[str, Any]:
     """Return the spec of the coordinator's pod, or what its claim records of it.
 
-    The job's template lacks what its profile adds.
+    The job's template is the last resort, because it lacks what its profile adds.
     """
-    namespace, pod = (
-        f"/api/v1/namespaces/{snapshot.namespace}",
-        snapshot.status.coordinator.pod_name,
-    )
+    http = source.kubectl.http
+    pod_name = snapshot.status.coordinator.pod_name
     with suppress(ApiError):
-        if pod:
-            return dict(http.get(f"{namespace}/pods/{pod}")["spec"])
+        if pod_name:
+            return dict(http.get(f"{source.core_path}/pods/{pod_name}")["spec"])
     with suppress(ApiError, KeyError):
-        claim = http.get(f"{namespace}/persistentvolumeclaims/{snapshot.claim}")
+        claim = http.get(f"{source.core_path}/persistentvolumeclaims/{snapshot.claim}")
         return dict(json.loads(claim["metadata"]["annotations"][READER_ANNOTATION])["pod"])
     return snapshot.coordinator_pod
 
 
-def _last_event(http: Http, snapshot: Snapshot, name: str) -> str:
-    """Return the message of a pod's last event, in parentheses."""
+def _wait_until_ready(source: JobSource, pod: str, claim: str) -> None:
+    options = ("--for=condition=Ready", f"--timeout={_READY_SECONDS}s")
     try:
-        events = (
-            http.get(
-                f"/api/v1/namespaces/{snapshot.namespace}/events",
-                fieldSelector=f"involvedObject.name={name}",
-            ).get("items")
-            or []
-        )
-    except ApiError:
-        return ""
-    return f" ({events[-1].get('message')})" if events else ""
+        source.kubectl.run("wait", f"pod/{pod}", *options, seconds=_READY_SECONDS + 30)
+    except JobError as error:
+        message = f"pod {pod}, which reads claim {claim}, does not start: {error}"
+        # kubectl only says that the time is up. The pod's last event has the cause.
+        with suppress(ApiError, IndexError):
+            path = f"{source.core_path}/events"
+            events = source.kubectl.http.items(path, fieldSelector=f"involvedObject.name={pod}")
+            message += f" ({events[-1].get('message')})"
+        raise JobError(message, UNREACHABLE) from None
 
 
-def fetch(
-    kubectl: Kubectl, pod: str, container: str, names: Sequence[str], folder: Path
-) -> list[str]:
-    """Copy files of the run directory, or the files in its folders, into a folder.
-
-    Return the names of those that exist.
+def fetch(kubectl: Kubectl, pod: str, container: str, names: Sequence[str], folder: Path) -> None:
+    """Copy those files of the run directory that exist, or the files in its folders, to a folder.
 
     Raises
     ------
-    CommandError
+    JobError
         The copy failed.
     """
     command = kubectl.command(
         "exec", pod, f"--container={container}", "--", "python", "-c", _SEND, *names
     )
-    got: list[str] = []
-    with subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    ) as process:
-        messages: list[bytes] = []
-        assert process.stdout is not None
-        assert process.stderr is not None
-        listening = threading.Thread(
-            target=lambda errors: messages.append(errors.read()),
-            args=(process.stderr,),
-            daemon=True,
-        )
-        listening.start()
-        overdue = threading.Timer(_FETCH_SECONDS, process.kill)
-        overdue.start()
-        failure: Any = None
-        try:
-            with tarfile.open(fileobj=process.stdout, mode="r|gz") as tar:
-                for member in tar:
-                    content = tar.extractfile(member)
-                    parent, _, name = member.name.partition("/")
-                    if (
-                        member.name in names or (parent in names and _PLAIN_NAME.fullmatch(name))
-                    ) and content is not None:
-                        (folder / member.name).parent.mkdir(exist_ok=True)
-                        with (folder / member.name).open("wb") as file:
-                            shutil.copyfileobj(content, file)
-                        got.append(member.name)
-        except (tarfile.TarError, EOFError) as error:
-            failure = error
-        finally:
-            overdue.cancel()
-            if failure is not None:
+    failure = ""
+    with tempfile.TemporaryFile() as errors:
+        with subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors
+        ) as process:
+            assert process.stdout is not None
+            time_limit = threading.Timer(_FETCH_SECONDS, process.kill)
+            time_limit.start()
+            try:
+                _unpack(process.stdout, names, folder)
+                process.wait()
+            except (tarfile.TarError, EOFError) as error:
+                failure = str(error)
                 process.kill()
-        code = process.wait()
-        listening.join()
-    if code != 0 or failure is not None:
-        reason = b"".join(messages).decode(errors="replace").strip() or str(
-            failure or f"exit code {code}"
-        )
-        raise CommandError(f"cannot copy the run directory from pod {pod}: {reason}", UNREACHABLE)
-    return got
+            finally:
+                time_limit.cancel()
+        if failure or process.returncode != 0:
+            errors.seek(0)
+            stderr = errors.read().decode(errors="replace").strip()
+            reason = stderr or failure or f"exit code {process.returncode}"
+            raise JobError(f"cannot copy the run directory from pod {pod}: {reason}", UNREACHABLE)
+
+
+def _unpack(stream: IO[bytes], names: Sequence[str], folder: Path) -> None:
+    with tarfile.open(fileobj=stream, mode="r|gz") as tar:
+        for member in tar:
+            # The pod must not choose where on this machine a file is written.
+            parent, _, name = member.name.partition("/")
+            is_in_requested_folder = parent in names and _PLAIN_NAME.fullmatch(name)
+            if member.name not in names and not is_in_requested_folder:
+                continue
+            content = tar.extractfile(member)
+            if content is None:
+                continue
+            target = folder / member.name
+            target.parent.mkdir(exist_ok=True)
+            with target.open("wb") as file:
+                shutil.copyfileobj(content, file)

@@ -1,12 +1,12 @@
 """Connect to the cluster with ``kubectl proxy`` on a private Unix socket.
 
 kubectl supports every way to log in, including exec plugins such as ``aws eks get-token``. The
-proxy logs in once per command and returns the API server's status codes. Rejected alternatives: the
+proxy logs in once and returns the API server's status codes. Rejected alternatives: the
 Python client (126 MB, its own implementation of exec plugins), and one kubectl process per request
 (a second for each ``aws`` login, errors only as text).
 
 The proxy allows only reads, and ends with this process even if that is killed. Everything else,
-such as creating a pod, uses `Kubectl`.
+such as creating a pod, runs a kubectl command of its own.
 """
 
 from __future__ import annotations
@@ -17,27 +17,29 @@ import select
 import shutil
 import subprocess
 import tempfile
-from contextlib import contextmanager
+import threading
+import weakref
+from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedcore.jobs.errors import UNREACHABLE, JobError
 from fedcore.jobs.kubernetes.api_client import Http
-from fedcore.jobs.kubernetes.errors import UNREACHABLE, USAGE, CommandError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
 _SECONDS = 30
 _GUARD = 'trap "" INT; "$@" & child=$!; exec >/dev/null; read -r _; kill "$child"'
 """Stops the child when standard input is closed, which happens when this process ends. Both ignore
 Ctrl-C, which this process handles."""
-_SERVING = "Starting to serve"
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """Cluster and namespace from the command line. The kubeconfig has the defaults."""
+    """The cluster and the namespace that the user has named. The kubeconfig has the defaults."""
 
     namespace: str | None = None
     context: str | None = None
@@ -45,167 +47,196 @@ class Target:
 
     @property
     def flags(self) -> list[str]:
-        """Options for kubectl."""
-        flags = [] if self.context is None else [f"--context={self.context}"]
-        return flags if self.kubeconfig is None else [*flags, f"--kubeconfig={self.kubeconfig}"]
+        """Options of kubectl that select the cluster."""
+        flags = []
+        if self.context is not None:
+            flags.append(f"--context={self.context}")
+        if self.kubeconfig is not None:
+            flags.append(f"--kubeconfig={self.kubeconfig}")
+        return flags
 
 
-@dataclass(frozen=True, slots=True)
 class Kubectl:
-    """Runs kubectl in the namespace of a job."""
+    """Reads from a namespace of a cluster, and runs kubectl in it.
 
-    target: Target
-    namespace: str
+    Nothing is started before the first use. From then on, context and namespace stay the same, even
+    if the user switches to another context while a notebook is open.
+    """
+
+    def __init__(self, target: Target) -> None:
+        self.target = target
+
+    @cached_property
+    def _resolved(self) -> Target:
+        return _resolve(self.target)
+
+    @cached_property
+    def _proxy(self) -> _ApiProxy:
+        return _ApiProxy(self._resolved.flags)
+
+    @property
+    def namespace(self) -> str:
+        """Name of the namespace."""
+        return self._resolved.namespace or "default"
+
+    @property
+    def http(self) -> Http:
+        """Client for reading from the API server."""
+        return Http(self._proxy.socket, self._resolved.context or "")
+
+    def close(self) -> None:
+        """Stop the proxy, if it runs. The next read starts another."""
+        if "_proxy" in vars(self):  # only then has the cached property been used
+            self._proxy.close()
 
     def command(self, *arguments: str) -> list[str]:
         """Return a kubectl command.
 
         Its options come first, because ``arguments`` may contain ``--``.
         """
-        return ["kubectl", *self.target.flags, f"--namespace={self.namespace}", *arguments]
+        return ["kubectl", *self._resolved.flags, f"--namespace={self.namespace}", *arguments]
 
     def run(self, *arguments: str, stdin: str = "", seconds: float = _SECONDS) -> str:
-        """Run kubectl and return its output.
-
-        Raises
-        ------
-        CommandError
-            It failed or took too long.
-        """
-        try:
-            done = subprocess.run(
-                self.command(*arguments),
-                input=stdin,
-                capture_output=True,
-                text=True,
-                timeout=seconds,
-                check=False,
-            )
-        except subprocess.TimeoutExpired:
-            raise CommandError(
-                f"kubectl {arguments[0]} took longer than {seconds:.0f} s", UNREACHABLE
-            ) from None
-        if done.returncode != 0:
-            raise CommandError(
-                done.stderr.strip().removeprefix("error: ").removeprefix("Error from server "),
-                UNREACHABLE,
-            )
-        return done.stdout
+        """Run kubectl and return its output. Raise `JobError` if it fails or takes too long."""
+        process = _run(self.command(*arguments), stdin, seconds)
+        if process.returncode != 0:
+            raise JobError(_error_text(process.stderr), UNREACHABLE)
+        return process.stdout
 
 
-@contextmanager
-def connect(target: Target) -> Iterator[tuple[Http, str]]:
-    """Connect to the cluster. Return the client and the namespace.
-
-    Raises
-    ------
-    CommandError
-        kubectl, the kubeconfig or the context was not found, or the proxy does not start.
-    """
-    program = shutil.which("kubectl")
-    if program is None:
-        raise CommandError("kubectl was not found on PATH", USAGE)
-    context, namespace = _context(program, target)
-    # Mode 0700.
-    with tempfile.TemporaryDirectory(prefix="fedjob-", ignore_cleanup_errors=True) as folder:
-        socket = Path(folder) / "api"
-        with _proxy(program, target, socket):
-            yield Http(socket, context), namespace
-
-
-def _context(program: str, target: Target) -> tuple[str, str]:
-    """Return the names of context and namespace."""
-    if target.kubeconfig is not None and not target.kubeconfig.is_file():
-        raise CommandError(f"--kubeconfig: file {target.kubeconfig} not found", USAGE)
-    command = [program, "config", "view", "--minify", "--output=json", *target.flags]
+def _run(
+    command: Sequence[str], stdin: str = "", seconds: float = _SECONDS
+) -> subprocess.CompletedProcess[str]:
     try:
-        view = subprocess.run(
-            command, capture_output=True, text=True, timeout=_SECONDS, check=False
+        return subprocess.run(
+            command, input=stdin, capture_output=True, text=True, timeout=seconds, check=False
         )
     except subprocess.TimeoutExpired:
-        raise CommandError(
-            f"kubectl took longer than {_SECONDS} s to read its configuration", USAGE
-        ) from None
+        raise JobError(f"kubectl took longer than {seconds:.0f} s", UNREACHABLE) from None
+
+
+def _error_text(stderr: str) -> str:
+    return stderr.strip().removeprefix("error: ").removeprefix("Error from server ")
+
+
+def _resolve(target: Target) -> Target:
+    """Fill in the context and the namespace from the kubeconfig."""
+    if shutil.which("kubectl") is None:
+        raise JobError("kubectl was not found on PATH")
+    kubeconfig = target.kubeconfig
+    if kubeconfig is not None:
+        if not kubeconfig.is_file():
+            raise JobError(f"--kubeconfig: file {kubeconfig} not found")
+        kubeconfig = kubeconfig.absolute()  # a notebook may change its directory
+    view = _run(["kubectl", "config", "view", "--minify", "--output=json", *target.flags])
     if view.returncode != 0:
-        raise CommandError(_no_context(target, view.stderr), USAGE)
-    config: dict[str, Any] = json.loads(view.stdout)
-    entries = config.get("contexts") or [{}]
-    entry = entries[0]
-    return str(entry.get("name", "")), target.namespace or (entry.get("context") or {}).get(
-        "namespace"
-    ) or "default"
+        raise JobError(_describe_missing_context(target, view.stderr))
+    # With --minify, the selected context is the only one.
+    entry: dict[str, Any] = json.loads(view.stdout)["contexts"][0]
+    namespace = target.namespace or entry["context"].get("namespace")
+    return Target(namespace, entry["name"], kubeconfig)
 
 
-def _no_context(target: Target, message: str) -> str:
-    where = target.kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config"
+def _describe_missing_context(target: Target, stderr: str) -> str:
+    file = target.kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config"
     if target.context is not None:
         return (
-            f'--context: context "{target.context}" not found in {where}; `kubectl config '
+            f'--context: context "{target.context}" not found in {file}; `kubectl config '
             "get-contexts` lists them"
         )
-    if "current-context" in message:
+    if "current-context" in stderr:
         return (
-            f"no cluster selected: {where} does not exist or has no current context; select one "
+            f"no cluster selected: {file} does not exist or has no current context; select one "
             "with `kubectl config use-context NAME`, or on EKS with `aws eks update-kubeconfig "
             "--name CLUSTER`"
         )
-    return f"kubectl cannot read its configuration: {message.strip().removeprefix('error: ')}"
+    return f"kubectl cannot read its configuration: {_error_text(stderr)}"
 
 
-@contextmanager
-def _proxy(program: str, target: Target, socket: Path) -> Iterator[None]:
-    command = [
-        program,
-        "proxy",
-        f"--unix-socket={socket}",
-        "--reject-methods=POST,PUT,PATCH,DELETE",
-        *target.flags,
-    ]
-    with serving(command, "proxy", _SERVING):
-        yield
+class _ApiProxy:
+    """``kubectl proxy``, which is started when it is needed, and again if it has died."""
+
+    def __init__(self, flags: Sequence[str]) -> None:
+        self._flags = flags
+        self._lock = threading.Lock()
+        self._server: KubectlServer | None = None
+        self._socket = Path()
+        self._cleanup = ExitStack()
+        # A `fedcore.Run` is never closed.
+        weakref.finalize(self, self._cleanup.close)
+
+    def socket(self) -> Path:
+        """Return the path of the socket on which the proxy listens."""
+        with self._lock:
+            if self._server is None or self._server.has_exited():
+                self._cleanup.close()
+                self._start()
+            return self._socket
+
+    def close(self) -> None:
+        """Stop the proxy and remove its socket."""
+        with self._lock:
+            self._cleanup.close()
+
+    def _start(self) -> None:
+        # Whoever can open the socket reads as this user, so its folder has the mode 0700.
+        folder = tempfile.mkdtemp(prefix="fedjob-")
+        self._cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
+        self._socket = Path(folder) / "api"
+        options = [f"--unix-socket={self._socket}", "--reject-methods=POST,PUT,PATCH,DELETE"]
+        command = ["kubectl", "proxy", *options, *self._flags]
+        self._server = KubectlServer(command, "proxy", "Starting to serve")
+        self._cleanup.callback(self._server.close)
 
 
-@contextmanager
-def serving(command: Sequence[str], name: str, ready: str) -> Iterator[tuple[int, str]]:
-    """Run a kubectl command that serves until the end of the block.
-
-    Return the descriptor of its output, and the first line.
+class KubectlServer:
+    """A kubectl command that serves until it is closed, or until this process ends.
 
     Raises
     ------
-    CommandError
-        Its first line does not begin with ``ready``.
+    JobError
+        The first line of the command, which messages call ``name``, does not begin with ``ready``.
     """
-    with tempfile.TemporaryFile() as errors, _guarded(command, errors.fileno()) as guard:
-        assert guard.stdout is not None
-        readable, _, _ = select.select([guard.stdout], [], [], _SECONDS)
-        first = guard.stdout.readline().decode(errors="replace") if readable else ""
-        if not first.startswith(ready):
-            errors.seek(0)
-            raise CommandError(
-                (
-                    f"kubectl {name} does not start: "
-                    f"{errors.read().decode(errors='replace').strip() or 'no message'}"
-                ),
-                UNREACHABLE,
+
+    def __init__(self, command: Sequence[str], name: str, ready: str) -> None:
+        with tempfile.TemporaryFile() as errors:
+            self._guard = subprocess.Popen(
+                ["/bin/sh", "-c", _GUARD, "fedjob", *command],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                bufsize=0,
             )
-        yield guard.stdout.fileno(), first
+            assert self._guard.stdout is not None
+            self._output = self._guard.stdout
+            self.first_line = ""
+            if self._has_output(_SECONDS):
+                self.first_line = self._output.readline().decode(errors="replace")
+            if not self.first_line.startswith(ready):
+                errors.seek(0)
+                message = errors.read().decode(errors="replace").strip() or "no message"
+                self.close()
+                raise JobError(f"kubectl {name} does not start: {message}", UNREACHABLE)
 
+    def has_exited(self) -> bool:
+        """Return whether kubectl has exited, and discard what it has printed."""
+        if self._output.closed:
+            return True
+        while self._has_output(0):
+            # Only kubectl holds the other end of the pipe.
+            if not self._output.read(65536):
+                return True
+        return False
 
-@contextmanager
-def _guarded(command: Sequence[str], errors: int) -> Iterator[subprocess.Popen[bytes]]:
-    guard = subprocess.Popen(
-        ["/bin/sh", "-c", _GUARD, "fedjob", *command],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=errors,
-        bufsize=0,
-    )
-    assert guard.stdin is not None
-    try:
-        yield guard
-    finally:
-        guard.stdin.close()
-        guard.wait(_SECONDS)
-        if guard.stdout is not None:
-            guard.stdout.close()
+    def close(self) -> None:
+        """Stop kubectl."""
+        assert self._guard.stdin is not None
+        self._guard.stdin.close()
+        self._guard.wait(_SECONDS)
+        self._output.close()
+
+    def _has_output(self, seconds: float) -> bool:
+        # Unlike select, poll also works in a process with more than 1024 open files.
+        poll = select.poll()
+        poll.register(self._output, select.POLLIN)
+        return bool(poll.poll(seconds * 1000))

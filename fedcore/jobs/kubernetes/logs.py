@@ -1,5 +1,4 @@
-"""``kubectl fedjob logs``: print the logs of all containers of a job's pods, each line with the
-name of its pod.
+"""Read the logs of all containers of a job's pods, each line with the name of its pod.
 
 The operator keeps the pod of each current attempt and of the one before it, whose log shows why it
 ended.
@@ -7,301 +6,228 @@ ended.
 
 from __future__ import annotations
 
-import os
 import re
-import sys
 import threading
 import time
-from contextlib import suppress
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from contextlib import closing, suppress
+from queue import SimpleQueue
+from typing import TYPE_CHECKING
 
 from fedcore._util.text import first_names, printable
-from fedcore.jobs.kubernetes.errors import UNREACHABLE, USAGE, ApiError, CommandError
-from fedcore.jobs.kubernetes.pods import (
-    COORDINATOR,
-    WORKER,
-    container_statuses,
-    newest_first_by_index,
-)
-from fedcore.jobs.kubernetes.watcher import JobSource, JobWatcher
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.kubernetes.errors import ApiError
+from fedcore.jobs.kubernetes.pods import container_statuses
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Iterator
 
-    from fedcore.jobs.kubernetes.api_client import Http
+    from fedcore.jobs.interface import LogSelection
     from fedcore.jobs.kubernetes.pods import ContainerSummary, PodSummary
     from fedcore.jobs.kubernetes.snapshot import Snapshot
+    from fedcore.jobs.kubernetes.watcher import JobSource
 
 _MAX_FOLLOWED = 100
-_LOOK_SECONDS = 1.0
-_UNREACHABLE_SECONDS = 120.0
-_AGAIN_SECONDS = 1.0
+_LOOK_SECONDS = 0.2
+_RETRY_SECONDS = 1.0
+_READ_SECONDS = 60.0
 _LAST_LINES_SECONDS = 3.0
 """Time to read the logs of containers that outlive the job, such as the proxy of a service mesh."""
-_COLORS = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)
-_STAMPED = re.compile(rb"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\S*) (.*)", re.DOTALL)
+_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\S* ")
 
 
-@dataclass(frozen=True, slots=True)
-class LogsOptions:
-    """The options of ``kubectl fedjob logs``."""
-
-    role: Literal["coordinator", "worker"] | None = None
-    indexes: tuple[int, ...] = ()
-    attempt: int | None = None
-    previous: bool = False
-    follow: bool = False
-    tail: int | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class _Log:
-    """The log of one container."""
-
-    pod: PodSummary
-    container: ContainerSummary
-
-    @property
-    def is_main(self) -> bool:
-        """Whether it is the coordinator's or the worker's own."""
-        return self.container.name == self.pod.role
-
-    @property
-    def name(self) -> str:
-        """Prefix of its lines."""
-        return self.pod.name if self.is_main else f"{self.pod.name}/{self.container.name}"
-
-
-def logs(http: Http, namespace: str, name: str, options: LogsOptions) -> int:
-    """Print logs and return 0.
-
-    Raises
-    ------
-    CommandError
-        The job or pod was not found.
-    """
-    source = JobSource(http, namespace, name)
+def read_logs(source: JobSource, selection: LogSelection) -> Iterator[str]:
+    """Yield the selected lines. Raise `JobError` if the job or the pods were not found."""
     snapshot = source.read()
-    chosen = select(snapshot, options)
-    if not chosen and not options.follow:
-        raise CommandError(_no_pod(snapshot, source), USAGE)
-    printer = _Printer(source, options)
-    if options.follow:
-        _follow(source, snapshot, options, printer)
-        return 0
-    for pod in chosen:
+    if selection.follow:
+        yield from _follow_logs(source, snapshot, selection)
+        return
+    pods = select_pods(snapshot, selection)
+    if not snapshot.pods:
+        raise JobError(f"job {source.name} has no pods; `{source.command('why')}` explains why")
+    if not pods:
+        names = first_names([pod.name for pod in snapshot.pods], 12)
+        raise JobError(f"job {source.name} has no such pod; its pods are {names}")
+    for pod in pods:
         for container in pod.containers:
-            printer.print_log(_Log(pod, container))
-        if not pod.started and not (pod.over and pod.containers):
+            yield from _ContainerLog(source, pod, container, selection.tail).read()
+        has_failed_to_initialize = pod.over and pod.containers
+        if not pod.started and not has_failed_to_initialize:
             reason = pod.waits_for or "it is starting"
             detail = f": {pod.message}" if pod.message else ""
-            print(f"{pod.name} has no log yet: {reason}{detail}", file=sys.stderr)
-    return 0
+            source.messenger.say(f"{pod.name} has no log yet: {reason}{detail}")
 
 
-def select(snapshot: Snapshot, options: LogsOptions) -> list[PodSummary]:
-    """Return the pods that the options select: the coordinator first, then the workers, each with
-    the older attempt first.
-    """
-    chosen: list[PodSummary] = []
-    for index, pods in newest_first_by_index(snapshot.pods).items():
-        role = COORDINATOR if index is None else WORKER
-        if (options.role is not None and role != options.role) or (
-            options.indexes and index not in options.indexes
-        ):
-            continue
-        if options.attempt is not None:
-            selected = [pod for pod in pods if pod.attempt == options.attempt]
-        elif options.previous:
-            current = snapshot.attempts.get(index, pods[0].attempt + 1)
-            selected = [pod for pod in pods if pod.attempt < current and pod.containers][:1]
-        else:
-            selected = pods
-        chosen += reversed(selected)
-    return chosen
+def select_pods(snapshot: Snapshot, selection: LogSelection) -> list[PodSummary]:
+    """Return the selected pods: the coordinator's first, then by index and attempt."""
+    pods = list(snapshot.pods)
+    if selection.role is not None:
+        pods = [pod for pod in pods if pod.role == selection.role]
+    if selection.indexes:
+        pods = [pod for pod in pods if pod.index in selection.indexes]
+    if not selection.previous:
+        return pods
+    previous: dict[int | None, PodSummary] = {}
+    for pod in pods:
+        # A worker that was scaled down has no current attempt.
+        current_attempt = snapshot.attempts.get(pod.index)
+        is_earlier = current_attempt is None or pod.attempt < current_attempt
+        if is_earlier and pod.containers:
+            previous[pod.index] = pod
+    return list(previous.values())
 
 
-def _no_pod(snapshot: Snapshot, source: JobSource) -> str:
-    if source.hidden:
-        return "; ".join(source.hidden)
-    if not snapshot.pods:
-        return (
-            f"job {snapshot.name} has no pods; `kubectl fedjob why {snapshot.name} -n "
-            f"{snapshot.namespace}` explains why"
-        )
-    return (
-        f"job {snapshot.name} has no such pod; its pods are "
-        f"{first_names([pod.name for pod in snapshot.pods], 12)}"
-    )
+class _ContainerLog:
+    """The log of one container."""
 
-
-class _Printer:
-    """Prints lines from several threads without mixing them."""
-
-    def __init__(self, source: JobSource, options: LogsOptions) -> None:
+    def __init__(
+        self, source: JobSource, pod: PodSummary, container: ContainerSummary, tail: int | None
+    ) -> None:
         self._source = source
-        self._options = options
-        self._color = sys.stdout.isatty() and not os.environ.get("NO_COLOR")
-        self._lock = threading.Lock()
-        self.closed = threading.Event()
-        """Set when standard output is closed, and by `close`."""
+        self._pod_path = f"{source.core_path}/pods/{pod.name}"
+        self._container = container
+        self._tail = tail
+        self.is_main = container.name == pod.role
+        """Whether the container is the coordinator or the worker, unlike a sidecar."""
+        self.name = pod.name if self.is_main else f"{pod.name}/{container.name}"
 
-    def print_log(self, log: _Log) -> None:
-        """Print a log until now, or an error on stderr if the pod no longer exists."""
-        if log.container.restarted:
-            self._print_lines(log, previous="true")
-        self._print_lines(log)
+    def read(self) -> Iterator[str]:
+        """Yield the lines so far, beginning with those from before the container's last restart."""
+        if self._container.restarted:
+            yield from self._read_once(previous="true")
+        yield from self._read_once()
 
-    def follow_log(self, log: _Log) -> None:
-        """Print a log until it ends or the output is closed."""
-        with suppress(BrokenPipeError):
-            if log.container.restarted:
-                with suppress(ApiError):  # `_follow` reports it, or retries
-                    self._print_lines(log, previous="true")
-            self._follow(log)
+    def follow(self, output: SimpleQueue[str], closed: threading.Event) -> None:
+        """Put the lines into a queue, until the log ends or ``closed`` is set."""
+        if self._container.restarted:
+            with suppress(JobError):  # the loop below reports it, or retries
+                for line in self._read_once(previous="true"):
+                    output.put(line)
 
-    def close(self) -> None:
-        """Print nothing more."""
-        with self._lock:
-            self.closed.set()
-
-    def _print_lines(self, log: _Log, **query: str) -> None:
-        try:
-            for line in self._lines(log, **query):
-                self._print(log, _STAMPED.sub(rb"\2", line))
-        except ApiError as error:
-            if error.code not in {400, 404}:
-                raise
-            print(f"{log.name}: {error}", file=sys.stderr)
-
-    def _follow(self, log: _Log) -> None:
-        """Follow a log.
-
-        Resume from the last line if the connection breaks, because load balancers close idle
-        connections.
-        """
-        last = ""
-        while not self.closed.is_set():
-            resumed = last
+        # Load balancers close idle connections, so a stream is resumed from its last line.
+        last_time = ""
+        while not closed.is_set():
+            resumed_at = last_time
             try:
-                for line in self._lines(
-                    log, follow="true", **({"sinceTime": last} if last else {})
-                ):
-                    stamped = _STAMPED.fullmatch(line)
-                    last = last if stamped is None else stamped[1].decode()
-                    if stamped is None or last > resumed:  # sinceTime has whole seconds only
-                        self._print(log, line if stamped is None else stamped[2])
-                if self.has_ended(log):
+                for timestamp, line in self._request(since=resumed_at, follow="true"):
+                    if closed.is_set():
+                        return
+                    # The API server rounds sinceTime down to seconds, so it repeats some lines.
+                    if not timestamp or timestamp > resumed_at:
+                        output.put(line)
+                    last_time = timestamp or last_time
+                if self.has_ended():
                     return
-            except ApiError as error:
-                if error.code in {400, 401, 403, 404}:
-                    print(f"{log.name}: {error}", file=sys.stderr)
+            except JobError as error:
+                if isinstance(error, ApiError) and error.code in {400, 401, 403, 404}:
+                    self._source.messenger.say(f"{self.name}: {error}")
                     return
-            self.closed.wait(_AGAIN_SECONDS)
+            closed.wait(_RETRY_SECONDS)
 
-    def has_ended(self, log: _Log) -> bool:
-        """Return whether a container has exited for good.
-
-        A sidecar is restarted until its pod ends.
-        """
-        pod = self._source.http.get(
-            f"/api/v1/namespaces/{self._source.namespace}/pods/{log.pod.name}"
-        )
-        status, name = pod.get("status") or {}, log.container.name
+    def has_ended(self) -> bool:
+        """Return whether the container has exited for good."""
+        pod = self._source.kubectl.http.get(self._pod_path)
+        status = pod.get("status") or {}
         if status.get("phase") in {"Succeeded", "Failed"}:
             return True
-        if any(
-            one["name"] == name and one.get("restartPolicy") == "Always"
-            for one in pod["spec"].get("initContainers") or []
-        ):
-            return False
-        return any(
-            one["name"] == name and "terminated" in (one.get("state") or {})
-            for one in container_statuses(status)
-        )
+        # A sidecar is restarted until its pod ends.
+        for container in pod["spec"].get("initContainers") or []:
+            is_sidecar = container.get("restartPolicy") == "Always"
+            if container["name"] == self._container.name and is_sidecar:
+                return False
+        for container in container_statuses(status):
+            if container["name"] == self._container.name:
+                return "terminated" in (container.get("state") or {})
+        return False
 
-    def _lines(self, log: _Log, **query: str) -> Iterator[bytes]:
-        if self._options.tail is not None and "sinceTime" not in query:
-            query["tailLines"] = str(self._options.tail)
-        path = f"/api/v1/namespaces/{self._source.namespace}/pods/{log.pod.name}/log"
-        return self._source.http.lines(
-            path,
-            None if "follow" in query else 60.0,
-            container=log.container.name,
+    def _read_once(self, **query: str) -> Iterator[str]:
+        try:
+            for _, line in self._request(**query):
+                yield line
+        except ApiError as error:
+            # The pod or its log is gone, which must not hide the logs of the others.
+            if error.code not in {400, 404}:
+                raise
+            self._source.messenger.say(f"{self.name}: {error}")
+
+    def _request(self, since: str = "", **query: str) -> Iterator[tuple[str, str]]:
+        """Yield the timestamp of each line, which may be empty, and the line as it is shown."""
+        if since:
+            query["sinceTime"] = since
+        elif self._tail is not None:
+            query["tailLines"] = str(self._tail)
+        seconds = None if "follow" in query else _READ_SECONDS
+        stream = self._source.kubectl.http.lines(
+            f"{self._pod_path}/log",
+            seconds,
+            container=self._container.name,
             timestamps="true",
             **query,
         )
-
-    def _print(self, log: _Log, line: bytes) -> None:
-        text = printable(line.decode(errors="replace").rstrip("\r\n").expandtabs())
-        name, index = f"[{log.name}]", log.pod.index
-        if self._color:
-            position = 0 if index is None else index + 1  # the coordinator comes first
-            color = _COLORS[position % len(_COLORS)]
-            name = f"\x1b[{color}m{name}\x1b[0m"
-        with self._lock:
-            if self.closed.is_set():
-                raise BrokenPipeError
-            try:
-                print(name, text, flush=self._options.follow)
-            except BrokenPipeError:
-                self.closed.set()
-                raise
+        for raw in stream:
+            text = raw.decode(errors="replace").rstrip("\r\n")
+            match = _TIMESTAMP.match(text)
+            timestamp = match[0] if match else ""
+            text = printable(text.removeprefix(timestamp).expandtabs())
+            yield timestamp.strip(), f"[{self.name}] {text}"
 
 
-def _follow(source: JobSource, snapshot: Snapshot, options: LogsOptions, printer: _Printer) -> None:
-    """Follow the logs of current and later pods until the job has ended."""
-    threads: dict[str, tuple[_Log, threading.Thread]] = {}
+def _follow_logs(source: JobSource, first: Snapshot, selection: LogSelection) -> Iterator[str]:
+    """Yield the lines of current and later pods, until the job has ended or is suspended."""
+    with closing(_LogFollower()) as follower:
+        for snapshot in source.follow(first):
+            for pod in select_pods(snapshot, selection):
+                for container in pod.containers:
+                    follower.add(_ContainerLog(source, pod, container, selection.tail))
+            yield from follower.new_lines()
+        yield from follower.last_lines()
 
-    def follow_started(pods: Iterable[PodSummary]) -> None:
-        for log in (_Log(pod, container) for pod in pods for container in pod.containers):
-            if log.name in threads:
-                continue
-            if sum(thread.is_alive() for _, thread in threads.values()) >= _MAX_FOLLOWED:
-                raise CommandError(
-                    (
-                        f"cannot follow more than {_MAX_FOLLOWED} logs at once; select some with "
-                        "--index or --role"
-                    ),
-                    USAGE,
-                )
-            thread = threading.Thread(
-                target=printer.follow_log, args=(log,), name=log.name, daemon=True
+
+class _LogFollower:
+    """Follows several logs at once, each in a thread."""
+
+    def __init__(self) -> None:
+        self._threads: dict[str, tuple[_ContainerLog, threading.Thread]] = {}
+        self._lines: SimpleQueue[str] = SimpleQueue()
+        self._closed = threading.Event()
+
+    def add(self, log: _ContainerLog) -> None:
+        """Follow a log, unless it has been added before."""
+        if log.name in self._threads:
+            return
+        following = sum(thread.is_alive() for _, thread in self._threads.values())
+        if following >= _MAX_FOLLOWED:
+            raise JobError(
+                f"cannot follow more than {_MAX_FOLLOWED} logs at once; select some with --index "
+                "or --role"
             )
-            thread.start()
-            threads[log.name] = log, thread
+        thread = threading.Thread(
+            target=log.follow, args=(self._lines, self._closed), name=log.name, daemon=True
+        )
+        thread.start()
+        self._threads[log.name] = (log, thread)
 
-    follow_started(select(snapshot, options))
-    watcher = JobWatcher(source)
-    if snapshot.end is None:
-        watcher.start()
-    seen_at = time.monotonic()
-    while snapshot.end is None:
-        found = watcher.wait(_LOOK_SECONDS)
-        if watcher.gone or printer.closed.is_set():
-            break
-        seen_at = seen_at if watcher.error is not None else time.monotonic()
-        if watcher.error is not None and time.monotonic() - seen_at > _UNREACHABLE_SECONDS:
-            raise CommandError(str(watcher.error), UNREACHABLE)
-        if found is not None:
-            snapshot = found
-            follow_started(select(snapshot, options))
-    watcher.stop()
-    _read_to_end(threads.values(), printer)
+    def new_lines(self) -> Iterator[str]:
+        """Yield the lines that have arrived."""
+        for _ in range(self._lines.qsize()):
+            yield self._lines.get()
 
-
-def _read_to_end(threads: Collection[tuple[_Log, threading.Thread]], printer: _Printer) -> None:
-    """Wait for the logs of a job that has ended, except for those of further containers that keep
-    running.
-    """
-    for log, thread in threads:
-        while log.is_main and thread.is_alive() and not printer.closed.is_set():
-            thread.join(_LOOK_SECONDS)
-    deadline = time.monotonic() + _LAST_LINES_SECONDS
-    for log, thread in threads:
-        thread.join(max(deadline - time.monotonic(), 0))
-        with suppress(ApiError):  # the pod is gone
-            while thread.is_alive() and not printer.closed.is_set() and printer.has_ended(log):
+    def last_lines(self) -> Iterator[str]:
+        """Yield the remaining lines of a job whose processes are ending."""
+        deadline = time.monotonic() + _LAST_LINES_SECONDS
+        for log, thread in self._threads.values():
+            while thread.is_alive() and (time.monotonic() < deadline or _will_end(log)):
                 thread.join(_LOOK_SECONDS)
-    printer.close()
+                yield from self.new_lines()
+        yield from self.new_lines()
+
+    def close(self) -> None:
+        """Stop following."""
+        self._closed.set()
+
+
+def _will_end(log: _ContainerLog) -> bool:
+    """Return whether it is worth waiting for the end of a log. A sidecar may keep running."""
+    try:
+        return log.is_main or log.has_ended()
+    except ApiError:  # the pod is gone
+        return False

@@ -1,116 +1,148 @@
-"""``kubectl fedjob resume``: change a job's spec so that the operator continues it, and wait for
-the operator's answer.
+"""Suspend and resume a job by changing its spec.
+
+Only the operator decides whether a job can continue. A change that it refuses is undone.
 """
 
 from __future__ import annotations
 
 import json
-import sys
-import time
 from typing import TYPE_CHECKING, Any
 
-from fedcore.jobs.kubernetes.errors import UNREACHABLE, USAGE, CommandError
-from fedcore.jobs.kubernetes.watcher import JobSource
-from fedcore.protocol.reasons import EndReason
+from fedcore.jobs.errors import UNREACHABLE, USAGE, JobError
+from fedcore.jobs.kubernetes.api_refusals import is_invalid
+from fedcore.jobs.kubernetes.snapshot import take_snapshot
+from fedcore.jobs.kubernetes.submit import create, owned_by
+from fedcore.jobs.kubernetes.watcher import is_at_rest
 
 if TYPE_CHECKING:
-    from fedcore.jobs.kubernetes.api_client import Http
-    from fedcore.jobs.kubernetes.kubectl import Kubectl
     from fedcore.jobs.kubernetes.snapshot import Snapshot
+    from fedcore.jobs.kubernetes.submit import Submission
+    from fedcore.jobs.kubernetes.watcher import JobSource
 
 _ANSWER_SECONDS = 60.0
-_POLL_SECONDS = 0.5
+_STOP_SECONDS = 300.0
 
 
-def spec_changes(snapshot: Snapshot, rounds: int | None) -> dict[str, Any]:
-    """Return the fields of the spec that make a job continue.
-
-    Raises
-    ------
-    CommandError
-        The job is running, or needs more rounds.
-    """
-    name, end = snapshot.name, snapshot.end
-    if rounds is not None and rounds < snapshot.rounds:
-        raise CommandError(
-            f"--rounds is the total and can only be increased; job {name} has {snapshot.rounds}",
-            USAGE,
-        )
-    changes: dict[str, Any] = {} if rounds in {None, snapshot.rounds} else {"rounds": rounds}
-    if end is not None and end.reason == EndReason.COMPLETED and not changes:
-        raise CommandError(
-            (
-                f"job {name} has succeeded; to train further, pass --rounds with more than "
-                f"{snapshot.rounds}"
-            ),
-            USAGE,
-        )
-    if end is not None and end.reason != EndReason.COMPLETED:
-        changes["resumeCount"] = next_resume_count(snapshot)
-    if snapshot.suspend:
-        changes["suspend"] = False
-    if not changes:
-        raise CommandError(
-            (
-                f"job {name} has not ended and is not suspended; `kubectl fedjob why {name}` "
-                "explains its state"
-            ),
-            USAGE,
-        )
-    return changes
-
-
-def resume(http: Http, kubectl: Kubectl, name: str, rounds: int | None) -> None:
-    """Continue a job.
+def suspend(source: JobSource) -> None:
+    """Suspend a job unless it has ended, and wait until none of its pods runs.
 
     Raises
     ------
-    CommandError
-        The job was not found, access is denied, or the job cannot continue.
+    JobError
+        The job was not found, access is denied, or its pods do not stop.
     """
-    source = JobSource(http, kubectl.namespace, name)
-    before = source.read()
-    patch = json.dumps({"metadata": {"uid": before.uid}, "spec": spec_changes(before, rounds)})
-    patched = json.loads(
-        kubectl.run(
-            "patch",
-            f"federatedjobs.fedcore.dev/{name}",
-            "--type=merge",
-            f"--patch={patch}",
-            "--output=json",
+    if take_snapshot(source.get()).end is not None:
+        return
+    patch = '--patch={"spec": {"suspend": true}}'
+    source.kubectl.run("patch", source.resource, "--type=merge", patch)
+    if source.wait_until(_has_stopped, _STOP_SECONDS) is None:
+        raise JobError(
+            f"job {source.name} was told to stop, but has not stopped yet; "
+            f"`{source.command('why')}` has details",
+            UNREACHABLE,
         )
-    )
-    wait_until_continued(source, patched["metadata"]["generation"])
 
 
-def next_resume_count(snapshot: Snapshot) -> int:
-    """Return the ``resumeCount`` that makes a job continue."""
-    return max(snapshot.resume_count, snapshot.status.observed_resume_count or 0) + 1
+def _has_stopped(snapshot: Snapshot) -> bool:
+    # It may have ended just before it was suspended. Its cleanPodPolicy then applies to its pods.
+    if snapshot.end is not None:
+        return True
+    return is_at_rest(snapshot) and all(pod.over for pod in snapshot.pods)
 
 
-def wait_until_continued(source: JobSource, generation: int) -> None:
-    """Wait until the operator has accepted a generation of the job.
+def resume(source: JobSource, job: dict[str, Any], changed: Submission) -> None:
+    """Give a job that is suspended or has ended a new spec, and wait until it continues.
 
-    Until then, the status still shows the earlier end.
+    Parameters
+    ----------
+    job : dict
+        The job as it is stored.
+    changed : Submission
+        The job with the user's changes, and the ConfigMaps of new files.
 
     Raises
     ------
-    CommandError
-        The operator refuses the change, or does not answer.
+    JobError
+        The job is running, access is denied, or the API server or the operator refuses.
     """
-    name, deadline = source.name, time.monotonic() + _ANSWER_SECONDS
-    while (
-        accepted := (snapshot := source.read()).condition("Accepted")
-    ) is None or accepted.observed_generation < generation:
-        if time.monotonic() > deadline:
-            why = f"`kubectl fedjob why {name} -n {source.namespace}` has details"
-            raise CommandError(
-                f"job {name} was changed, but the operator has not processed the change yet; {why}",
-                UNREACHABLE,
-            )
-        time.sleep(_POLL_SECONDS)
-    if accepted.status != "True":
-        raise CommandError(
-            f"job {name} does not continue ({accepted.reason}): {accepted.message}", USAGE
+    before = take_snapshot(job)
+    spec = dict(changed.job["spec"])
+    if before.end is not None:
+        observed_count = before.status.observed_resume_count or 0
+        spec["resumeCount"] = max(spec.get("resumeCount", 0), observed_count) + 1
+    elif not before.suspend and spec == job["spec"]:
+        raise JobError(
+            f"job {source.name} has not ended and is not suspended; `{source.command('why')}` "
+            "explains its state"
         )
-    print(f"job {name} continues up to round {snapshot.rounds}", file=sys.stderr)
+
+    # Files are uploaded only for a change that the API server allows, and before a pod needs them.
+    if changed.config_maps:
+        _replace_spec(source, job, spec, "--dry-run=server")
+    for config_map in changed.config_maps:
+        # One that exists already is from an earlier upload of the same files.
+        create(source.kubectl, owned_by(job, config_map))
+
+    # A suspended job gets its changes first, so that it does not start without them if they are
+    # refused.
+    steps = [spec]
+    if spec.get("suspend"):
+        steps.append({**spec, "suspend": False})
+    current = job
+    for step in steps:
+        if step == current["spec"]:
+            continue
+        current = _replace_spec(source, current, step)
+        refusal = _await_refusal(source, current["metadata"]["generation"])
+        if refusal:
+            raise JobError(refusal + _undo(source, current, job["spec"]))
+    source.messenger.say(f"job {source.name} continues up to round {take_snapshot(current).rounds}")
+
+
+def _replace_spec(
+    source: JobSource, job: dict[str, Any], spec: dict[str, Any], *options: str
+) -> dict[str, Any]:
+    """Replace a job's spec, unless someone has changed it since it was read. Return the job."""
+    metadata = job["metadata"]
+    patch = [
+        {"op": "test", "path": "/metadata/uid", "value": metadata["uid"]},
+        {"op": "test", "path": "/metadata/generation", "value": metadata["generation"]},
+        {"op": "replace", "path": "/spec", "value": spec},
+    ]
+    options = ("--type=json", "--patch-file=/dev/stdin", "--output=json", *options)
+    try:
+        output = source.kubectl.run("patch", source.resource, *options, stdin=json.dumps(patch))
+    except JobError as error:
+        exit_code = USAGE if is_invalid(str(error)) else error.exit_code
+        raise JobError(f"cannot change job {source.name}: {error}", exit_code) from None
+    return dict(json.loads(output))
+
+
+def _await_refusal(source: JobSource, generation: int) -> str:
+    """Return why the operator refuses a generation of the job, or nothing if it accepts it."""
+
+    def is_decided(snapshot: Snapshot) -> bool:
+        accepted = snapshot.condition("Accepted")
+        return accepted is not None and accepted.observed_generation >= generation
+
+    snapshot = source.wait_until(is_decided, _ANSWER_SECONDS)
+    if snapshot is None:
+        raise JobError(
+            f"job {source.name} was changed, but the operator has not processed the change yet; "
+            f"`{source.command('why')}` has details",
+            UNREACHABLE,
+        )
+    accepted = snapshot.condition("Accepted")
+    assert accepted is not None
+    if accepted.status == "True":
+        return ""
+    return f"job {source.name} does not continue ({accepted.reason}): {accepted.message}"
+
+
+def _undo(source: JobSource, job: dict[str, Any], earlier_spec: dict[str, Any]) -> str:
+    """Give a job its earlier spec. Return a line for the user if that fails."""
+    try:
+        _replace_spec(source, job, earlier_spec)
+    except JobError as error:
+        return f"\nThe refused change is still on the job: {error}"
+    return ""

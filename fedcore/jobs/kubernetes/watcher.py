@@ -1,222 +1,287 @@
-"""Read a job, its pods and its events from the API server, once (`JobSource`) or continuously
-(`JobWatcher`).
-"""
+"""Read a job with its pods and events from the API server, once or continuously."""
 
 from __future__ import annotations
 
 import json
+import shlex
 import threading
-from dataclasses import dataclass, field, fields
+import time
+from contextlib import closing, suppress
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import first_names
-from fedcore.jobs.kubernetes.errors import USAGE, ApiError, CommandError
+from fedcore.jobs.errors import FAILED, UNREACHABLE, JobError
+from fedcore.jobs.kubernetes.errors import ApiError
 from fedcore.jobs.kubernetes.snapshot import Snapshot, take_snapshot
+from fedcore.spec import API_VERSION
 
 if TYPE_CHECKING:
-    from fedcore.jobs.kubernetes.api_client import Http
+    from collections.abc import Callable, Iterator
+
+    from fedcore.jobs.interface import Messenger
+    from fedcore.jobs.kubernetes.kubectl import Kubectl
 
 _WATCH_SECONDS = 300
 """Duration of one watch. Afterwards everything is listed again, which also picks up missed
 changes."""
 _SILENCE_SECONDS = _WATCH_SECONDS + 30.0
-_BACKOFF_SECONDS = (0.5, 8.0)
+_FIRST_DELAY_SECONDS = 0.5
+_MAX_DELAY_SECONDS = 8.0
+_UNREACHABLE_SECONDS = 120.0
+"""Shorter interruptions, such as a change of networks, are tolerated."""
+_TICK_SECONDS = 0.2
+_POLL_SECONDS = 0.5
 _FORBIDDEN = 403
-
-Objects = dict[str, dict[str, Any]]
-"""By uid."""
+_NOT_FOUND = 404
 
 
-@dataclass(slots=True)
-class _Known:
-    """The last known objects."""
+def list_objects(kubectl: Kubectl, plural: str) -> list[dict[str, Any]]:
+    """Return the ``federatedjobs`` or the ``federatedsites`` of the namespace."""
+    try:
+        return kubectl.http.items(_fedcore_path(kubectl, plural))
+    except ApiError as error:
+        if error.code != _NOT_FOUND:
+            raise
+        raise JobError(
+            f"FedCore is not installed on the cluster of context {kubectl.http.context}; install "
+            "it with `helm install fedcore charts/fedcore`",
+            UNREACHABLE,
+        ) from None
 
-    jobs: Objects = field(default_factory=dict)
-    pods: Objects = field(default_factory=dict)
-    events: Objects = field(default_factory=dict)
+
+def _fedcore_path(kubectl: Kubectl, plural: str) -> str:
+    return f"/apis/{API_VERSION}/namespaces/{kubectl.namespace}/{plural}"
 
 
 class JobSource:
-    """Reads a job from the cluster."""
+    """Reads a job from the cluster, and holds what is needed to act on it or talk about it.
 
-    def __init__(self, http: Http, namespace: str, name: str) -> None:
-        self.http = http
-        self.namespace = namespace
+    Its methods raise `JobError` if the job does not exist, access is denied, or the cluster is
+    unreachable.
+    """
+
+    def __init__(self, kubectl: Kubectl, name: str, messenger: Messenger, program: str) -> None:
+        self.kubectl = kubectl
         self.name = name
-        self.hidden: list[str] = []
-        """Messages about objects that the user may not read."""
+        self.messenger = messenger
+        self.resource = f"federatedjobs.fedcore.dev/{name}"
+        """The job as an argument of kubectl."""
+        self.core_path = f"/api/v1/namespaces/{kubectl.namespace}"
+        self._program = program
+        self._denied_kinds: set[str] = set()
 
-    def paths(self) -> dict[str, tuple[str, dict[str, str]]]:
-        """Return path and query of each kind of object."""
-        core = f"/api/v1/namespaces/{self.namespace}"
+    def command(self, verb: str, *arguments: str) -> str:
+        """Return the shell command that applies a verb to the job."""
+        words = [verb, self.name, *arguments]
+        if self._program == "fedcore":  # the plugin has this option built in
+            words += ["--on", "kubernetes"]
+        words += ["-n", self.kubectl.namespace, *self.kubectl.target.flags]
+        return f"{self._program} {shlex.join(words)}"
+
+    def lists(self) -> dict[str, tuple[str, dict[str, str]]]:
+        """Return the path and the query that list the job, its pods and its own events."""
+        jobs_path = _fedcore_path(self.kubectl, "federatedjobs")
+        core = self.core_path
         return {
-            "jobs": (jobs_path(self.namespace), {"fieldSelector": f"metadata.name={self.name}"}),
+            "jobs": (jobs_path, {"fieldSelector": f"metadata.name={self.name}"}),
             "pods": (f"{core}/pods", {"labelSelector": f"fedcore.dev/job={self.name}"}),
             "events": (f"{core}/events", {"fieldSelector": f"involvedObject.name={self.name}"}),
         }
 
-    def read(self) -> Snapshot:
-        """Return a snapshot of the job.
-
-        Raises
-        ------
-        CommandError
-            The job or FedCore was not found, access is denied, or the cluster is unreachable.
-        """
-        job = self._job()
-        pods = self._optional("pods", self.paths()["pods"][1])
-        events = self._optional("events", {})  # without the query, to include events about pods
-        return take_snapshot(job, pods, events)
-
-    def _job(self) -> dict[str, Any]:
-        if (job := self.find()) is None:
-            raise CommandError(self._no_such_job(), USAGE)
-        return job
-
     def find(self) -> dict[str, Any] | None:
-        """Return the FederatedJob, or None if it does not exist.
-
-        Raises as `read` for the other errors.
-        """
+        """Return the FederatedJob, or None if it does not exist."""
+        jobs_path = _fedcore_path(self.kubectl, "federatedjobs")
         try:
-            return self.http.get(f"{jobs_path(self.namespace)}/{self.name}")
+            return self.kubectl.http.get(f"{jobs_path}/{self.name}")
         except ApiError as error:
-            if error.code != 404:
+            if error.code != _NOT_FOUND:
                 raise
-            if error.kind != "federatedjobs":
-                missing = f"FedCore is not installed on the cluster of context {self.http.context}"
-                raise CommandError(
-                    f"{missing}; install it with `helm install fedcore charts/fedcore`",
-                    error.exit_code,
-                ) from None
             return None
 
-    def _no_such_job(self) -> str:
-        try:
-            names = [
-                item["metadata"]["name"]
-                for item in self.http.get(jobs_path(self.namespace)).get("items") or []
-            ]
-        except ApiError:
-            names = []
-        jobs = f"its jobs are {first_names(names, 12)}" if names else "it has no jobs"
-        where = f"in namespace {self.namespace} of context {self.http.context}"
-        return f'job "{self.name}" not found {where}; {jobs}; choose another namespace with -n'
+    def get(self) -> dict[str, Any]:
+        """Return the FederatedJob."""
+        job = self.find()
+        if job is None:
+            raise self.not_found()
+        return job
 
-    def _optional(self, kind: str, query: dict[str, str]) -> list[dict[str, Any]]:
+    def not_found(self) -> JobError:
+        """Return the error for a job that does not exist, with the names of those that do."""
+        names = [job["metadata"]["name"] for job in list_objects(self.kubectl, "federatedjobs")]
+        others = f"its jobs are {first_names(names, 12)}" if names else "it has no jobs"
+        return JobError(
+            f'job "{self.name}" not found in namespace {self.kubectl.namespace} of context '
+            f"{self.kubectl.http.context}; {others}; choose another namespace with -n"
+        )
+
+    def read(self) -> Snapshot:
+        """Return a snapshot of the job with its pods and events."""
+        job = self.get()
+        pods = self._list_if_allowed("pods", labelSelector=f"fedcore.dev/job={self.name}")
+        # All events of the namespace, because no query selects those about the job's pods.
+        events = self._list_if_allowed("events")
+        return take_snapshot(job, pods, events)
+
+    def wait_until(self, is_done: Callable[[Snapshot], bool], seconds: float) -> Snapshot | None:
+        """Return the first snapshot that meets a condition, or None after some time."""
+        deadline = time.monotonic() + seconds
+        while True:
+            snapshot = self.read()
+            if is_done(snapshot):
+                return snapshot
+            if time.monotonic() > deadline:
+                return None
+            time.sleep(_POLL_SECONDS)
+
+    def follow(self, snapshot: Snapshot) -> Iterator[Snapshot]:
+        """Yield a snapshot, and then the job's state until it has ended or is suspended.
+
+        While nothing changes, the same object is yielded several times a second.
+        """
+        yield snapshot
+        if is_at_rest(snapshot):
+            return
+        with closing(_JobWatcher(self, snapshot)) as watcher:
+            while not is_at_rest(snapshot):
+                snapshot = watcher.next_snapshot()
+                yield snapshot
+
+    def _list_if_allowed(self, kind: str, **query: str) -> list[dict[str, Any]]:
         try:
-            return list(self.http.get(self.paths()[kind][0], **query).get("items") or [])
+            return self.kubectl.http.items(f"{self.core_path}/{kind}", **query)
         except ApiError as error:
             if error.code != _FORBIDDEN:
                 raise
-            self.hidden.append(f"cannot read {kind}, {error}")
+            if kind not in self._denied_kinds:
+                self._denied_kinds.add(kind)
+                self.messenger.say(f"note: cannot read {kind}, {error}")
             return []
 
 
-class JobWatcher:
-    """Watches a job in background threads, one for each kind of object.
+def is_at_rest(snapshot: Snapshot) -> bool:
+    """Return whether a job has ended or is suspended, so that nothing happens until it resumes."""
+    is_suspended = snapshot.suspend and snapshot.status.phase == "Suspended"
+    return snapshot.end is not None or is_suspended
 
-    They end with the process.
-    """
 
-    def __init__(self, source: JobSource) -> None:
-        self._source = source
+class _JobWatcher:
+    """Watches a job in background threads, one for each kind of object."""
+
+    def __init__(self, source: JobSource, snapshot: Snapshot) -> None:
+        self._http = source.kubectl.http
+        self._snapshot = snapshot
+        self._kinds = source.lists()
         self._changes: SimpleQueue[tuple[str, str, Any]] = SimpleQueue()
-        self._known = _Known()
-        self._listed: set[str] = set()
-        self._last: dict[str, Any] | None = None
-        self._stopped = threading.Event()
-        self.error: ApiError | None = None
-        """Why the job cannot be read at the moment, if so."""
-        self.gone = False
-        """Whether the job was deleted."""
+        """Kind of object, type of the change, and its content."""
+        self._objects: dict[str, dict[str, Any]] = {}
+        """The objects of each kind that has been listed, by uid."""
+        self._last_job: dict[str, Any] | None = None
+        """The job's latest state, which is kept when it is deleted."""
+        self._error: JobError | None = None
+        """Why the job cannot be read at the moment."""
+        self._reached_at = time.monotonic()
+        self._closed = threading.Event()
+        for kind in self._kinds:
+            threading.Thread(target=self._keep_watching, args=(kind,), daemon=True).start()
 
-    def start(self) -> None:
-        """Start watching."""
-        for kind, (path, query) in self._source.paths().items():
-            threading.Thread(
-                target=self._follow, args=(kind, path, query), name=f"follow-{kind}", daemon=True
-            ).start()
-
-    def stop(self) -> None:
+    def close(self) -> None:
         """Stop watching."""
-        self._stopped.set()
+        self._closed.set()
 
-    def wait(self, seconds: float) -> Snapshot | None:
-        """Return a snapshot after the next change or after ``seconds``.
+    def next_snapshot(self) -> Snapshot:
+        """Wait briefly for changes, and return the job's state.
 
-        Return None until all objects have been listed.
-
-        For a deleted job, return its last state, because with ``ttlSecondsAfterFinished: 0`` it
-        ends and is deleted at the same time.
+        Raises
+        ------
+        JobError
+            The job was deleted before it ended, or has been unreachable for two minutes.
         """
-        try:
-            self._take(*self._changes.get(timeout=seconds))
-            while True:
-                self._take(*self._changes.get_nowait())
-        except Empty:
-            pass
-        job = next(iter(self._known.jobs.values()), self._last)
-        self.gone = "jobs" in self._listed and not self._known.jobs
-        if job is None or len(self._listed) < len(fields(_Known)):
-            return None
-        return take_snapshot(job, self._known.pods.values(), self._known.events.values())
+        has_changed = self._apply_changes()
+        name = self._snapshot.name
+        if self._error is None:
+            self._reached_at = time.monotonic()
+        elif time.monotonic() - self._reached_at > _UNREACHABLE_SECONDS:
+            raise JobError(
+                f"lost the connection to job {name}, which continues: {self._error}", UNREACHABLE
+            )
 
-    def _take(self, kind: str, change: str, what: Any) -> None:
+        is_all_listed = len(self._objects) == len(self._kinds)
+        if not (has_changed and is_all_listed):
+            return self._snapshot
+        if self._last_job is not None:
+            pods = self._objects["pods"].values()
+            events = self._objects["events"].values()
+            self._snapshot = take_snapshot(self._last_job, pods, events)
+        # With ttlSecondsAfterFinished: 0, a job ends and is deleted at the same time.
+        is_deleted = self._snapshot.uid not in self._objects["jobs"]
+        if is_deleted and self._snapshot.end is None:
+            raise JobError(f"job {name} was deleted before it ended", FAILED)
+        return self._snapshot
+
+    def _apply_changes(self) -> bool:
+        """Wait briefly for a change, and apply all that have arrived. Return whether any had."""
+        try:
+            self._apply(*self._changes.get(timeout=_TICK_SECONDS))
+        except Empty:
+            return False
+        with suppress(Empty):
+            while True:
+                self._apply(*self._changes.get_nowait())
+        return True
+
+    def _apply(self, kind: str, change: str, content: Any) -> None:
         if change == "ERROR":
             if kind == "jobs":
-                self.error = what
+                self._error = content
             return
-        self._listed.add(kind)
-        if kind == "jobs":
-            self.error = None
-            self._last = what if change != "LIST" else next(iter(what), self._last)
-        objects: Objects = getattr(self._known, kind)
         if change == "LIST":
-            objects.clear()
-            objects.update((item["metadata"]["uid"], item) for item in what)
+            self._objects[kind] = {item["metadata"]["uid"]: item for item in content}
         elif change == "DELETED":
-            objects.pop(what["metadata"]["uid"], None)
+            self._objects[kind].pop(content["metadata"]["uid"], None)
         else:
-            objects[what["metadata"]["uid"]] = what
+            self._objects[kind][content["metadata"]["uid"]] = content
+        if kind == "jobs":
+            self._error = None
+            # By uid, because another job may have taken the name.
+            self._last_job = self._objects[kind].get(self._snapshot.uid, self._last_job)
 
-    def _follow(self, kind: str, path: str, query: dict[str, str]) -> None:
-        delay, max_delay = _BACKOFF_SECONDS
-        while not self._stopped.is_set():
+    def _keep_watching(self, kind: str) -> None:
+        delay = _FIRST_DELAY_SECONDS
+        while not self._closed.is_set():
             try:
-                self._once(kind, path, query)
-                delay = _BACKOFF_SECONDS[0]
-            except ApiError as error:
-                if kind != "jobs" and error.code == _FORBIDDEN:
+                self._watch_once(kind)
+            except JobError as error:
+                is_forbidden = isinstance(error, ApiError) and error.code == _FORBIDDEN
+                # A job can be followed without its pods and events.
+                if is_forbidden and kind != "jobs":
                     self._changes.put((kind, "LIST", []))
                     return
                 self._changes.put((kind, "ERROR", error))
             except (ValueError, KeyError, TypeError) as error:
                 # An incomplete line, or a response from a proxy.
-                self._changes.put((kind, "ERROR", ApiError(f"invalid response: {error!r}", code=0)))
+                self._changes.put((kind, "ERROR", JobError(f"invalid response: {error!r}")))
             else:
+                delay = _FIRST_DELAY_SECONDS
                 continue
-            self._stopped.wait(delay)
-            delay = min(delay * 2, max_delay)
+            self._closed.wait(delay)
+            delay = min(delay * 2, _MAX_DELAY_SECONDS)
 
-    def _once(self, kind: str, path: str, query: dict[str, str]) -> None:
-        listed = self._source.http.get(path, **query)
-        self._changes.put((kind, "LIST", listed.get("items") or []))
-        version = listed["metadata"]["resourceVersion"]
-        wanted = {
+    def _watch_once(self, kind: str) -> None:
+        """List the objects of a kind, and pass on their changes until the watch expires."""
+        path, query = self._kinds[kind]
+        listing = self._http.get(path, **query)
+        self._changes.put((kind, "LIST", listing.get("items") or []))
+        lines = self._http.lines(
+            path,
+            _SILENCE_SECONDS,
+            watch="1",
+            resourceVersion=listing["metadata"]["resourceVersion"],
+            timeoutSeconds=str(_WATCH_SECONDS),
             **query,
-            "watch": "1",
-            "resourceVersion": version,
-            "timeoutSeconds": str(_WATCH_SECONDS),
-        }
-        for line in self._source.http.lines(path, _SILENCE_SECONDS, **wanted):
+        )
+        for line in lines:
             change = json.loads(line)
-            if change["type"] == "ERROR":
+            if change["type"] == "ERROR" or self._closed.is_set():
                 return
             self._changes.put((kind, change["type"], change["object"]))
-
-
-def jobs_path(namespace: str, plural: str = "federatedjobs") -> str:
-    """Return the API path of a namespace's jobs, or of another FedCore resource."""
-    return f"/apis/fedcore.dev/v1alpha1/namespaces/{namespace}/{plural}"

@@ -78,7 +78,8 @@ def test_without_kubectl_it_says_so(invoke, tmp_path):
 def test_a_kubectl_that_does_not_serve_is_an_error(invoke, tmp_path):
     kubectl = tmp_path / "kubectl"
     kubectl.write_text(
-        '#!/bin/sh\n[ "$1" = config ] && echo "{}" && exit 0\necho "error: it is broken" >&2\n'
+        '#!/bin/sh\n[ "$1" = config ] && echo \'{"contexts": [{"name": "c", "context": {}}]}\' '
+        '&& exit 0\necho "error: it is broken" >&2\n'
         "exit 1\n"
     )
     kubectl.chmod(0o755)
@@ -105,7 +106,7 @@ def test_help_imports_nothing_heavy():
 @pytest.mark.slow
 def test_no_command_imports_the_kubernetes_client():
     code = (
-        "import sys; from fedcore.jobs.kubernetes import explain, kubectl, logs, watch; "
+        "import sys; from fedcore.jobs.kubernetes import backend; "
         "print('kubernetes' in sys.modules)"
     )
     assert (

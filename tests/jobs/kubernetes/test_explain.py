@@ -12,7 +12,7 @@ import pytest
 from fedcore.client.exit_status import ExitReason, after_fault
 from fedcore.jobs.kubernetes.explain_pods import named
 from fedcore.jobs.kubernetes.pods import IMAGE_PULL_FAILED
-from fedcore.jobs.kubernetes.watch import closing_lines
+from fedcore.jobs.kubernetes.status_summary import summarize_status
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
@@ -132,7 +132,7 @@ def test_a_lost_client_state_is_named_at_the_end():
         result={"reason": "Completed", "rounds": 5, "workersLostState": 2},
     )
     assert "2 workers lost the client state" in told(raw)
-    assert "2 workers lost the client state" in closing_lines(snapshot(raw))[1]
+    assert "2 workers lost the client state" in summarize_status(snapshot(raw), NOW).message
 
 
 def test_no_end_is_explained_that_there_is_not():

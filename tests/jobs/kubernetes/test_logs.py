@@ -7,16 +7,21 @@ import re
 import socketserver
 import threading
 from http.server import BaseHTTPRequestHandler
+from types import SimpleNamespace
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.interface import LogSelection
 from fedcore.jobs.kubernetes import logs as logs_module
 from fedcore.jobs.kubernetes.api_client import Http
-from fedcore.jobs.kubernetes.errors import ApiError, CommandError
-from fedcore.jobs.kubernetes.logs import LogsOptions, logs, select
+from fedcore.jobs.kubernetes.errors import ApiError
+from fedcore.jobs.kubernetes.kubectl import Target
+from fedcore.jobs.kubernetes.logs import read_logs, select_pods
 from fedcore.jobs.kubernetes.watcher import JobSource
 from support.fedjob_objects import ended, job, last_exit, pod, running, snapshot, up, waiting
+from support.messenger import Transcript
 
 JOB = "/apis/fedcore.dev/v1alpha1/namespaces/ns/federatedjobs/mnist"
 PODS = "/api/v1/namespaces/ns/pods"
@@ -61,7 +66,10 @@ def api(tmp_path):
         )
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
-        server.http = Http(tmp_path / "api", "here")
+        http = Http(lambda: tmp_path / "api", "here")
+        kubectl = SimpleNamespace(http=http, namespace="ns", target=Target())
+        server.notes = Transcript()
+        server.source = JobSource(kubectl, "mnist", server.notes, "kubectl fedjob")
         yield server
         server.shutdown()
         thread.join()
@@ -105,14 +113,16 @@ def refused(code, message, kind=""):
 )
 def test_what_keeps_a_job_from_being_read(api, answer, code, words):
     api.answers[JOB] = answer
-    with pytest.raises(CommandError, match=re.escape(words)) as raised:
-        JobSource(api.http, "ns", "mnist").read()
+    if "not installed" not in words:
+        api.answers[JOB.removesuffix("/mnist")] = (200, {"items": []})
+    with pytest.raises(JobError, match=re.escape(words)) as raised:
+        api.source.read()
     assert raised.value.exit_code == code
 
 
 def test_a_proxy_that_is_gone_is_an_error_in_words(tmp_path):
     with pytest.raises(ApiError, match=r"cannot be reached: .*No such file"):
-        Http(tmp_path / "nothing", "here").get("/")
+        Http(lambda: tmp_path / "nothing", "here").get("/")
 
 
 PLACES = [up(), ended(1, 1), up(1, 2), up(2), waiting(3, reason="ErrImagePull")]
@@ -125,22 +135,27 @@ PLACES = [up(), ended(1, 1), up(1, 2), up(2), waiting(3, reason="ErrImagePull")]
         ({"role": "coordinator"}, ["coordinator-1"]),
         ({"role": "worker", "indexes": (1,)}, ["worker-1-1", "worker-1-2"]),
         ({"previous": True}, ["worker-1-1"]),
-        ({"attempt": 2}, ["worker-1-2"]),
         ({"indexes": (7,)}, []),
     ],
     ids=str,
 )
 def test_which_pods_are_meant(options, names):
-    found = select(snapshot(running(workerIndexes=SECOND_ATTEMPT), PLACES), LogsOptions(**options))
+    found = select_pods(
+        snapshot(running(workerIndexes=SECOND_ATTEMPT), PLACES), LogSelection(**options)
+    )
     assert [pod.name for pod in found] == [f"mnist-{name}" for name in names]
 
 
 def test_previous_of_a_scaled_down_worker_is_its_newest():
-    found = select(
+    found = select_pods(
         snapshot(running(spec={"workers": {"replicas": 1}}), [up(), ended(2, 1)]),
-        LogsOptions(previous=True),
+        LogSelection(previous=True),
     )
     assert [pod.name for pod in found] == ["mnist-worker-2-1"]
+
+
+def logs(api, **selection):
+    return list(read_logs(api.source, LogSelection(**selection)))
 
 
 def log_of(*lines):
@@ -149,7 +164,7 @@ def log_of(*lines):
     )
 
 
-def test_logs_are_printed_pod_by_pod(api, capsys):
+def test_logs_are_read_pod_by_pod(api):
     api.answers[JOB] = (200, running())
     api.answers[PODS] = (
         200,
@@ -159,12 +174,11 @@ def test_logs_are_printed_pod_by_pod(api, capsys):
         (1, "round_opened\tround=1"), (2, "\x1b]0;title\x07\r")
     )
     api.answers[f"{PODS}/mnist-worker-0-1/log"] = refused(404, 'pods "mnist-worker-0-1" not found')
-    assert logs(api.http, "ns", "mnist", LogsOptions(tail=5)) == 0
-    out, err = capsys.readouterr()
-    assert out == (
-        "[mnist-coordinator-1] round_opened    round=1\n[mnist-coordinator-1] \\x1b]0;title\\x07\n"
-    )
-    assert err.splitlines() == [
+    assert logs(api, tail=5) == [
+        "[mnist-coordinator-1] round_opened    round=1",
+        "[mnist-coordinator-1] \\x1b]0;title\\x07",
+    ]
+    assert api.notes == [
         'mnist-worker-0-1: the API server returned 404: pods "mnist-worker-0-1" not found',
         "mnist-worker-1-1 has no log yet: ImagePullFailed: no such image",
     ]
@@ -197,7 +211,7 @@ def with_strategy(raw, **status):
         pytest.param({"state": {"waiting": {"reason": "PodInitializing"}}}, [], id="never started"),
     ],
 )
-def test_all_containers_are_shown(api, capsys, status, logs_of_strategy, follow):
+def test_all_containers_are_shown(api, status, logs_of_strategy, follow):
     coordinator, path = with_strategy(ended(), **status), f"{PODS}/mnist-coordinator-1"
     api.answers |= {
         JOB: (200, job(("Failed", "True", "StrategyFailed", ""))),
@@ -207,8 +221,7 @@ def test_all_containers_are_shown(api, capsys, status, logs_of_strategy, follow)
         path: (200, coordinator),
         f"{path}/log": lambda query: log_of((1, "before" if "previous" in query else "now")),
     }
-    assert logs(api.http, "ns", "mnist", LogsOptions(follow=follow)) == 0
-    lines = capsys.readouterr().out.splitlines()
+    lines = logs(api, follow=follow)
     lines.remove("[mnist-coordinator-1] now")
     assert lines == [f"[mnist-coordinator-1/strategy] {text}" for text in logs_of_strategy]
     assert {query["container"] for _, query in api.asked if query.get("container")} == {
@@ -217,18 +230,18 @@ def test_all_containers_are_shown(api, capsys, status, logs_of_strategy, follow)
     }
 
 
-def test_previous_shows_a_pod_that_failed_in_an_init_container(api, capsys):
+def test_previous_shows_a_pod_that_failed_in_an_init_container(api):
     failed = pod(1, phase="Failed", initContainerStatuses=[{"name": "fetch", "state": EXITED}])
     api.answers |= {
         JOB: (200, running(workerIndexes=SECOND_ATTEMPT)),
         PODS: (200, {"items": [failed]}),
     }
     api.answers[f"{PODS}/mnist-worker-1-1/log"] = log_of((1, "no such file"))
-    assert logs(api.http, "ns", "mnist", LogsOptions(previous=True)) == 0
-    assert capsys.readouterr() == ("[mnist-worker-1-1/fetch] no such file\n", "")
+    assert logs(api, previous=True) == ["[mnist-worker-1-1/fetch] no such file"]
+    assert api.notes == []
 
 
-def test_following_ends_with_the_job_although_a_container_keeps_running(api, capsys, monkeypatch):
+def test_following_ends_with_the_job_although_a_container_keeps_running(api, monkeypatch):
     monkeypatch.setattr(logs_module, "_LAST_LINES_SECONDS", 0)
     coordinator, path = ended(code=0), f"{PODS}/mnist-coordinator-1"
     coordinator["status"]["phase"] = "Running"
@@ -238,15 +251,15 @@ def test_following_ends_with_the_job_although_a_container_keeps_running(api, cap
         PODS: (200, {"items": [coordinator]}),
     }
     api.answers |= {path: (200, coordinator), f"{path}/log": log_of((1, "one"))}
-    assert logs(api.http, "ns", "mnist", LogsOptions(follow=True)) == 0
+    lines = logs(api, follow=True)
     for thread in threading.enumerate():
         if thread.name == "mnist-coordinator-1/proxy":
             thread.join()
-    assert "[mnist-coordinator-1] one" in capsys.readouterr().out
+    assert "[mnist-coordinator-1] one" in lines
 
 
 @pytest.mark.slow
-def test_a_stream_that_breaks_is_taken_up_where_it_was(api, capsys):
+def test_a_stream_that_breaks_is_taken_up_where_it_was(api):
     said = [(1, "one"), (2, "two"), (3, "three")]
     pod = f"{PODS}/mnist-coordinator-1"
 
@@ -264,8 +277,7 @@ def test_a_stream_that_breaks_is_taken_up_where_it_was(api, capsys):
         f"{pod}/log": log,
         pod: (200, up()),
     }
-    assert logs(api.http, "ns", "mnist", LogsOptions(role="coordinator", follow=True)) == 0
-    assert capsys.readouterr().out.splitlines() == [
+    assert logs(api, role="coordinator", follow=True) == [
         f"[mnist-coordinator-1] {text}" for _, text in said
     ]
 
@@ -284,6 +296,6 @@ def test_a_stream_that_breaks_is_taken_up_where_it_was(api, capsys):
 )
 def test_no_log_is_an_error_that_says_what_there_is(api, pods, options, words):
     api.answers |= {JOB: (200, running()), PODS: (200, {"items": pods})}
-    with pytest.raises(CommandError, match=re.escape(words)) as raised:
-        logs(api.http, "ns", "mnist", LogsOptions(**options))
+    with pytest.raises(JobError, match=re.escape(words)) as raised:
+        logs(api, **options)
     assert raised.value.exit_code == 2

@@ -1,37 +1,190 @@
-"""What ``kubectl fedjob resume`` changes in a job."""
+"""Submit, replace, stop and resume a job before the operator's model.
+
+tests/e2e/test_fedjob.py adds the rules of a real API server.
+"""
+
+import copy
+import json
+import os
 
 import pytest
 
-from fedcore.jobs.kubernetes.errors import CommandError
-from fedcore.jobs.kubernetes.resume import spec_changes
-from support.fedjob_objects import VALID, job, snapshot
+from fedcore.cli.init import init
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.interface import RunRequest
+from fedcore.jobs.kubernetes.backend import KubernetesBackend
+from fedcore.jobs.kubernetes.errors import ApiError
+from fedcore.jobs.kubernetes.kubectl import Target
+from support.cluster_model import START, Cluster, Operator
+from support.messenger import Transcript
 
-FAILED = ("Failed", "True", "QuorumLost", "")
-COMPLETE = ("Complete", "True", "Completed", "")
+URL = ("spec.coordinator.checkpoint.url", "s3://bucket/run")
+REFUSED = ("spec.workers.template.spec.hostname", "mine")
+
+
+class Namespace:
+    """Takes the place of `Kubectl` and its `Http`. The operator reconciles before each read."""
+
+    namespace = "ns"
+    context = "test"
+    target = Target()
+
+    def __init__(self):
+        self.http = self
+        self.cluster = None
+        self.config_maps = set()
+
+    def get(self, path, **_):
+        if self.cluster is None:
+            raise ApiError("not found", code=404)
+        Operator(self.cluster).settle()
+        return copy.deepcopy(self.cluster.job)
+
+    def items(self, path, **_):
+        return list(self.cluster.pods.values()) if path.endswith("/pods") else []
+
+    def run(self, verb, *arguments, stdin="", **_):
+        if "--dry-run=server" in arguments:
+            return "{}"
+        if verb == "delete":
+            self.cluster = None
+            return ""
+        if verb == "create":
+            return self._create(json.loads(stdin))
+        if stdin:
+            spec = json.loads(stdin)[-1]["value"]
+        else:
+            spec = self.cluster.job["spec"] | {"suspend": True}
+        self.cluster.edit(lambda stored: (stored.clear(), stored.update(spec)))
+        return json.dumps(self.cluster.job)
+
+    def _create(self, manifest):
+        if manifest["kind"] == "ConfigMap":
+            self.config_maps.add(manifest["metadata"]["name"])
+            return "{}"
+        if self.cluster is not None:
+            raise JobError("(AlreadyExists)")
+        self.cluster = Cluster(manifest["spec"])
+        return json.dumps(self.cluster.job)
+
+    def fail(self):
+        """End the job with a coordinator that cannot be restarted."""
+        self.cluster.start_all()
+        self.cluster.exit_pod(self.cluster.pods_of("coordinator")[0], 2)
+        Operator(self.cluster).settle()
+        assert self.cluster.status.phase == "Failed"
+        for pod in self.cluster.pods_of("worker"):
+            self.cluster.remove_pod(pod)
+
+
+@pytest.fixture
+def namespace(monkeypatch):
+    # The model answers at once or never.
+    for limit in ("resume._STOP_SECONDS", "resume._ANSWER_SECONDS", "submit._ACCEPT_SECONDS"):
+        monkeypatch.setattr(f"fedcore.jobs.kubernetes.{limit}", 0)
+    return Namespace()
+
+
+@pytest.fixture
+def notes():
+    return Transcript()
+
+
+@pytest.fixture
+def submit(namespace, notes, tmp_path):
+    init("mnist", tmp_path)
+    os.utime(tmp_path / "mnist/job.yaml", (0, 0))
+    backend = KubernetesBackend(Target(), notes)
+    backend.kubectl = namespace
+
+    def submit(*assignments, replace=False):
+        return backend.submit(RunRequest(tmp_path / "mnist", assignments, replace=replace))
+
+    return submit
+
+
+def test_a_job_is_replaced_only_on_request_and_a_refused_one_is_deleted(submit, namespace):
+    with pytest.raises(JobError, match=r"so it was deleted: .*hostname"):
+        submit(REFUSED)
+    assert namespace.cluster is None
+    submit()
+    with pytest.raises(JobError, match="`fedcore resume mnist --project FOLDER --on kubernetes"):
+        submit(("spec.rounds", "7"))
+    assert submit(("spec.rounds", "7"), replace=True).definition().spec.rounds == 7
+
+
+def test_replace_is_refused_if_the_new_job_would_find_the_old_run(submit, namespace):
+    submit(URL)
+    submit(URL, replace=True)  # it has no run yet
+    namespace.cluster.job["status"]["progress"] = {"round": 2}
+    with pytest.raises(JobError, match=r"another prefix .* `fedcore resume mnist"):
+        submit(URL, replace=True)
+    submit((URL[0], "s3://bucket/other"), replace=True)
+
+
+def test_a_stopped_job_is_resumed_with_changes(submit, namespace):
+    job = submit()
+    with pytest.raises(JobError, match="has not ended and is not suspended"):
+        job.resume()
+    job.stop()
+    assert (job.summary().reason, namespace.cluster.pods) == ("Interrupted", {})
+    assert list(job.events(follow=True))[-1] is None
+    job.resume(assignments=[("spec.workers.image", "mine:2"), ("spec.rounds", "9")])
+    assert (job.summary().phase, job.summary().rounds_target) == ("Running", 9)
+    assert job.definition().spec.workers.image == "mine:2"
+    assert namespace.cluster.pods
+
+
+@pytest.mark.parametrize("how", ["stopped", "failed"])
+def test_a_refused_change_is_undone_and_starts_no_pod(submit, namespace, how):
+    job = submit()
+    if how == "stopped":
+        job.stop()
+    else:
+        namespace.fail()
+    before = copy.deepcopy(namespace.cluster.job["spec"])
+    attempt = namespace.cluster.status.coordinator.attempt
+    with pytest.raises(JobError, match=r"does not continue .*hostname"):
+        job.resume(assignments=[REFUSED])
+    assert job.summary().phase != "Running"
+    assert namespace.cluster.job["spec"] == before
+    assert namespace.cluster.status.coordinator.attempt == attempt
+    job.resume()
+    assert job.summary().phase == "Running"
+
+
+def test_new_files_keep_the_stored_job(submit, namespace, notes, tmp_path):
+    job = submit(("spec.rounds", "7"))
+    first = job.definition().spec.project.sha256
+    namespace.fail()
+    job.stop()
+    assert not job.definition().spec.suspend, "it had ended"
+    with (tmp_path / "mnist/task.py").open("a") as file:
+        file.write("fixed = True\n")
+    job.resume(project=tmp_path / "mnist")
+    spec = job.definition().spec
+    assert (spec.rounds, spec.resume_count) == (7, 1)
+    assert spec.project.sha256 != first
+    assert namespace.config_maps > set(spec.project.config_maps)
+    assert not any("not read again" in note for note in notes)
+
+    job.stop()
+    os.utime(tmp_path / "mnist/job.yaml", (0, START.timestamp() + 1))
+    job.resume(project=tmp_path / "mnist")
+    assert any("job.yaml has changed, but is not read again" in note for note in notes)
 
 
 @pytest.mark.parametrize(
-    ("raw", "rounds", "changes"),
+    ("assignment", "words"),
     [
-        (job(FAILED), None, {"resumeCount": 1}),
-        (job(FAILED, observedResumeCount=4), 99, {"resumeCount": 5, "rounds": 99}),
-        (job(("Complete", "True", "TargetReached", "")), None, {"resumeCount": 1}),
-        (job(COMPLETE), 99, {"rounds": 99}),
-        (job(VALID, spec={"suspend": True}), None, {"suspend": False}),
+        (("spec.rounds", "0"), "--set spec.rounds: 0 is out of range"),
+        (("spec.round", "9"), "unknown field"),
+        (("metadata.name", "other"), "only fields below spec"),
+        (("spec.project.sha256", "0"), "cannot change spec.project"),
     ],
 )
-def test_changes(raw, rounds, changes):
-    assert spec_changes(snapshot(raw), rounds) == changes
-
-
-@pytest.mark.parametrize(
-    ("raw", "rounds", "words"),
-    [
-        (job(COMPLETE), None, "pass --rounds"),
-        (job(FAILED), 1, "only be increased"),
-        (job(VALID), None, "not ended"),
-    ],
-)
-def test_refusals(raw, rounds, words):
-    with pytest.raises(CommandError, match=words):
-        spec_changes(snapshot(raw), rounds)
+def test_an_invalid_change_does_not_reach_the_cluster(submit, namespace, assignment, words):
+    job = submit()
+    with pytest.raises(JobError, match=words):
+        job.resume(assignments=[assignment])
+    assert namespace.cluster.job["metadata"]["generation"] == 1

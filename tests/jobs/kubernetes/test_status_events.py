@@ -9,7 +9,6 @@ from datetime import timedelta
 import pytest
 
 from fedcore.jobs.kubernetes.status_events import current_reason, events_between
-from fedcore.jobs.kubernetes.watch import closing_lines
 from fedcore.protocol.events import QuorumLost
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.reporting.views.live_state import LiveState
@@ -275,30 +274,12 @@ def test_the_end_comes_last_with_the_metrics_of_the_final_model():
         },
     ]
     assert names(snapshot(raw), snapshot(raw)) == []
-    assert closing_lines(snapshot(raw)) == ["✔ Succeeded: 20 rounds in 55.0 s · accuracy 0.970"]
 
 
 @pytest.mark.parametrize("reason", EndReason)
 def test_exit_codes_are_those_of_a_local_run(reason):
     kind = "Complete" if reason is EndReason.COMPLETED else "Failed"
     assert snapshot(job((kind, "True", reason, ""))).result.exit_code == EXIT_CODE[reason]
-
-
-def test_a_failed_job_closes_with_its_message_and_the_next_command():
-    status = {
-        "startTime": ago(65),
-        "completionTime": ago(5),
-        "workers": {"restarts": 2},
-        "progress": progress(5, late=1),
-    }
-    lines = closing_lines(
-        snapshot(job(VALID, ("Failed", "True", "QuorumLost", "1 of 3 are there"), **status))
-    )
-    assert lines == [
-        "✖ Failed: QuorumLost after 4 rounds in 60.0 s · 1 late update · 2 worker restarts",
-        "  1 of 3 are there",
-        "  Next    kubectl fedjob why mnist -n ns",
-    ]
 
 
 def test_the_board_of_a_job_on_a_cluster():

@@ -5,8 +5,6 @@ creates them.
 import base64
 import json
 import random
-import re
-import shlex
 
 import pytest
 import yaml
@@ -15,26 +13,12 @@ from typer.testing import CliRunner
 from fedcore.cli.fedjob import main
 from fedcore.cli.init import init, templates
 from fedcore.jobs.errors import JobError
-from fedcore.jobs.kubernetes.errors import ApiError, CommandError
-from fedcore.jobs.kubernetes.origin import ORIGIN_ANNOTATION
-from fedcore.jobs.kubernetes.submit import (
-    SubmitOptions,
-    check_replaceable,
-    continued_spec,
-    prepare,
-    submit,
-)
+from fedcore.jobs.interface import RunRequest
+from fedcore.jobs.kubernetes.submit import prepare
 from fedcore.shipping.archive import read_archive, unpack
 from fedcore.spec.loading import parse_job, resolved
-from support.cluster_model import Cluster, Operator
-from support.fedjob_objects import NOW, VALID, last_exit, snapshot, why
-from support.fedjob_objects import job as stored
+from support.messenger import Transcript
 from tests.cluster.places import REPOSITORY
-
-FAILED = ("Failed", "True", "StrategyFailed", "")
-COMPLETE = ("Complete", "True", "Completed", "")
-BUCKET = {"coordinator": {"checkpoint": {"url": "s3://bucket/run"}}}
-PROGRESS = {"round": 20, "totalRounds": 20}
 
 
 @pytest.fixture
@@ -127,195 +111,10 @@ def test_set_changes_any_field_but_not_the_files(project):
         ("--set=spec.rounds=0", "--set spec.rounds: 0 is out of range"),
         ("--set=spec.rounds", "invalid assignment"),
         ("--set=spec.project.requirements=[a]", "cannot change spec.project"),
-        ("--continue", "cannot be combined"),
     ],
 )
 def test_an_option_that_cannot_take_effect_is_refused(project, option, said):
     assert said in dry_run(project, option, code=2).stderr
-
-
-@pytest.mark.parametrize(("claim", "flag"), [("c", "--continue"), ("", "--replace")])
-def test_the_command_that_why_prints_submits_the_same_job_from_any_directory(
-    project, monkeypatch, claim, flag
-):
-    monkeypatch.chdir(project)
-    options = SubmitOptions("mnist", "ns", "mine:1", (("spec.task.parameters.note", "it's {a} b"),))
-    first = prepare(project.relative_to(project), options)
-    job = stored(
-        VALID,
-        FAILED,
-        spec=first.job["spec"],
-        metadata={"annotations": first.annotations},
-        checkpointClaim=claim,
-    )
-    words = shlex.split(re.findall("`kubectl fedjob submit (.*?)`", why(snapshot(job), NOW))[0])
-    words.remove(flag)
-    monkeypatch.chdir(project.parent)
-    assert objects(*words)[1] == first.job
-
-
-def refused_prefix(**fields):
-    """Return a job whose coordinator has found another run in its bucket."""
-    failed = ("Failed", "True", "NonRetryableExit", "")
-    return snapshot(
-        stored(
-            VALID,
-            failed,
-            coordinator={"lastExit": last_exit("PrefixInUse", 2)},
-            checkpointUrl="s3://bucket/run",
-            **fields,
-        )
-    )
-
-
-def test_why_prints_only_a_command_with_another_prefix_if_the_prefix_is_in_use(project):
-    first = prepare(
-        project,
-        SubmitOptions(
-            "mnist", "ns", assignments=(("spec.coordinator.checkpoint.url", "s3://bucket/run"),)
-        ),
-    )
-    job = refused_prefix(spec=first.job["spec"], metadata={"annotations": first.annotations})
-    (command,) = re.findall("`(.*?)`", why(job, NOW))
-    words = shlex.split(command.removeprefix("kubectl fedjob submit "))
-    words.remove("--replace")
-    assert words.count("--set") == 1
-    assert (
-        objects(*words)[1]["spec"]["coordinator"]["checkpoint"]["url"]
-        == f"s3://bucket/run-{job.uid[:8]}"
-    )
-
-
-def test_why_does_not_resume_a_job_whose_prefix_is_in_use():
-    advice = why(refused_prefix(spec=BUCKET), NOW).partition("What to do: ")[2]
-    assert (
-        advice
-        == "Delete the job and apply it with another prefix in spec.coordinator.checkpoint.url."
-    )
-
-
-@pytest.mark.parametrize(
-    "annotations", [{}, {ORIGIN_ANNOTATION: "{"}, {ORIGIN_ANNOTATION: '{"path": "--replace"}'}]
-)
-def test_why_names_the_option_although_the_folder_is_unknown(annotations):
-    job = stored(
-        VALID,
-        FAILED,
-        spec={"project": {}},
-        metadata={"annotations": annotations},
-        checkpointClaim="c",
-    )
-    assert "`kubectl fedjob submit FOLDER --continue --name mnist -n ns`" in why(snapshot(job), NOW)
-
-
-@pytest.mark.parametrize(
-    ("job", "rounds", "expected"),
-    [
-        pytest.param(stored(FAILED, checkpointClaim="c"), 20, (20, 1), id="failed"),
-        pytest.param(
-            stored(FAILED, spec=BUCKET, observedResumeCount=4),
-            5,
-            (20, 5),
-            id="its rounds were raised",
-        ),
-        pytest.param(stored(COMPLETE, spec=BUCKET), 21, (21, 1), id="succeeded"),
-        pytest.param(
-            stored(COMPLETE, spec={**BUCKET, "rounds": 30}, progress=PROGRESS),
-            30,
-            (30, 1),
-            id="the last try was refused",
-        ),
-    ],
-)
-def test_continue_keeps_the_submitted_spec_and_asks_for_more(job, rounds, expected):
-    spec = continued_spec(snapshot(job), {"rounds": rounds, "seed": 1})
-    assert spec == {"rounds": expected[0], "resumeCount": expected[1], "seed": 1}
-
-
-@pytest.mark.parametrize(
-    ("job", "said"),
-    [
-        (stored(VALID, spec=BUCKET), "has not ended"),
-        (stored(FAILED), "ephemeral"),
-        (stored(COMPLETE, spec=BUCKET), "more than 20"),
-    ],
-)
-def test_continue_is_refused_if_the_new_files_would_not_run(job, said):
-    with pytest.raises(CommandError, match=said):
-        continued_spec(snapshot(job), {"rounds": 20})
-
-
-def test_replace_is_refused_if_the_new_job_would_find_the_old_run():
-    trained = snapshot(stored(COMPLETE, spec=BUCKET, progress=PROGRESS))
-    with pytest.raises(CommandError, match=r"another prefix .* --continue"):
-        check_replaceable(trained, BUCKET)
-    check_replaceable(trained, {"coordinator": {"checkpoint": {"url": "s3://bucket/other"}}})
-    check_replaceable(snapshot(stored(COMPLETE, progress=PROGRESS)), {})
-    check_replaceable(snapshot(stored(FAILED, spec=BUCKET)), BUCKET)
-
-
-class Namespace:
-    """Takes the place of `Http` and `Kubectl`.
-
-    It has a job that has failed, and the operator's model decides about new ones.
-    """
-
-    namespace = "ns"
-
-    def __init__(self, *, has_operator=True):
-        self.jobs = {
-            "mnist": {
-                "apiVersion": "fedcore.dev/v1alpha1",
-                "kind": "FederatedJob",
-                **stored(VALID, FAILED),
-            }
-        }
-        self.started, self._has_operator = [], has_operator
-
-    def get(self, path, **_):
-        if "/federatedjobs/" not in path:
-            return {}
-        if (job := self.jobs.get(path.rpartition("/")[2])) is None:
-            raise ApiError("not found", code=404, kind="federatedjobs")
-        return job
-
-    def run(self, verb, *arguments, stdin="", **_):
-        if verb == "delete":
-            del self.jobs[arguments[0].partition("/")[2]]
-            return ""
-        manifest = json.loads(stdin)
-        if manifest["kind"] != "FederatedJob" or "--dry-run=server" in arguments:
-            return stdin
-        name, cluster = parse_job(manifest, "manifest").name, Cluster(manifest["spec"])
-        if self._has_operator:
-            Operator(cluster).settle()
-        self.jobs[name] = cluster.job
-        self.started += [name] if cluster.pods else []
-        return json.dumps(cluster.job)
-
-
-def test_replace_starts_only_the_new_job(project):
-    namespace = Namespace()
-    submit(namespace, namespace, prepare(project, SubmitOptions("mnist")), replace=True)
-    assert (list(namespace.jobs), namespace.started) == (["mnist"], ["mnist"])
-
-
-@pytest.mark.parametrize(
-    ("has_operator", "said"),
-    [(True, "has no profile typo"), (False, "the operator has not answered")],
-)
-def test_replace_keeps_the_earlier_job_unless_the_new_one_is_accepted(
-    project, monkeypatch, has_operator, said
-):
-    monkeypatch.setattr("fedcore.jobs.kubernetes.submit._ACCEPT_SECONDS", -1)
-    namespace = Namespace(has_operator=has_operator)
-    before, submission = (
-        dict(namespace.jobs),
-        prepare(project, SubmitOptions("mnist", assignments=(("spec.profile", "typo"),))),
-    )
-    with pytest.raises(CommandError, match=said):
-        submit(namespace, namespace, submission, replace=True)
-    assert namespace.jobs == before
 
 
 def test_files_can_be_ignored_but_not_the_task(project):
@@ -388,7 +187,9 @@ STUDY = REPOSITORY / "examples/heart-study"
 )
 def test_a_study_goes_to_all_sites_which_get_only_the_code_that_they_run(folder, files):
     submission = prepare(
-        STUDY / folder, SubmitOptions(validation_sites=("b",)), lambda _: ["d", "c", "b", "a"]
+        RunRequest(STUDY / folder, validation_sites=("b",)),
+        lambda _: ["d", "c", "b", "a"],
+        Transcript(),
     )
     spec = parse_job(submission.job, "job").spec
     assert ([site.name for site in spec.workers.sites], spec.workers.evaluators) == (
@@ -399,27 +200,23 @@ def test_a_study_goes_to_all_sites_which_get_only_the_code_that_they_run(folder,
         spec.project.for_sites
         and list(read_archive(base64.b64decode(submission.config_maps[0]["binaryData"]["archive"])))
     ) == files
-    assert submission.origin.command("job", "study", "--continue").endswith(
-        "--sites a,c,d --validation-sites b"
-    )
 
 
 @pytest.mark.parametrize(
-    ("options", "find_sites", "message"),
+    ("options", "members", "message"),
     [
-        (SubmitOptions(), None, "name them with --sites"),
-        (SubmitOptions(), lambda _: [], "has no admitted sites"),
-        (SubmitOptions(sites=("a", "b", "x")), lambda _: ["a", "b", "c"], "x has not joined"),
-        (
-            SubmitOptions(sites=("a", "b", "c"), assignments=(("spec.study.purpose", " "),)),
-            None,
-            "purpose",
-        ),
+        ({}, [], "has no admitted sites"),
+        ({"sites": ("a", "b", "x")}, ["a", "b", "c"], "x has not joined"),
+        ({"assignments": (("spec.study.purpose", " "),)}, ["a", "b", "c"], "purpose"),
     ],
 )
-def test_a_study_is_checked_before_any_site_is_asked(options, find_sites, message):
+def test_a_study_is_checked_before_any_site_is_asked(options, members, message):
     with pytest.raises(JobError, match=message):
-        prepare(STUDY / "network", options, find_sites)
+        prepare(RunRequest(STUDY / "network", **options), lambda _: members, Transcript())
+
+
+def test_a_dry_run_of_a_study_needs_the_names_of_the_sites():
+    assert "name them with --sites" in dry_run(STUDY / "network", code=2).stderr
 
 
 @pytest.mark.slow

@@ -1,6 +1,4 @@
-"""``kubectl fedjob report``: what is fetched and from where, and what a status alone
-still tells.
-"""
+"""Which files of a job are copied to this machine, and from where."""
 
 from __future__ import annotations
 
@@ -12,17 +10,14 @@ from dataclasses import dataclass, field
 import pytest
 from obstore.store import MemoryStore
 
-from fedcore.jobs.kubernetes.errors import ApiError, CommandError
-from fedcore.jobs.kubernetes.fetch import (
-    _coordinator_spec,
-    fetch,
-    open_reader,
-    reader_pod,
-    run_dir_of,
-)
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.kubernetes.backend import KubernetesBackend
+from fedcore.jobs.kubernetes.errors import ApiError
+from fedcore.jobs.kubernetes.fetch import _coordinator_spec, fetch, reader_manifest, run_dir_of
 from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
-from fedcore.jobs.kubernetes.report import ReportOptions, report
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
+from fedcore.jobs.kubernetes.watcher import JobSource
+from fedcore.reporting.write_report import read_summary
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.working_copy import WorkingCopy
 from fedcore_operator.api.job import parse_job
@@ -32,6 +27,7 @@ from fedcore_operator.resources.pods import dry_run_manifests
 from support.checkpoints import write_checkpoint
 from support.events import Log, begin
 from support.fedjob_objects import UID, ago, ended, job, running, up
+from support.messenger import Transcript
 from support.operator_objects import make_job, make_settings
 
 IMAGES = {"images": {"coordinator": "registry/fedcore-coordinator:1", "worker": "w"}}
@@ -43,7 +39,7 @@ FAKE = """\
 import os, sys
 arguments = sys.argv[1:]
 with open({log!r}, "a") as log:
-    print(*arguments[:5], file=log)
+    print(arguments[2], file=log)
 if "exec" in arguments:
     if os.environ.get("REFUSE"):
         sys.exit('Error from server (Forbidden): pods "p" is forbidden: cannot create resource "pods/exec"')
@@ -61,15 +57,17 @@ class Cluster:
     context: str = "test"
     claims: list = field(default_factory=list)
 
+    def items(self, path, **_):
+        lists = {"pods": self.pods, "persistentvolumeclaims": self.claims}
+        return lists.get(path.rpartition("/")[2], [])
+
     def get(self, path, **_):
-        if path.endswith("/federatedjobs/mnist"):
+        if path.endswith("/federatedjobs/mnist") and self.job:
             return self.job
-        if path.endswith(("/pods", "/events")):
-            return {"items": self.pods if path.endswith("/pods") else []}
         found = [
             one
             for one in (*self.pods, *self.claims)
-            if path.endswith(f"/{one['metadata']['name']}")
+            if path.endswith(f"/{one['metadata']['name']}") and "federatedjobs" not in path
         ]
         if not found:
             raise ApiError("not found", code=404)
@@ -89,7 +87,21 @@ def kubectl(tmp_path, monkeypatch):
     program.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:/usr/bin:/bin")
     monkeypatch.chdir(tmp_path)
-    return Kubectl(Target(), "ns")
+    return FakeKubectl(Target("ns"))
+
+
+class FakeKubectl(Kubectl):
+    """Runs the program on PATH, but reads from a `Cluster` instead of a proxy."""
+
+    http = None
+    _resolved = Target("ns", "test")
+
+
+def find(cluster, kubectl, name="mnist"):
+    kubectl.http = cluster
+    backend = KubernetesBackend(Target("ns"), Transcript(), "kubectl fedjob")
+    backend.kubectl = kubectl
+    return backend.find(name)
 
 
 @pytest.fixture
@@ -109,25 +121,20 @@ def write_run(folder, events):
 
 def asked(tmp_path):
     log = tmp_path / "log"
-    return [line.split()[1] for line in log.read_text().splitlines()] if log.exists() else []
+    return log.read_text().split() if log.exists() else []
 
 
 @pytest.mark.slow
-def test_a_running_coordinator_is_asked_and_no_pod_is_made(tmp_path, kubectl, first_round, capsys):
+def test_a_running_coordinator_is_asked_and_no_pod_is_made(tmp_path, kubectl, first_round):
     write_run(tmp_path / "volume", first_round)
-    cluster = Cluster(running(checkpointClaim="mnist-checkpoint"), [up()])
-    assert report(cluster, kubectl, "mnist", ReportOptions()) == 0
-    out = capsys.readouterr().out.splitlines()
-    (run_dir,) = (tmp_path / "runs").iterdir()
-    assert run_dir.name == "20261125-115900-mnist"
-    assert out[0] == "Running: 1 round of 2 completed"
-    assert out[1] == f"  Report  runs/{run_dir.name}/report.html"
-    assert out[2].startswith(f"  Data    runs/{run_dir.name}/  rounds.csv")
-    assert "The job was Running when this was copied" in (run_dir / "report.html").read_text()
+    handle = find(Cluster(running(checkpointClaim="mnist-checkpoint"), [up()]), kubectl)
+    run_dir = handle.files()
+    assert str(run_dir) == "runs/20261125-115820-mnist"
     assert json.loads((run_dir / "summary.json").read_text())["phase"] == "Interrupted", (
         "it may go on"
     )
-    assert not (run_dir / "model.safetensors").exists()
+    assert (run_dir / "rounds.csv").exists()
+    assert (run_dir / "best.safetensors").read_bytes() == b"best"
     assert asked(tmp_path) == ["exec"]
 
     # Later on the same run replaces what was fetched before; another one does not.
@@ -135,14 +142,15 @@ def test_a_running_coordinator_is_asked_and_no_pod_is_made(tmp_path, kubectl, fi
         3, "round_opened", round=2, version=1, participants=2, required=2, deadline_s=600
     )
     write_run(tmp_path / "volume", first_round)
-    assert report(cluster, kubectl, "mnist", ReportOptions(model=True)) == 0
+    (tmp_path / "volume/best.safetensors").unlink()
+    assert handle.files() == run_dir
     assert (run_dir / "events.jsonl").read_text().count("round_opened") == 2
     assert (run_dir / "model.safetensors").read_bytes() == b"weights"
-    assert (run_dir / "best.safetensors").read_bytes() == b"best"
+    assert not (run_dir / "best.safetensors").exists()
     first_round[0] = first_round[0].model_copy(update={"run_id": "another"})
     write_run(tmp_path / "volume", first_round)
-    with pytest.raises(CommandError, match="contains other files"):
-        report(cluster, kubectl, "mnist", ReportOptions())
+    with pytest.raises(JobError, match="contains other files"):
+        handle.files()
     assert [entry.name for entry in (tmp_path / "runs").iterdir()] == [run_dir.name], (
         "nothing half-fetched stays"
     )
@@ -153,7 +161,7 @@ def test_a_best_model_that_is_a_hard_link_to_the_final_one_is_copied(tmp_path, k
     names = ["model.safetensors", "best.safetensors"]
     (tmp_path / "volume" / names[0]).write_bytes(b"weights")
     (tmp_path / "volume" / names[1]).hardlink_to(tmp_path / "volume" / names[0])
-    assert fetch(kubectl, "p", "c", names, tmp_path) == names
+    fetch(kubectl, "p", "c", names, tmp_path)
     assert [(tmp_path / name).read_bytes() for name in names] == [b"weights"] * 2
 
 
@@ -168,24 +176,43 @@ def test_result_files_are_copied_and_replace_earlier_copies(tmp_path, kubectl, f
     (results / ".fit.csv.part").write_text("")
     for text in ("first", "second"):
         (results / "fit.csv").write_text(text)
-        assert report(cluster, kubectl, "mnist", ReportOptions(tmp_path / "copy")) == 0
+        find(cluster, kubectl).files(tmp_path / "copy")
         assert {path.name: path.read_text() for path in (tmp_path / "copy/results").iterdir()} == {
             "fit.csv": text
         }
 
 
 @pytest.mark.slow
-def test_after_the_end_a_pod_reads_the_claim_and_is_taken_away(
-    tmp_path, kubectl, first_round, capsys
-):
+def test_after_the_end_a_pod_reads_the_claim_once_and_is_taken_away(tmp_path, kubectl, first_round):
     write_run(tmp_path / "volume", first_round)
     cluster = Cluster(
         running(FAILED, checkpointClaim="mnist-checkpoint", phase="Failed", **IMAGES), [ended()]
     )
-    assert report(cluster, kubectl, "mnist", ReportOptions(run_dir=tmp_path / "here")) == 0
-    assert capsys.readouterr().out.startswith("✖ Failed: CoordinatorFailed after 1 round in ")
-    assert "the coordinator failed 4 times" in (tmp_path / "here/report.html").read_text()
+    handle = find(cluster, kubectl)
+    summary = read_summary(handle.files())
+    assert (summary.reason, summary.rounds_completed) == ("CoordinatorFailed", 1)
+    assert summary.message == "the coordinator failed 4 times"
+    handle.files()
     assert asked(tmp_path) == ["create", "wait", "exec", "delete"]
+
+    cluster.job["metadata"]["generation"] += 1  # it was resumed, and has ended again
+    handle.files()
+    assert asked(tmp_path).count("exec") == 2
+
+
+def test_a_deleted_job_is_found_by_its_name_or_that_of_its_claim(kubectl):
+    def claim(name, age):
+        metadata = dry_run_manifests(make_job(), make_settings({}))[-1]["metadata"]
+        metadata["labels"]["fedcore.dev/job"] = "mnist"
+        return {"metadata": {**metadata, "name": name, "creationTimestamp": ago(age)}}
+
+    cluster = Cluster({}, claims=[claim("newer", 10), claim("older", 20)])
+    assert find(cluster, kubectl)._retained.claim == "newer"
+    assert find(cluster, kubectl, "older")._retained.claim == "older"
+    with pytest.raises(JobError, match='job "other" not found'):
+        find(cluster, kubectl, "other")
+    with pytest.raises(JobError, match='job "mnist" not found'):
+        find(cluster, kubectl).stop()
 
 
 @pytest.mark.slow
@@ -197,58 +224,30 @@ def test_what_cannot_be_fetched_is_said_and_the_pod_is_taken_away_all_the_same(
         running(COMPLETE, checkpointClaim="mnist-checkpoint", **IMAGES), [ended(code=0)]
     )
     with pytest.raises(
-        CommandError,
+        JobError,
         match=(
             r"cannot copy the run directory from pod mnist-report-\w+: .*cannot create resource "
             r'"pods/exec"'
         ),
     ) as caught:
-        report(cluster, kubectl, "mnist", ReportOptions())
+        find(cluster, kubectl).files()
     assert caught.value.exit_code == 4
     assert asked(tmp_path)[-1] == "delete"
     monkeypatch.delenv("REFUSE")
-    with pytest.raises(CommandError, match=r"has no events\.jsonl yet"):
-        report(cluster, kubectl, "mnist", ReportOptions())
+    with pytest.raises(JobError, match=r"has no events\.jsonl yet"):
+        find(cluster, kubectl).files()
 
 
 def test_a_coordinator_that_restarts_is_waited_for_by_its_user(kubectl):
     cluster = Cluster(running(checkpointClaim="mnist-checkpoint", **IMAGES), [ended()])
-    with pytest.raises(CommandError, match="is not running; try again later") as caught:
-        report(cluster, kubectl, "mnist", ReportOptions())
+    with pytest.raises(JobError, match="is not running; try again later") as caught:
+        find(cluster, kubectl).files()
     assert caught.value.exit_code == 2
 
 
-@pytest.mark.slow
-def test_without_a_claim_the_report_has_what_the_status_holds(tmp_path, kubectl, capsys):
-    rounds = [
-        {"round": number, "seconds": "1.5", "accepted": 3, "required": 3, "late": number % 2}
-        for number in range(16, 21)
-    ]
-    metrics = [{"name": "accuracy", "value": "0.91"}]
-    result = {"reason": "Completed", "rounds": 20, "metrics": metrics}
-    shown = running(
-        COMPLETE,
-        result=result,
-        progress={"round": 20, "recentRounds": rounds, "late": 4},
-        completionTime=ago(10),
-    )
-    assert report(Cluster(shown, [ended(code=0)]), kubectl, "mnist", ReportOptions()) == 0
-    said = capsys.readouterr()
-    assert said.out.startswith(
-        "✔ Succeeded: 20 rounds in 50.0 s · accuracy 0.910 · quorum in 20 of 20 rounds · 4 late "
-        "updates"
-    )
-    assert "was deleted with its coordinator's pod" in said.err
-    (run_dir,) = (tmp_path / "runs").iterdir()
-    assert {path.stem for path in (run_dir / "plots").iterdir()} == {
-        "accuracy",
-        "quorum",
-        "round_duration",
-    }
-    html = (run_dir / "report.html").read_text()
-    assert "only the last five rounds" in html
-    assert "None" not in html
-    assert asked(tmp_path) == []
+def test_the_files_of_an_ephemeral_job_are_gone_after_its_end(kubectl):
+    with pytest.raises(JobError, match="were deleted with its coordinator's pod"):
+        find(Cluster(running(COMPLETE), [ended(code=0)]), kubectl).files()
 
 
 def test_a_job_with_a_bucket_is_read_from_there_without_a_pod(
@@ -260,15 +259,14 @@ def test_a_job_with_a_bucket_is_read_from_there_without_a_pod(
         running(COMPLETE, spec={"coordinator": {"checkpoint": {"url": url}}}, phase="Succeeded"), []
     )
     with pytest.raises(
-        CommandError, match=f"with the AWS credentials of this shell: {url} contains no run"
+        JobError, match=f"with the AWS credentials of this shell: {url} contains no run"
     ):
-        report(cluster, kubectl, "mnist", ReportOptions())
+        find(cluster, kubectl).files()
     write_run(tmp_path / "volume", first_round)
     write_checkpoint(tmp_path / "volume/versions", 1, b"weights")
     with closing(WorkingCopy(Bucket(url, 0), tmp_path / "volume")) as copy:
         copy.commit(uid=UID)
-    monkeypatch.setattr("fedcore.jobs.kubernetes.report.can_draw", lambda: False)
-    report(cluster, kubectl, "mnist", ReportOptions(run_dir=tmp_path / "here", model=True))
+    find(cluster, kubectl).files(tmp_path / "here")
     assert (tmp_path / "here/model.safetensors").read_bytes() == b"weights"
     assert (tmp_path / "here/events.jsonl").read_bytes() == (
         tmp_path / "volume/events.jsonl"
@@ -300,8 +298,8 @@ def test_the_run_of_another_job_is_not_copied(
     with closing(WorkingCopy(Bucket(url, 0), tmp_path / "volume")) as copy:
         copy.commit(uid="another")
     cluster = Cluster(job(*conditions, spec={"coordinator": {"checkpoint": {"url": url}}}))
-    with pytest.raises(CommandError, match=said):
-        report(cluster, kubectl, "mnist", ReportOptions(run_dir=tmp_path / "runs/here", model=True))
+    with pytest.raises(JobError, match=said):
+        find(cluster, kubectl).files(tmp_path / "runs/here")
     assert list((tmp_path / "runs").iterdir()) == []
 
 
@@ -313,7 +311,7 @@ def test_the_pod_that_reads_goes_where_the_coordinator_could_and_changes_nothing
         "nodeName": "node-1",
         "containers": ["others"],
     }
-    manifest = reader_pod(snapshot, "mnist-report-1", "image", like)
+    manifest = reader_manifest(snapshot, "mnist-report-1", "image", like)
     spec = manifest["spec"]
     assert (spec["nodeSelector"], spec["tolerations"]) == ({"a": "b"}, [{"key": "gpu"}])
     assert "nodeName" not in spec
@@ -327,12 +325,14 @@ def test_the_pod_that_reads_goes_where_the_coordinator_could_and_changes_nothing
     assert spec["activeDeadlineSeconds"] > 0
 
 
-def test_the_pod_that_reads_follows_the_profile_after_the_coordinators_pod_is_gone():
+def test_the_pod_that_reads_follows_the_profile_after_the_coordinators_pod_is_gone(kubectl):
     claim = dry_run_manifests(
         make_job(), make_settings({"coordinator": {"nodeSelector": {"a": "b"}}})
     )[-1]
     cluster = Cluster(running(FAILED, checkpointClaim=claim["metadata"]["name"]), claims=[claim])
-    assert _coordinator_spec(cluster, take_snapshot(cluster.job))["nodeSelector"] == {"a": "b"}
+    kubectl.http = cluster
+    source = JobSource(kubectl, "mnist", Transcript(), "fedcore")
+    assert _coordinator_spec(source, take_snapshot(cluster.job))["nodeSelector"] == {"a": "b"}
 
 
 def test_the_claim_of_a_template_has_the_operators_name_for_it():
@@ -354,33 +354,5 @@ def test_a_reason_that_this_version_does_not_know_is_a_failure():
 @pytest.mark.slow
 def test_a_stream_that_breaks_off_is_an_error(tmp_path, kubectl):
     (tmp_path / "bin/kubectl").write_text("#!/bin/sh\nprintf nonsense\n")
-    with pytest.raises(CommandError, match="cannot copy the run directory from pod p"):
+    with pytest.raises(JobError, match="cannot copy the run directory from pod p"):
         fetch(kubectl, "p", "c", ["events.jsonl"], tmp_path)
-
-
-def test_a_place_is_none_only_when_the_directory_is_gone(kubectl):
-    with open_reader(
-        Cluster({}), kubectl, take_snapshot(running(COMPLETE), [ended(code=0)])
-    ) as found:
-        assert found is None
-    with open_reader(Cluster({}), kubectl, take_snapshot(running(), [up()])) as found:
-        assert found == ("mnist-coordinator-1", "coordinator")
-
-
-def test_the_status_alone_has_the_best_round_and_does_not_claim_how_a_metric_was_computed(
-    tmp_path, kubectl, capsys
-):
-    metrics, best = (
-        [{"name": "f1", "value": "0.5"}, {"name": "accuracy", "value": "0.9"}],
-        {"round": 3, "metric": "f1", "value": "0.75"},
-    )
-    result = {"reason": "NoImprovement", "rounds": 6, "metrics": metrics, "best": best}
-    cluster = Cluster(
-        running(("Complete", "True", "NoImprovement", ""), phase="Succeeded", result=result), []
-    )
-    assert report(cluster, kubectl, "mnist", ReportOptions(run_dir=tmp_path / "here")) == 0
-    shown, html = capsys.readouterr().out, (tmp_path / "here/report.html").read_text()
-    assert " · f1 0.500 · accuracy 0.900" in shown
-    assert "  Best    f1 0.750 in round 3" in shown
-    assert "<td>f1</td><td>0.750</td><td>0.500</td><td>all sites</td>" in html
-    assert "mean of sites" not in shown + html

@@ -1,0 +1,226 @@
+"""A namespace of a cluster as a place where jobs run; see `fedcore.jobs.interface`."""
+
+from __future__ import annotations
+
+from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal, Self
+
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.kubernetes.explain import explain
+from fedcore.jobs.kubernetes.fetch import find_retained_run
+from fedcore.jobs.kubernetes.kubectl import Kubectl
+from fedcore.jobs.kubernetes.logs import read_logs
+from fedcore.jobs.kubernetes.port_forward import PageForwarder
+from fedcore.jobs.kubernetes.resume import resume, suspend
+from fedcore.jobs.kubernetes.run_copy import copy_run
+from fedcore.jobs.kubernetes.sites import NamespaceSites, admitted_sites
+from fedcore.jobs.kubernetes.snapshot import take_snapshot
+from fedcore.jobs.kubernetes.status_events import events_between
+from fedcore.jobs.kubernetes.status_summary import summarize_status
+from fedcore.jobs.kubernetes.submit import prepare, prepare_change, stored_draft, submit
+from fedcore.jobs.kubernetes.watcher import JobSource, is_at_rest, list_objects
+from fedcore.reporting.write_report import read_summary
+from fedcore.spec.loading import InvalidJobError, check_draft
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+
+    from fedcore.jobs.interface import LogSelection, Messenger, Remark, RunRequest
+    from fedcore.jobs.kubernetes.kubectl import Target
+    from fedcore.jobs.kubernetes.snapshot import Snapshot
+    from fedcore.jobs.kubernetes.submit import Submission
+    from fedcore.protocol.events import Event
+    from fedcore.runs.summary import RunSummary
+    from fedcore.spec import FederatedJob
+
+
+class KubernetesBackend(NamespaceSites):
+    """The jobs and the sites of a namespace.
+
+    The cluster is contacted only when it is needed. Leaving a ``with`` block stops the proxy for
+    that; otherwise it ends with this process.
+
+    Parameters
+    ----------
+    target : Target
+    messenger : Messenger
+    program : str
+        What the user has called, ``fedcore`` or ``kubectl fedjob``. Advice is given in its words.
+    """
+
+    def __init__(self, target: Target, messenger: Messenger, program: str = "fedcore") -> None:
+        super().__init__(Kubectl(target))
+        self._messenger = messenger
+        self._program = program
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.kubectl.close()
+
+    def submit(self, request: RunRequest) -> KubernetesJob:
+        """Create a job, and return once the operator has accepted it."""
+        submission = self._prepare(request, lambda name: admitted_sites(self._kubectl_for(name)))
+        metadata = submission.job["metadata"]
+        source = self._source(metadata["name"], metadata.get("namespace"))
+        submit(source, submission, replace=request.replace)
+        return KubernetesJob(source)
+
+    def manifests(self, request: RunRequest) -> str:
+        """Return the objects that `submit` would create as YAML, without asking the cluster."""
+
+        def named_sites(_: str | None) -> list[str]:
+            if not request.sites:
+                raise JobError(
+                    "--dry-run does not ask the cluster for its sites; name them with --sites"
+                )
+            return [*request.sites, *request.validation_sites]
+
+        return self._prepare(request, named_sites).to_yaml()
+
+    def jobs(self) -> list[KubernetesJob]:
+        """Return the jobs of the namespace, the newest last."""
+        jobs = list_objects(self.kubectl, "federatedjobs")
+        jobs.sort(key=lambda job: job["metadata"]["creationTimestamp"])
+        return [KubernetesJob(self._source(job["metadata"]["name"])) for job in jobs]
+
+    def find(self, name: str) -> KubernetesJob:
+        """Return a job by name, or the newest one for ``latest``.
+
+        A job that was deleted is found by its name or that of its claim, as long as the claim
+        exists. Only its files and its summary can be read.
+        """
+        source = self._source(name)
+        if source.find() is not None:
+            return KubernetesJob(source)
+        if name == "latest":
+            jobs = self.jobs()
+            if jobs:
+                return jobs[-1]
+        retained = find_retained_run(source)
+        if retained is None:
+            raise source.not_found()
+        self._messenger.say(f"note: job {retained.name} was deleted; its claim is {retained.claim}")
+        return KubernetesJob(source, retained)
+
+    def _prepare(
+        self, request: RunRequest, find_sites: Callable[[str | None], Sequence[str]]
+    ) -> Submission:
+        # The user's namespace takes precedence over that of the job file.
+        namespace = self.kubectl.target.namespace
+        if namespace is not None:
+            assignments = (*request.assignments, ("metadata.namespace", namespace))
+            request = replace(request, assignments=assignments)
+        return prepare(request, find_sites, self._messenger)
+
+    def _source(self, name: str, namespace: str | None = None) -> JobSource:
+        return JobSource(self._kubectl_for(namespace), name, self._messenger, self._program)
+
+    def _kubectl_for(self, namespace: str | None) -> Kubectl:
+        """Return the connection to the namespace that a job file names, if any."""
+        if namespace in {None, self.kubectl.namespace}:
+            return self.kubectl
+        return Kubectl(replace(self.kubectl.target, namespace=namespace))
+
+
+class KubernetesJob:
+    """The `fedcore.jobs.interface.JobHandle` of a FederatedJob.
+
+    ``retained`` is what is left of a job that was deleted.
+    """
+
+    place: Literal["kubernetes"] = "kubernetes"
+
+    def __init__(self, source: JobSource, retained: Snapshot | None = None) -> None:
+        self._source = source
+        self._retained = retained
+        self._forwarder: PageForwarder | None = None
+        self._final_copy: tuple[object, ...] | None = None
+        """What identifies the last copy of the files, if the job was at rest at the time."""
+        self.name = source.name
+
+    def definition(self) -> FederatedJob:
+        """Return the job as it is stored."""
+        try:
+            return check_draft(stored_draft(self._source.get()))
+        except InvalidJobError as error:
+            message = f"job {self.name} is invalid; `{self.command('why')}` has details"
+            raise JobError(message, problems=error.problems) from None
+
+    def summary(self) -> RunSummary:
+        """Return what the job's status says."""
+        if self._retained is not None:
+            return read_summary(self.files())
+        return summarize_status(take_snapshot(self._source.get()), datetime.now(UTC))
+
+    def events(self, *, follow: bool) -> Iterator[Event | None]:
+        """Yield the events that the status implies, and None whenever a view should redraw."""
+        first = self._source.read()
+        snapshots = self._source.follow(first) if follow else [first]
+        before = None
+        for snapshot in snapshots:
+            if snapshot is not before:
+                yield from events_between(before, snapshot, datetime.now(UTC))
+                before = snapshot
+            if self._forwarder is not None:
+                with suppress(JobError):  # the pod is gone, and its successor will be tried
+                    self._forwarder.update(snapshot)
+            if follow:
+                yield None
+
+    def explain(self) -> list[Remark]:
+        """Return the job's state, what blocks it, and whether it can be continued."""
+        return explain(self._source.read(), datetime.now(UTC), self.command)
+
+    def logs(self, selection: LogSelection) -> Iterator[str]:
+        """Yield lines of the pods' logs, each with the name of its pod in front."""
+        return read_logs(self._source, selection)
+
+    @contextmanager
+    def live_page(self) -> Iterator[str]:
+        """Wait for the coordinator, and forward its page to this machine.
+
+        The page moves to a new coordinator only while `events` follows the job.
+        """
+        with closing(PageForwarder(self._source.kubectl)) as forwarder:
+            for snapshot in self._source.follow(self._source.read()):
+                forwarder.update(snapshot)
+                if forwarder.address:
+                    break
+            self._forwarder = forwarder
+            try:
+                yield forwarder.address
+            finally:
+                self._forwarder = None
+
+    def files(self, run_dir: Path | None = None) -> Path:
+        """Copy the run directory to this machine, by default to ./runs, and return the copy."""
+        snapshot = self._retained or self._source.read()
+        run_dir = run_dir or Path("runs", f"{snapshot.created:%Y%m%d-%H%M%S}-{snapshot.name}")
+        # A copy may need a pod. The files of a job at rest change only when it continues.
+        attempt = snapshot.status.coordinator.attempt
+        state = (run_dir.absolute(), snapshot.uid, snapshot.generation, attempt)
+        if state != self._final_copy or not run_dir.exists():
+            copy_run(self._source, snapshot, run_dir)
+            self._final_copy = state if is_at_rest(snapshot) else None
+        return run_dir
+
+    def stop(self) -> None:
+        """Suspend the job, and wait until none of its pods runs."""
+        suspend(self._source)
+
+    def resume(
+        self, *, project: Path | None = None, assignments: Sequence[tuple[str, str]] = ()
+    ) -> None:
+        """Continue a job that is suspended or has ended, with changed files or fields."""
+        job = self._source.get()
+        changed = prepare_change(job, project, assignments, self._source.messenger)
+        resume(self._source, job, changed)
+
+    def command(self, verb: str, *arguments: str) -> str:
+        """Return the shell command that applies a verb to this job."""
+        return self._source.command(verb, *arguments)

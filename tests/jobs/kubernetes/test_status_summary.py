@@ -1,0 +1,58 @@
+"""What a job's status tells about its result."""
+
+import pytest
+
+from fedcore.jobs.kubernetes.status_summary import summarize_status
+from fedcore.reporting.views.final_message import final_lines
+from support.fedjob_objects import NOW, VALID, ago, job, running, snapshot
+
+METRICS = [{"name": "f1", "value": "0.5"}, {"name": "accuracy", "value": "0.9"}]
+
+
+def summarize(raw):
+    return summarize_status(snapshot(raw), NOW)
+
+
+def test_a_result_has_the_best_round_and_does_not_claim_how_a_metric_was_computed():
+    best = {"round": 3, "metric": "f1", "value": "0.75"}
+    result = {"reason": "NoImprovement", "rounds": 6, "metrics": METRICS, "best": best}
+    end = ("Complete", "True", "NoImprovement", "")
+    lines = final_lines(summarize(running(end, result=result, completionTime=ago(10))), [])
+    assert lines[0].startswith(
+        "✔ Succeeded: NoImprovement after 6 rounds in 50.0 s · f1 0.500 · accuracy 0.900"
+    )
+    assert "  Best    f1 0.750 in round 3" in lines
+    assert "mean of sites" not in "".join(lines)
+
+
+def test_a_failure_has_its_counts_but_not_the_metrics_of_an_earlier_model():
+    rounds = [{"round": 4, "seconds": "1", "accepted": 3, "required": 3, "late": 1}]
+    raw = running(
+        ("Failed", "True", "QuorumLost", "1 of 3 are there"),
+        completionTime=ago(5),
+        workers={"restarts": 2},
+        progress={"round": 5, "late": 1, "recentRounds": rounds, "metrics": METRICS},
+    )
+    summary = summarize(raw)
+    assert summary.exit_code == 3
+    assert final_lines(summary, [])[:2] == [
+        "✖ Failed: QuorumLost after 4 rounds in 55.0 s · quorum in 4 of 4 rounds · 1 late update · "
+        "2 worker restarts",
+        "  1 of 3 are there",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("raw", "phase", "reason", "exit_code"),
+    [
+        (job(), "Running", "Pending", 0),
+        (running(), "Running", "", 0),
+        (running(spec={"suspend": True}), "Running", "", 0),
+        (job(VALID, spec={"suspend": True}, phase="Suspended"), "Interrupted", "Interrupted", 130),
+        (job(VALID, phase="Suspended"), "Running", "Suspended", 0),
+    ],
+    ids=["new", "running", "told to stop", "stopped", "told to resume"],
+)
+def test_a_job_that_has_not_ended(raw, phase, reason, exit_code):
+    summary = summarize(raw)
+    assert (summary.phase, summary.reason, summary.exit_code) == (phase, reason, exit_code)
