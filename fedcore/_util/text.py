@@ -42,6 +42,15 @@ def first_names(names: Sequence[str], limit: int) -> str:
     return listed
 
 
+def join_names(names: Sequence[str]) -> str:
+    """Join up to five names as ``a, b and c``. Of more, list the first four and count the rest."""
+    if len(names) > 5:
+        return first_names(names, 4)
+    if len(names) > 1:
+        return f"{', '.join(names[:-1])} and {names[-1]}"
+    return "".join(names)
+
+
 def printable(text: str) -> str:
     """Escape control characters, because untrusted text could contain terminal escape sequences."""
     if text.isprintable():

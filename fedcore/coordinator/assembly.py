@@ -121,6 +121,12 @@ def _select_features(
     return features
 
 
+def workers_with_state(engine: Engine) -> int:
+    """Return the number of workers that have saved a client state."""
+    feature = engine.feature(ClientStates)
+    return 0 if feature is None else feature.summary().get("workers_with_state", 0)
+
+
 def model_selection(engine: Engine) -> SelectionState:
     """Return the best and the latest evaluation of a job."""
     feature = engine.feature(ModelSelection)

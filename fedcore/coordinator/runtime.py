@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from fedcore._util.process.log import log_failure
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
-from fedcore.coordinator.assembly import model_selection
+from fedcore.coordinator.assembly import model_selection, workers_with_state
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.input_files import copy_with_layout, merge_layouts
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
@@ -549,6 +549,7 @@ class Runtime:
             quorum_met=engine.quorum.met,
             quorum_lost_seconds=round(engine.quorum.lost_seconds(self.now()), 3),
             late=self.late,
+            workers_with_state=workers_with_state(engine),
             metrics=engine.metrics,
             metrics_version=engine.state.metrics_version,
             main_metric=selection.metric,

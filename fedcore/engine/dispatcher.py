@@ -8,7 +8,7 @@ from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.evaluators import Evaluators
 from fedcore.engine.feature import features_for
 from fedcore.engine.final_tasks import FinalTasks
-from fedcore.engine.hopeless_jobs import check_given_up, note_departure
+from fedcore.engine.hopeless_jobs import check_given_up, note_departure, with_root_cause
 from fedcore.engine.initialization import Initialization
 from fedcore.engine.long_polls import HeldCall, PollKind
 from fedcore.engine.membership import silence_seconds
@@ -434,6 +434,7 @@ class Dispatcher:
         if state.round_open:
             self.training.record_aborted(now)
 
+        ending = with_root_cause(state, ending)
         phase = Phase.SUCCEEDED if ending.reason in SUCCESSES else Phase.FAILED
         end = msg.JobEnd(phase, ending.reason, ending.message, EXIT_CODE[ending.reason])
         finished = RunFinished(

@@ -58,6 +58,20 @@ def note_failure(state: SharedState, worker: Worker, failure: Failure) -> None:
         state.stop(EndRequest(failure.reason, failure.describe(affected, trainers)))
 
 
+def with_root_cause(state: SharedState, ending: EndRequest) -> EndRequest:
+    """Blame the task if its error is why too many workers have used up their restarts."""
+    failure = state.failures.most_common()
+    if ending.reason != EndReason.QUORUM_UNREACHABLE or failure is None:
+        return ending
+    trainers = state.spec.workers.trainers
+    affected = state.failures.count_workers(failure)
+    breaks_quorum = affected > trainers - state.required
+    is_task_error = failure.reason is EndReason.TASK_FAILED
+    if is_task_error and breaks_quorum and state.failures.is_repeated(failure):
+        return EndRequest(failure.reason, failure.describe(affected, trainers))
+    return ending
+
+
 def _has_valid_update_in_round(state: SharedState) -> bool:
     """Return whether the open round has a valid update, which shows that the task can work."""
     if state.exchange is not None:

@@ -77,6 +77,10 @@ class Failures:
         """Return the number of workers whose last failure equals this one."""
         return list(self._last.values()).count(failure)
 
+    def most_common(self) -> Failure | None:
+        """Return the last failure of the most workers, or None if none has failed."""
+        return max(self._last.values(), key=self.count_workers, default=None)
+
     def repeated_by(self, indexes: set[int]) -> Failure | None:
         """Return a recurring failure among the last failures of these workers, or None.
 

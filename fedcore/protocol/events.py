@@ -948,7 +948,7 @@ class JobMessage(Notice):
 
 
 class JobEvent(Notice):
-    """The operator has posted a Kubernetes event about the job."""
+    """The operator has found a problem with the job."""
 
     event: Literal["job_event"] = "job_event"
     type: str

@@ -70,6 +70,8 @@ class Progress(BaseModel):
     quorum_lost_seconds: float
     late: int
     """Late updates since the coordinator started."""
+    workers_with_state: int = 0
+    """Workers that have saved a client state."""
     metrics: dict[str, float]
     metrics_version: int | None
     """Version of the global model that ``metrics`` refer to."""

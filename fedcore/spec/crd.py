@@ -171,13 +171,11 @@ _JOB_COLUMNS = (
     _PrinterColumn("Metric", "string", ".status.progress.metricDisplay"),
     _PrinterColumn("Best", "integer", ".status.progress.best.round"),
     _PrinterColumn("Restarts", "integer", ".status.restarts"),
+    _PrinterColumn("Reason", "string", ".status.reason"),
     _AGE,
     _PrinterColumn("Required", "integer", ".status.quorum.required", wide_only=True),
     _PrinterColumn("Late", "integer", ".status.progress.late", wide_only=True),
     _PrinterColumn("Coordinator", "string", ".status.coordinator.podName", wide_only=True),
-    _PrinterColumn(
-        "Reason", "string", '.status.conditions[?(@.type=="Failed")].reason', wide_only=True
-    ),
 )
 _SITE_COLUMNS = (
     _PrinterColumn("Suspended", "boolean", ".spec.suspended"),

@@ -11,6 +11,8 @@ from typing import Annotated, Any, Literal
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
+from fedcore._util.text import join_names
+from fedcore.spec.indexes import parse_indexes
 from fedcore.spec.times import Time  # noqa: TC001 - pydantic reads the annotations
 
 MESSAGE_CHARS = 1024
@@ -21,6 +23,8 @@ WORKER_EXIT_CHARS = 160
 MISSING_CHARS = 512
 UNDELIVERED_SITES = 32
 """Maximum number of sites that are listed as lacking the final model."""
+MAX_PROBLEMS = 16
+MAX_ENDED_ATTEMPTS = 25
 HEARTBEAT_SECONDS = 30
 """Maximum age of ``lastHeartbeatTime`` while an operator runs. A job that trains has its status
 written more often anyway."""
@@ -29,6 +33,8 @@ Count = Annotated[int, Field(ge=0)]
 Word = Annotated[str, Field(max_length=128)]
 Number = Annotated[str, Field(max_length=32)]
 Ranges = Annotated[str, Field(max_length=4096)]
+Message = Annotated[str, Field(max_length=MESSAGE_CHARS)]
+Attempt = Annotated[int, Field(ge=1)]
 ObjectName = Annotated[str, Field(max_length=253)]
 
 
@@ -87,6 +93,79 @@ class LastExit(StatusModel):
     """Message of the process or of Kubernetes."""
     time: Time
     """Time at which it ended."""
+    memory_limit: Number | None = None
+    """Memory limit of the container, if it ran out of memory and had one."""
+
+
+class EndedAttempt(StatusModel):
+    """An attempt of a process that has ended, and what the operator did about it."""
+
+    index: Count | None = None
+    """Index of the worker. Unset for the coordinator."""
+    attempt: Attempt
+    """Number of the attempt."""
+    exit: LastExit
+    """How it ended."""
+    outcome: Literal["Restarted", "Disrupted", "GaveUp"]
+    """Whether the process is restarted after a failure, is restarted after a disruption, or is not
+    restarted."""
+    count: Count
+    """Number of the process's restarts so far, or after a disruption of its disruptions."""
+    limit: Count
+    """Number of restarts that the process may have."""
+    delay_seconds: Count = 0
+    """Time until the next attempt."""
+
+
+class JobProblem(StatusModel):
+    """Something that holds up the job or some of its processes, or has made them end."""
+
+    reason: Word
+    """The cause as one word, for example Unschedulable or OOMKilled."""
+    role: Literal["coordinator", "worker"] | None = None
+    """Role of the affected processes. Unset if the problem is one of the whole job."""
+    indexes: Ranges = ""
+    """Indexes of the affected workers."""
+    message: Message = ""
+    """Details, from one of the processes or from Kubernetes."""
+    exit_code: int | None = None
+    """Exit code of the processes, if they have ended with one."""
+    time: Time | None = None
+    """Time at which the last of them has ended, or will be restarted."""
+    fix: tuple[Message, ...] = Field((), max_length=2)
+    """Changes to the spec that remove the cause, each as PATH=VALUE."""
+
+    @property
+    def processes(self) -> list[str]:
+        """Names of the affected processes."""
+        if self.role == "coordinator":
+            return ["the coordinator"]
+        if not self.indexes:
+            return []
+        return [f"worker-{index}" for index in sorted(parse_indexes(self.indexes))]
+
+    @property
+    def detail(self) -> str:
+        """The message, after the names of the affected processes."""
+        return ": ".join(filter(None, [join_names(self.processes), self.message]))
+
+
+class Deadline(StatusModel):
+    """A time at which the job fails."""
+
+    reason: Word
+    """Reason with which it fails."""
+    time: Time
+    """Time at which it fails."""
+
+
+class Resumption(StatusModel):
+    """Whether and how the job can be continued once it is suspended or has ended."""
+
+    reason: Literal["Possible", "NeedsMoreRounds", "NeedsChange", "NotAdvised", "Impossible"]
+    """The answer as one word. A continuation that is Impossible is refused."""
+    message: Message = ""
+    """Human-readable explanation."""
 
 
 class CoordinatorStatus(StatusModel):
@@ -94,7 +173,7 @@ class CoordinatorStatus(StatusModel):
 
     pod_name: ObjectName = ""
     """Pod of the current attempt."""
-    attempt: Annotated[int, Field(ge=1)] = 1
+    attempt: Attempt = 1
     """Number of the current attempt, from 1."""
     started: bool = False
     """Whether the pod of the current attempt has been created."""
@@ -136,7 +215,7 @@ class WorkersStatus(StatusModel):
     disruptions: Count = 0
     """Number of restarts after disruptions, such as an eviction or a lost node."""
     display: Annotated[str, Field(max_length=32)] = ""
-    """Ready and desired workers, for the column of ``kubectl get``."""
+    """Ready and desired workers, for the column of ``kubectl get``; a dash after the end."""
     selector: Annotated[str, Field(max_length=512)] = ""
     """Label selector of the workers' pods, for the scale subresource."""
     started: Ranges = ""
@@ -148,7 +227,7 @@ class WorkerIndex(StatusModel):
 
     index: Annotated[int, Field(ge=0, le=999)]
     """Index of the worker."""
-    attempt: Annotated[int, Field(ge=1)] = 1
+    attempt: Attempt = 1
     """Number of the current attempt, from 1."""
     restarts: Count = 0
     """Number of restarts after failures, limited by ``workers.maxRestartsPerWorker``."""
@@ -177,8 +256,6 @@ class QuorumStatus(StatusModel):
     quorum."""
     lost_since: Time | None = None
     """Time since which there have been too few workers."""
-    pod_refusal: Annotated[str, Field(max_length=MESSAGE_CHARS)] | None = None
-    """Answer of the API server, while it refuses to create the pod of a worker."""
 
 
 class MetricValue(StatusModel):
@@ -264,6 +341,8 @@ class ProgressStatus(StatusModel):
     """Indexes of the live workers that belong to sites."""
     late: Count = 0
     """Number of late updates since the coordinator's last start."""
+    workers_with_state: Count = 0
+    """Number of workers that have saved a client state."""
     accuracy: Number = ""
     """Accuracy of the last evaluated global model."""
     metrics: tuple[MetricValue, ...] = Field((), max_length=32)
@@ -293,7 +372,7 @@ class Ending(StatusModel):
 
     reason: Word
     """Reason for ending the job."""
-    message: Annotated[str, Field(max_length=MESSAGE_CHARS)] = ""
+    message: Message = ""
     """Human-readable explanation."""
     since: Time
     """Time of the request."""
@@ -329,7 +408,7 @@ class Continuation(StatusModel):
     """``spec.rounds`` at that time."""
     completed_rounds: Count = 0
     """Rounds that were known to be completed at that time."""
-    first_attempt: Annotated[int, Field(ge=1)]
+    first_attempt: Attempt
     """First attempt of the coordinator since then."""
 
 
@@ -344,14 +423,14 @@ class DeliveryStatus(StatusModel):
     """Time at which the current attempt was started. Unset between attempts."""
     not_before: Time | None = None
     """Earliest start of the next attempt."""
-    first_attempt: Annotated[int, Field(ge=1)]
+    first_attempt: Attempt
     """First attempt of the coordinator that only delivers."""
     failures: Count = 0
     """Number of consecutive attempts that delivered nothing. It determines the delay of the next
     one."""
-    last_failure: Annotated[str, Field(max_length=MESSAGE_CHARS)] = ""
+    last_failure: Message = ""
     """Why the last of them delivered nothing."""
-    obstacle: Annotated[str, Field(max_length=MESSAGE_CHARS)] = ""
+    obstacle: Message = ""
     """Why the model cannot be delivered, even if a site returns."""
 
 
@@ -371,7 +450,18 @@ class Status(StatusModel):
         "Succeeded",
         "Failed",
     ] = ""
-    """Summary of the state. The conditions give the reasons."""
+    """Summary of the state."""
+    reason: Word = ""
+    """Why the job has ended, or what holds it up most, as one word. Empty while all is well."""
+    message: Message = ""
+    """Details of the reason."""
+    problems: tuple[JobProblem, ...] = Field((), max_length=MAX_PROBLEMS)
+    """What holds up the job, followed by how its processes have ended since it was last started or
+    resumed. A job that has failed keeps those that it had then."""
+    deadline: Deadline | None = None
+    """The next time limit of the job."""
+    resumption: Resumption | None = None
+    """Whether and how the job can be continued once it is suspended or has ended."""
     last_heartbeat_time: Time | None = None
     """The operator's last heartbeat, renewed at least every 30 s. Unset if the job is suspended,
     has ended, or has an invalid spec."""
@@ -400,7 +490,7 @@ class Status(StatusModel):
     continuation: Continuation | None = None
     """The latest time that the job was continued after it ended. Restarts and disruptions are
     counted from then."""
-    attempt_base: Annotated[int, Field(ge=1)] = 1
+    attempt_base: Attempt = 1
     """Attempt of the workers that ``workerIndexes`` does not list."""
     coordinator: CoordinatorStatus = CoordinatorStatus()
     """State of the coordinator."""
@@ -408,6 +498,8 @@ class Status(StatusModel):
     """Totals over all workers."""
     worker_indexes: tuple[WorkerIndex, ...] = Field((), max_length=1000)
     """Workers that have ended at least once, by index."""
+    ended_attempts: tuple[EndedAttempt, ...] = Field((), max_length=MAX_ENDED_ATTEMPTS)
+    """The last 25 attempts that have failed or were disrupted, the newest last."""
     quorum: QuorumStatus = QuorumStatus()
     """Whether there are enough workers."""
     progress: ProgressStatus | None = None

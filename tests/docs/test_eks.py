@@ -212,7 +212,6 @@ def test_conditions_and_events_in_the_page_exist():
     for word in (
         "CoordinatorReady",
         "ImagePullFailed",
-        "QuorumMet",
         "WorkerDisrupted",
         "StartupDeadlineExceeded",
     ):

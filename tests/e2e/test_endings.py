@@ -11,6 +11,8 @@ from urllib.request import urlopen
 
 import pytest
 
+from fedcore.reporting.views.explanations import AdvisedCommand
+from support.advice import advised
 from tests.cluster.commands import wait_until
 from tests.cluster.errors import ClusterError
 from tests.e2e.fedjob import Fedjob
@@ -34,7 +36,7 @@ ONCE = '[ "$FEDCORE_ATTEMPT" = 1 ] && exec fedcore worker; exec sleep 600'
 """A worker whose later attempts never come: quorum is lost, and nobody is given up."""
 GOOD_ROUNDS = 5
 NOWHERE = "localhost/nowhere/nothing:typo"
-NOT_PULLED = "worker-0 and worker-1 are waiting: the image cannot be pulled"
+NOT_PULLED = "worker-0 and worker-1 cannot pull the image"
 FILL = (
     "import pathlib, time; pathlib.Path('/tmp/cache').write_bytes(bytes(2_000_000)); "
     "time.sleep(600)"
@@ -248,13 +250,13 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
             "spent",
             "QuorumUnreachable",
             "2 workers",
-            ["not restarted again", "(limit: 1 each)", "failed (Error"],
+            ["not be restarted again", "maxRestartsPerWorker is 1", "failed (Error"],
         ),
         (
             "headless",
             "CoordinatorFailed",
             "no luck",
-            ["more often than coordinator.maxRestarts allows", "fedjob logs headless -n"],
+            ["more often than coordinator.maxRestarts allows", "fedjob logs headless "],
         ),
         (
             "fetch",
@@ -266,7 +268,7 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
             "absent",
             "NonRetryableExit",
             "no_such_module",
-            ["Correct task.entrypoint", "has an invalid entrypoint"],
+            ["Correct task.entrypoint", "found an invalid entrypoint"],
         ),
         (
             "typo",
@@ -297,12 +299,12 @@ def test_a_job_fails_and_says_why(jobs, operator, fedjob, namespace, name, reaso
 @pytest.mark.parametrize(
     ("name", "reason", "message", "words"),
     [
-        ("wrong", "InvalidPodTemplate", "resorces", ["a pod template", "no need to delete it"]),
+        ("wrong", "InvalidPodTemplate", "resorces", ["A pod template", "no need to delete it"]),
         (
             "forbidden",
             "PodForbidden",
             "hostNetwork",
-            ["this namespace does not allow its pods", "host namespaces"],
+            ["This namespace does not allow its pods", "host namespaces"],
         ),
     ],
     ids=lambda value: value if isinstance(value, str) and value.islower() else "",
@@ -315,15 +317,24 @@ def test_a_job_is_not_accepted_and_says_why(jobs, operator, fedjob, name, reason
     assert message in said
     assert message in job.wait_event("NotAccepted")
     told = fedjob("why", name)
-    assert told.startswith(f"Job {name} is not accepted: ")
+    assert told.startswith(f"Job {name} has not started. ")
     for word in (f"({reason})", message, *words):
         assert word in told, told
+
+
+def test_the_logs_that_why_advises_show_the_error(jobs, fedjob):
+    jobs["spent"].wait_end()
+    command = advised(fedjob("why", "spent"), AdvisedCommand.WORKER_LOGS)
+    assert "it does not work" in fedjob.ended(fedjob.program(command))[0]
+    jobs["headless"].wait_end()
+    command = advised(fedjob("why", "headless"), AdvisedCommand.COORDINATOR_LOGS)
+    assert "no luck" in fedjob.ended(fedjob.program(command))[0]
 
 
 def test_what_a_job_waits_for_is_said(jobs, fedjob):
     jobs["stuck"].wait(
         "image trouble",
-        lambda _: "2 workers are pending (worker-0: " in jobs["stuck"].condition("QuorumMet")[2],
+        lambda status: any(problem.indexes == "0-1" for problem in status.problems),
     )
     wait_until("a failed pull", lambda: NOT_PULLED in fedjob("why", "stuck"))
     told = fedjob("why", "stuck")
@@ -340,7 +351,7 @@ def test_what_a_job_waits_for_is_said(jobs, fedjob):
     )
     told = fedjob("why", "homeless")
     for words in (
-        "No node can run the coordinator's pod (Unschedulable)",
+        "The coordinator cannot be placed on any node (Unschedulable)",
         "didn't match Pod's node affinity/selector",
         "StartupDeadlineExceeded",
         "nodeSelector",

@@ -4,9 +4,12 @@ update is lost or counted twice.
 
 import hashlib
 import json
+from pathlib import Path
 
 import pytest
 
+from fedcore.reporting.views.explanations import AdvisedCommand
+from support.advice import advised
 from tests.cluster.commands import wait_until
 from tests.cluster.errors import ClusterError
 from tests.e2e.fedjob import Fedjob
@@ -28,7 +31,34 @@ ON_A_VOLUME = {"coordinator": {"checkpoint": {"volumeClaimTemplate": CLAIM}}}
 LOSSES = 5
 
 
-def test_each_end_of_a_worker_is_counted_as_what_it_is(operator, cluster, namespace):
+def give_more_memory_as_advised(job, fedjob):
+    """Check that `why` rescues a job whose worker-1 runs out of memory from round 3 on."""
+    job.wait("the kill", lambda status: status.ended_attempts)
+    text = fedjob("why", job.name)
+    assert "worker-1 ran out of memory (OOMKilled" in text
+    fedjob.ended(fedjob.program(advised(text, AdvisedCommand.STOP)))
+    assert {pod["status"]["phase"] for pod in job.pods()} <= {"Failed", "Succeeded"}
+    fedjob.ended(fedjob.program(advised(text, AdvisedCommand.RESUME_WITH_MEMORY)))
+    assert job.wait_end() == "Completed"
+    assert job.status().workers.restarts == 1
+
+    fedjob.ended(fedjob.program(advised(fedjob("why", job.name), AdvisedCommand.REPORT)))
+    (run_dir,) = Path("runs").glob(f"*-{job.name}")
+    model = (run_dir / "model.safetensors").read_bytes()
+    assert hashlib.sha256(model).hexdigest() == job.status().result.sha256
+    # The first pod of the worker has trained up to the checkpoint, and no round was repeated.
+    events = [json.loads(line) for line in (run_dir / "events.jsonl").read_text().splitlines()]
+    updates = [
+        (event["round"], event["attempt"] == 1)
+        for event in events
+        if event["event"] == "update" and event["worker"] == "worker-1"
+    ]
+    assert updates == [(1, True), (2, True), (3, False), (4, False)]
+
+
+def test_each_end_of_a_worker_is_counted_as_what_it_is(
+    operator, cluster, namespace, tmp_path, monkeypatch
+):
     def doomed(name, fates, spec, hold=0):
         task = {
             "entrypoint": "doomed_task:task",
@@ -42,6 +72,9 @@ def test_each_end_of_a_worker_is_counted_as_what_it_is(operator, cluster, namesp
     with recorded(cluster, namespace) as history:
         job = doomed("ends", "1:3:oom,2:3:1", {"workers": {"replicas": 4}, "rounds": 10}, hold=3)
         fatal = doomed("fatal", "1:3:2", {"workers": {"replicas": 2}, "quorum": {"percent": 100}})
+        # It waits for its restart long enough to be stopped first.
+        waiting = {"failurePolicy": {"restartBackoffSeconds": 600}, "workers": {"replicas": 2}}
+        hungry = doomed("hungry", "1:3:hungry", {**EXACT, **ON_A_VOLUME, **waiting, "rounds": 4})
         job.wait_quorum()
         job.delete_pod("worker-0-1")
         job.wait(
@@ -56,6 +89,8 @@ def test_each_end_of_a_worker_is_counted_as_what_it_is(operator, cluster, namesp
         assert job.wait_end() == "Completed", operator.log()
     history.check("ends")
     history.check("fatal")
+    monkeypatch.chdir(tmp_path)
+    give_more_memory_as_advised(hungry, Fedjob.installed(cluster, namespace, tmp_path))
     status = job.status()
     assert [
         (one.index, one.attempt, one.restarts, one.disruptions) for one in status.worker_indexes

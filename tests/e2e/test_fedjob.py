@@ -135,7 +135,7 @@ def test_a_job_is_watched_from_one_status_to_the_next(job, fedjob):
     lines = Lines(process)
     lines.until(r"run_started job=mnist workers=4 required=3 rounds=20$")
     lines.until("job_status phase=Running reason=Enough")
-    job.add_pod(2)
+    job.write({"problems": [{"reason": "SchedulingGated", "role": "worker", "indexes": "2"}]})
     lines.until(r"workers_waiting count=1 workers=worker-2 reason=SchedulingGated")
     rounds = [
         {"round": number, "seconds": "1.5", "accepted": 3, "required": 3, "late": 1}
@@ -159,7 +159,8 @@ def test_a_job_is_watched_from_one_status_to_the_next(job, fedjob):
     )
     lines.until(r"round_closed round=2/20 .* version=1 accuracy=0.91$")
     exit_ = {"reason": "OOMKilled", "exitCode": 137, "time": progress["observedTime"]}
-    job.write({"workerIndexes": [{"index": 1, "attempt": 2, "restarts": 1, "lastExit": exit_}]})
+    ended = {"index": 1, "attempt": 1, "exit": exit_, "outcome": "Restarted"}
+    job.write({"endedAttempts": [{**ended, "count": 1, "limit": 3}]})
     lines.until(
         r"worker_exited worker=worker-1 attempt=1 exit_code=137 reason=OOMKilled restart=1 of=3"
     )
@@ -248,19 +249,10 @@ def test_a_job_that_ends_and_is_deleted_at_once_has_ended(job, fedjob):
     assert "✖ Failed: QuorumLost" in fedjob.ended(process, 3)[0]
 
 
-def test_why_names_what_a_pod_waits_for(job, fedjob):
-    job.add_pod(0)
-    told = fedjob("why", NAME)
-    assert (
-        "worker-0 is waiting: another controller, for example Kueue, holds the pod back "
-        "(SchedulingGated)" in told
-    )
-
-
 def test_logs_of_a_pod_that_never_ran_say_so(job, fedjob):
     job.add_pod(0)
     _, err = fedjob.ended(fedjob.start("logs", NAME))
-    assert "mnist-worker-0-1 has no log yet: SchedulingGated" in err
+    assert "mnist-worker-0-1 has no log yet; `kubectl fedjob why mnist" in err
 
 
 def test_a_user_who_may_not_is_told_what(job, fedjob, apiserver, namespace):
@@ -297,7 +289,7 @@ def test_a_user_who_may_not_is_told_what(job, fedjob, apiserver, namespace):
     )
     out, err = fedjob.ended(fedjob.start("why", NAME, f"--kubeconfig={config}"))
     assert out.startswith("Job mnist is running")
-    assert err.count("note: ") == 2
+    assert err.count("note: ") == 1
     assert "cannot read pods, access denied: " in err
     process = fedjob.start("watch", NAME, f"--kubeconfig={config}")
     Lines(process).until("run_started")

@@ -114,7 +114,8 @@ def test_two_jobs_that_do_not_fit_together_take_turns(
     wait_until("a job that trains", lambda: any(job.status().phase == "Running" for job in jobs))
     second, first = sorted(jobs, key=lambda job: job.status().phase != "Queued")
     second.wait(
-        "the scheduler's refusal", lambda _: "Unschedulable" in second.condition("Queued")[2]
+        "the scheduler's refusal",
+        lambda status: "Unschedulable" in [problem.reason for problem in status.problems],
     )
     second.patch({"startupDeadlineSeconds": 1})
     generation = second.get("fj", second.name)["metadata"]["generation"]
@@ -155,7 +156,5 @@ def test_without_the_scheduler_a_job_holds_gpus_below_its_quorum(apply, namespac
     fedjob = Fedjob.installed(stuck.cluster, namespace, tmp_path)
     wait_until(
         "why to say so",
-        lambda: (
-            "and cannot start, because there is no room for a quorum" in fedjob("why", stuck.name)
-        ),
+        lambda: "cannot train, because there is no room for a quorum" in fedjob("why", stuck.name),
     )

@@ -111,8 +111,8 @@ def policy(resource, expression):
 
 ACCOUNT = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "trainer"}}
 CASES = {
-    "secrets": (lambda _: [quota("secrets")], "exceeded quota: full", "kubectl describe quota"),
-    "services": (lambda _: [quota("services")], "Service mnist: ", "kubectl describe quota"),
+    "secrets": (lambda _: [quota("secrets")], "exceeded quota: full", "check the quotas"),
+    "services": (lambda _: [quota("services")], "Service mnist: ", "check the quotas"),
     "webhook": (
         webhook_that_is_down,
         'failed calling webhook "down.example.com"',
@@ -122,7 +122,7 @@ CASES = {
     "label": (
         policy("services", "has(object.metadata.labels.team)"),
         "see the handbook",
-        "kubectl label fj mnist",
+        "set it on the job",
     ),
     "no account": (
         lambda _: [],
@@ -137,7 +137,7 @@ CASES = {
     "low limits": (
         lambda _: [default_limits("100Mi")],
         "must be less than or equal to memory limit",
-        "kubectl describe limits",
+        "the namespace's LimitRange",
     ),
 }
 """For each what is in the way, and words of the status and of `why`."""
@@ -305,28 +305,24 @@ def test_what_a_node_refuses_or_cannot_mount_is_said(place, tmp_path):
                 "message": "Allocate failed: no nvidia.com/gpu",
             }
             write_status(job, f"worker-0-{attempt}", refused)
-        job.wait(
-            "the mount",
-            lambda _: (
-                'FailedMount: configmap "settings" not found'
-                in job.condition("CoordinatorReady")[2]
-            ),
-        )
-        job.wait(
-            "the device",
-            lambda _: (
-                "worker-0: UnexpectedAdmissionError: Allocate failed"
-                in job.condition("QuorumMet")[2]
-            ),
-        )
+        for cause in (
+            ("FailedMount", 'the coordinator: configmap "settings" not found'),
+            ("UnexpectedAdmissionError", "worker-0: Allocate failed: no nvidia.com/gpu"),
+        ):
+            job.wait(
+                cause[0],
+                lambda status, cause=cause: (
+                    cause in [(problem.reason, problem.detail) for problem in status.problems]
+                ),
+            )
         record_figure(
             "mount and device: the status names both causes after", time.monotonic() - began, "s"
         )
         said = Fedjob.installed(cluster, namespace, tmp_path)("why", JOB)
         for words in (
-            "a volume cannot be mounted",
+            "cannot mount a volume",
             "check the claim",
-            "was refused by its node",
+            "got refused by the node",
             "device plugins",
         ):
             assert words in said.lower(), said

@@ -253,6 +253,29 @@ def test_task_that_fails_alike_everywhere_ends_the_job_by_its_cause(bottle):
     )
 
 
+@pytest.mark.parametrize(
+    "end",
+    [msg.GiveUpWorker(0, "no restarts left"), msg.EndJob(EndReason.QUORUM_UNREACHABLE, "too few")],
+    ids=["on this machine", "on a cluster"],
+)
+@pytest.mark.parametrize(
+    ("second_error", "reason"),
+    [("ValueError", EndReason.TASK_FAILED), ("KeyError", EndReason.QUORUM_UNREACHABLE)],
+)
+def test_task_that_fails_alike_in_a_later_round_is_blamed_after_the_restarts(
+    bottle, end, second_error, reason
+):
+    job = bottle(2, quorum=FULL)
+    job.begin()
+    job.submit(0, 1)
+    job.submit(1, 1)
+    fail(job, 0, "ValueError at task.py, line 7")
+    fail(job, 1, f"{second_error} at task.py, line 7")
+    assert job.engine.end is None
+    job.send(end)
+    assert job.engine.end.reason is reason
+
+
 def test_failures_of_different_kinds_are_left_to_restarts(bottle):
     job = bottle(4, quorum={"percent": 75})
     job.begin()

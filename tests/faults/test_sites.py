@@ -21,6 +21,7 @@ import pytest
 from fedcore.engine.sessions import SITE_REMOVED
 from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key
 from support import warm
+from support.advice import advised
 from support.coordinator import FEDCORE, KEY, Worker, start_coordinator, stop_coordinator, until
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
@@ -699,6 +700,8 @@ def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(study, tm
 
     until(lambda: study.coordinator.events("site_reported"))
     assert "Missing bank: it is waiting for approval at the site." in why()
+    _, *words = advised(why(), "fedcore site jobs")
+    assert "approv" in study.fedcore(*words, "--state-dir", "bank").stdout
     study.fedcore("site", "approve", "study", "--yes", "--state-dir", "bank")
     until(lambda: study.coordinator.events("round_closed"))
 

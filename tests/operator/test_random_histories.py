@@ -487,7 +487,8 @@ class OperatorHistory(RuleBasedStateMachine):
             return
         match failed.reason:
             case EndReason.COORDINATOR_FAILED:
-                assert truth.failures > spec["coordinator"]["maxRestarts"], (
+                was_unavailable = status.quorum.lost_since and not status.coordinator.ready
+                assert was_unavailable or truth.failures > spec["coordinator"]["maxRestarts"], (
                     "disruptions use up no restarts"
                 )
             case EndReason.QUORUM_UNREACHABLE:

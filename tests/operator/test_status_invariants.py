@@ -154,11 +154,17 @@ def test_why_notices_that_no_operator_runs():
     run = Run().poll(round=1, registered=1)
     run.wait(600)
     assert "No operator" not in run.why()
-    assert "The coordinator reported this 10 min ago" in run.why()
+    assert "The coordinator last reported round 1, 10 min ago" in run.why()
     run.cluster.now += timedelta(seconds=61)
     assert run.why().startswith("No operator has updated the status for ")
-    assert "component=operator" in run.why()
-    assert "The coordinator reported" not in run.why()
+    assert "whether the operator is running" in run.why()
+
+
+def test_why_does_not_blame_the_coordinator_for_the_silence_of_the_operator():
+    run = Run().poll(round=1, registered=1)
+    run.cluster.now += timedelta(seconds=600)
+    assert run.why().startswith("No operator has updated the status for 10 min")
+    assert "The coordinator" not in run.why()
 
 
 def test_why_notices_that_no_operator_resumes_a_job():

@@ -131,16 +131,19 @@ def ended(index=None, attempt=1, *, code=1, reason="Error"):
     )
 
 
-def event(reason, message="", *, about="FederatedJob/mnist", kind="Warning", at=5, uid=None):
-    which, name = about.split("/")
-    return {
-        "metadata": {"uid": uid or f"{reason}-{at}", "name": "event"},
-        "involvedObject": {"kind": which, "name": name},
-        "type": kind,
-        "reason": reason,
-        "message": message,
-        "eventTime": ago(at),
-    }
+def problem(reason, who=None, message="", **fields):
+    """Return a problem of the job, of the ``coordinator``, or of the workers with these indexes."""
+    if who == "coordinator":
+        fields["role"] = who
+    elif who is not None:
+        fields |= {"role": "worker", "indexes": who}
+    return {"reason": reason, "message": message, **fields}
+
+
+def ended_attempt(index, outcome, exit_, *, attempt=1, count=1, **fields):
+    """Return the record of an attempt that has ended; ``index`` is None for the coordinator."""
+    record = {"attempt": attempt, "outcome": outcome, "exit": exit_, "count": count, "limit": 3}
+    return record | fields | ({} if index is None else {"index": index})
 
 
 def last_exit(reason, code=None, message="", at=40):
@@ -152,8 +155,8 @@ def last_exit(reason, code=None, message="", at=40):
     }
 
 
-def snapshot(raw, pods=(), events=()):
-    return take_snapshot(raw, pods, events)
+def snapshot(raw, pods=()):
+    return take_snapshot(raw, pods)
 
 
 def why(job_snapshot, now):

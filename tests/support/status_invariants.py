@@ -53,6 +53,11 @@ def a_job_runs_exactly_while_it_has_a_quorum(status):
     return is_finished(status) or (status.phase == "Running") == is_true(status, "QuorumMet")
 
 
+def a_job_that_does_not_run_says_why(status):
+    # An accepted job is Pending only until its first pods have been created.
+    return status.phase in {"Running", "Pending"} or bool(status.reason)
+
+
 def a_quorum_is_not_claimed_with_too_few_workers(status):
     quorum = condition(status, "QuorumMet")
     counts = quorum and re.search(
@@ -80,9 +85,10 @@ def the_round_is_not_behind_the_result(status):
 
 def the_columns_show_the_fields(status):
     progress, workers = status.progress, status.workers
+    displays = {"-"} if is_finished(status) else {"", f"{workers.ready}/{workers.desired}"}
     return (
         (progress is None or progress.display == f"{progress.round}/{progress.total_rounds}")
-        and workers.display in {"", f"{workers.ready}/{workers.desired}"}
+        and workers.display in displays
         and status.restarts == workers.restarts + status.coordinator.restarts
     )
 
@@ -158,6 +164,7 @@ OF_A_STATUS = (
     a_failure_has_a_known_reason_and_a_message,
     a_job_is_stalled_exactly_while_it_is_refused,
     a_job_runs_exactly_while_it_has_a_quorum,
+    a_job_that_does_not_run_says_why,
     a_quorum_is_not_claimed_with_too_few_workers,
     a_queued_job_has_no_coordinator,
     a_job_that_has_succeeded_waits_for_nobody,

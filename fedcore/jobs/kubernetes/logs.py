@@ -52,9 +52,8 @@ def read_logs(source: JobSource, selection: LogSelection) -> Iterator[str]:
             yield from _ContainerLog(source, pod, container, selection.tail).read()
         has_failed_to_initialize = pod.over and pod.containers
         if not pod.started and not has_failed_to_initialize:
-            reason = pod.waits_for or "it is starting"
-            detail = f": {pod.message}" if pod.message else ""
-            source.messenger.say(f"{pod.name} has no log yet: {reason}{detail}")
+            why = source.command("why")
+            source.messenger.say(f"{pod.name} has no log yet; `{why}` says what it waits for")
 
 
 def select_pods(snapshot: Snapshot, selection: LogSelection) -> list[PodSummary]:

@@ -5,8 +5,7 @@ The status has only the last five rounds, so earlier rounds may be missing if th
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import first_names
 from fedcore.jobs.kubernetes.snapshot import metric_values, number
@@ -35,38 +34,17 @@ from fedcore.protocol.events import (
     WorkerTimed,
     WorkerWaiting,
 )
-from fedcore.protocol.reasons import EndReason, Outcome
+from fedcore.protocol.reasons import Outcome
 from fedcore.protocol.run_files import worker_name
 from fedcore.spec import parse_indexes
+from fedcore.spec.status import ProgressStatus
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from datetime import datetime
 
     from fedcore.jobs.kubernetes.snapshot import Snapshot
-    from fedcore.spec import Condition
-    from fedcore.spec.status import (
-        BestRound,
-        CoordinatorStatus,
-        MetricValue,
-        RecentRound,
-        WorkerIndex,
-    )
-
-_IN_STATUS = frozenset(
-    {
-        "Started",
-        "RoundCompleted",
-        "NotAccepted",
-        "Suspended",
-        "Resumed",
-        "BelowQuorum",
-        "QuorumRegained",
-        "CoordinatorRestarted",
-    }
-    | {"Queued", "Admitted", "WorkerRestarted", "WorkerDisrupted", "WorkerGaveUp", *EndReason}
-)
-"""Operator events that are skipped because the status has more detail."""
+    from fedcore.spec.status import BestRound, EndedAttempt, MetricValue, RecentRound
 
 
 def events_between(before: Snapshot | None, after: Snapshot, now: datetime) -> list[Event]:
@@ -74,206 +52,142 @@ def events_between(before: Snapshot | None, after: Snapshot, now: datetime) -> l
 
     Without a first one, they describe the current state.
     """
-    return [
-        event if "time" in event.model_fields_set else event.model_copy(update={"time": now})
-        for part in (
-            _start,
-            _size,
-            _ends,
-            _workers,
-            _sites,
-            _rounds,
-            _quorum,
-            _status,
-            _operator_events,
-            _end,
-        )
-        for event in part(before, after)
-    ]
-
-
-def current_reason(snapshot: Snapshot) -> tuple[str, str]:
-    """Return reason and message of the condition that best describes the current state."""
-    accepted, suspended = snapshot.condition("Accepted"), snapshot.condition("Suspended")
-    coordinator, quorum = snapshot.condition("CoordinatorReady"), snapshot.condition("QuorumMet")
-    if snapshot.end is not None:
-        found: Condition | None = snapshot.end
-    elif accepted is None:
-        return "NotSeen", "the operator has not processed it yet"
-    elif accepted.status != "True" and snapshot.status.start_time is None:
-        found = accepted
-    elif snapshot.status.ending is not None:
-        return (
-            snapshot.status.ending.reason,
-            f"it is being stopped: {snapshot.status.ending.message}",
-        )
-    elif suspended is not None and suspended.status == "True":
-        found = suspended
-    elif snapshot.queue is not None:
-        found = snapshot.queue
-    elif coordinator is not None and coordinator.status != "True":
-        found = coordinator
-    else:
-        found = quorum
-    return ("", "") if found is None else (found.reason, found.message)
-
-
-def _start(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
-    if before is None:
-        yield RunStarted(job=after.name, evaluators=after.evaluators or None, **_size_of(after))
+    events = []
+    for part in (_size, _ended_attempts, _workers, _waits, _sites, _rounds, _quorum, _status, _end):
+        for event in part(before, after):
+            has_time = "time" in event.model_fields_set
+            events.append(event if has_time else event.model_copy(update={"time": now}))
+    return events
 
 
 def _size(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
-    if before is not None and _size_of(before) != _size_of(after):
+    """Yield the start of the job, or a change of its workers or rounds."""
+    if before is None:
+        yield RunStarted(job=after.name, evaluators=after.evaluators or None, **_size_of(after))
+    elif _size_of(before) != _size_of(after):
         yield SpecChanged(**_size_of(after))
 
 
 def _size_of(job: Snapshot) -> dict[str, Any]:
-    return {
-        "workers": job.replicas,
-        "required": job.required,
-        "rounds": job.rounds,
-        **({"sites": job.sites} if job.sites else {}),
-    }
+    size: dict[str, Any] = {"workers": job.replicas, "required": job.required, "rounds": job.rounds}
+    if job.sites:
+        size["sites"] = job.sites
+    return size
+
+
+def _progress_of(snapshot: Snapshot | None) -> ProgressStatus:
+    """Return the progress in a snapshot, which is empty if there is none."""
+    if snapshot is None or snapshot.status.progress is None:
+        return ProgressStatus()
+    return snapshot.status.progress
 
 
 def _sites(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
     """Yield the changes of the sites' workers, which have no pods, and what the sites have said."""
-    progress, earlier = after.status.progress, None if before is None else before.status.progress
-    if progress is None:
-        return
-    live, was_live = (
-        parse_indexes(one.sites) if one is not None and one.sites else frozenset()
-        for one in (progress, earlier)
-    )
-    yield from (
-        WorkerRegistered(worker=worker_name(index), attempt=1, kind="new")
-        for index in sorted(live - was_live)
-    )
-    yield from (
-        WorkerLeft(worker=worker_name(index), reason="it is not connected")
-        for index in sorted(was_live - live)
-        if not after.end
-    )
-    for one in progress.site_reports:
-        if earlier is None or one not in earlier.site_reports:
-            yield SiteReported(site=one.site, reason=one.reason, note=one.note)
+    earlier = _progress_of(before)
+    progress = _progress_of(after)
+    were_live = parse_indexes(earlier.sites) if earlier.sites else frozenset()
+    live = parse_indexes(progress.sites) if progress.sites else frozenset()
+    for index in sorted(live - were_live):
+        yield WorkerRegistered(worker=worker_name(index), attempt=1, kind="new")
+    if after.end is None:
+        for index in sorted(were_live - live):
+            yield WorkerLeft(worker=worker_name(index), reason="it is not connected")
+    for report in progress.site_reports:
+        if report not in earlier.site_reports:
+            yield SiteReported(site=report.site, reason=report.reason, note=report.note)
 
 
-def _ends(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
-    """Yield attempts that ended since the last snapshot."""
-    if before is None:
-        return
-    old, new = before.status.coordinator, after.status.coordinator
-    if new.restarts + new.disruptions > old.restarts + old.disruptions:
-        yield CoordinatorExited(**_ended(old, new, after.coordinator_restarts))
-    known = {one.index: one for one in before.status.worker_indexes}
-    for entry in after.status.worker_indexes:
-        past = known.get(entry.index)
-        counted = 0 if past is None else past.restarts + past.disruptions
-        if entry.restarts + entry.disruptions > counted and not entry.gave_up:
-            yield WorkerExited(
-                worker=f"worker-{entry.index}", **_ended(past, entry, after.worker_restarts)
-            )
+def _ended_attempts(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
+    """Yield the attempts that the operator has recorded as ended since the last snapshot."""
+    for ended in after.status.ended_attempts:
+        if before is not None:
+            is_news = ended not in before.status.ended_attempts
+        else:
+            # Of the past, only a worker that stays away belongs to the current state.
+            is_news = after.attempts.get(ended.index) == ended.attempt
+        if is_news:
+            yield _exit_event(ended)
 
 
-def _ended(
-    old: WorkerIndex | CoordinatorStatus | None, new: WorkerIndex | CoordinatorStatus, budget: int
-) -> dict[str, Any]:
-    last = new.last_exit
-    restarted = new.restarts > (0 if old is None else old.restarts)
-    wait = (
-        0.0
-        if new.not_before is None or last is None
-        else max((new.not_before - last.time).total_seconds(), 0.0)
-    )
-    exit_ = (
-        {}
-        if last is None
-        else {"exit_code": last.exit_code, "reason": last.reason, "message": last.message or None}
-    )
-    count = (
-        {"restart": new.restarts, "of": budget} if restarted else {"disruption": new.disruptions}
-    )
-    return {"attempt": new.attempt - 1, "exit_code": None, **exit_, **count, "in_s": wait}
-
-
-@dataclass(frozen=True, slots=True)
-class _WorkerState:
-    """State of a worker, without messages, which may change while the state does not."""
-
-    event: str
-    attempt: int
-    reason: str = ""
-
-
-def _worker_state(snapshot: Snapshot, index: int) -> tuple[_WorkerState, str]:
-    entry, attempt = snapshot.entries.get(index), snapshot.attempts[index]
-    if entry is not None and entry.gave_up:
-        return _WorkerState("worker_gave_up", attempt), ""
-    pod = snapshot.current.get(index)
-    if pod is None or pod.over:
-        return _WorkerState("", attempt), ""
-    if pod.ready:
-        return _WorkerState("worker_registered", attempt), ""
-    if pod.waits_for:
-        return _WorkerState("worker_waiting", attempt, pod.waits_for), pod.message
-    return _WorkerState("worker_starting", attempt), ""
+def _exit_event(ended: EndedAttempt) -> Event:
+    fields: dict[str, Any] = {
+        "attempt": ended.attempt,
+        "exit_code": ended.exit.exit_code,
+        "reason": ended.exit.reason,
+        "message": ended.exit.message or None,
+    }
+    if ended.outcome == "Restarted":
+        fields |= {"restart": ended.count, "of": ended.limit, "in_s": ended.delay_seconds}
+    elif ended.outcome == "Disrupted":
+        fields |= {"disruption": ended.count, "in_s": ended.delay_seconds}
+    if ended.index is None:
+        return CoordinatorExited(**fields)
+    kind = WorkerGaveUp if ended.outcome == "GaveUp" else WorkerExited
+    return kind(worker=worker_name(ended.index), **fields)
 
 
 def _workers(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
-    waiting: dict[str, list[tuple[str, str]]] = {}
-    for index in range(after.replicas):
-        old = (
-            None if before is None or index >= before.replicas else _worker_state(before, index)[0]
-        )
-        new, message = _worker_state(after, index)
-        if new == old or not new.event:
+    """Yield the workers whose pod has been created, or has become ready or unready."""
+    old_pods = {} if before is None else before.current
+    restarted = {entry.index for entry in after.status.worker_indexes if entry.last_exit}
+    for index, pod in after.current.items():
+        if index is None or pod.over:
             continue
-        worker, entry = f"worker-{index}", after.entries.get(index)
-        last = None if entry is None else entry.last_exit
-        match new.event:
-            case "worker_gave_up":
-                exit_code, reason = (None, "") if last is None else (last.exit_code, last.reason)
-                yield WorkerGaveUp(
-                    worker=worker, attempt=new.attempt, exit_code=exit_code, reason=reason
-                )
-            case "worker_registered":
-                kind: Literal["restart", "new"] = (
-                    "restart" if last is not None and before is not None else "new"
-                )
-                yield WorkerRegistered(worker=worker, attempt=new.attempt, kind=kind)
-            case "worker_waiting":
-                yield WorkerWaiting(
-                    worker=worker, attempt=new.attempt, reason=new.reason, message=message
-                )
-                waiting.setdefault(new.reason, []).append((worker, message))
-            case _:
-                yield WorkerStarting(worker=worker, attempt=new.attempt)
-    for reason, ones in waiting.items():
-        names = first_names([name for name, _ in ones], 5)
-        yield WorkersWaiting(count=len(ones), workers=names, reason=reason, message=ones[0][1])
+        old = old_pods.get(index)
+        if old is not None and old.attempt == pod.attempt and old.ready == pod.ready:
+            continue
+        worker = worker_name(index)
+        if not pod.ready:
+            yield WorkerStarting(worker=worker, attempt=pod.attempt)
+        elif before is not None and index in restarted:
+            yield WorkerRegistered(worker=worker, attempt=pod.attempt, kind="restart")
+        else:
+            yield WorkerRegistered(worker=worker, attempt=pod.attempt, kind="new")
+
+
+def _waits(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
+    """Yield the workers that have begun to wait for something, one by one and then together."""
+    old_problems = () if before is None else before.status.problems
+    were_waiting = {problem.reason: problem.processes for problem in old_problems}
+    for problem in after.status.problems:
+        # Exits and restarts, which have a time, are reported from the ended attempts.
+        if problem.role != "worker" or problem.time is not None or problem.reason == "GaveUp":
+            continue
+        cause: dict[str, Any] = {"reason": problem.reason, "message": problem.message}
+        workers = []
+        for index in sorted(parse_indexes(problem.indexes)):
+            worker = worker_name(index)
+            if worker not in were_waiting.get(problem.reason, ()):
+                workers.append(worker)
+                yield WorkerWaiting(worker=worker, attempt=after.attempts.get(index, 1), **cause)
+        if workers:
+            yield WorkersWaiting(count=len(workers), workers=first_names(workers, 5), **cause)
 
 
 def _rounds(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
-    progress, earlier = after.status.progress, None if before is None else before.status.progress
-    if progress is None:
-        return
-    shown = 0 if earlier is None or not earlier.recent_rounds else earlier.recent_rounds[-1].round
-    evaluated = (
-        None
-        if earlier is not None and earlier.metrics_version == progress.metrics_version
-        else _evaluated(after)
-    )
-    for closed in (one for one in progress.recent_rounds if one.round > shown):
+    """Yield the rounds that have closed, the latest evaluation, and the open round."""
+    earlier = _progress_of(before)
+    progress = _progress_of(after)
+    last_shown = earlier.recent_rounds[-1].round if earlier.recent_rounds else 0
+    version = progress.metrics_version
+    evaluated = None
+    if version is not None and version != earlier.metrics_version and progress.metrics:
+        evaluated = evaluation(version, progress.metrics, progress.best)
+
+    for closed in progress.recent_rounds:
+        if closed.round <= last_shown:
+            continue
+        # A version is evaluated during the round that starts from it.
         if evaluated is not None and evaluated.version < closed.round:
             yield evaluated
             evaluated = None
         yield _closed(closed)
     if evaluated is not None:
         yield evaluated
+
     for slow in progress.slowest_workers:
-        if earlier is None or slow not in earlier.slowest_workers:
+        if slow not in earlier.slowest_workers:
             yield WorkerTimed(
                 worker=slow.worker, round=slow.round, round_trip_s=number(slow.seconds)
             )
@@ -285,101 +199,87 @@ def _rounds(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
 
 
 def _open_round(snapshot: Snapshot) -> tuple[int, int] | None:
-    """Return the current round and the coordinator's attempt, or None if no round is known to be
-    open.
-    """
-    progress, coordinator = snapshot.status.progress, snapshot.status.coordinator
-    if (
-        progress is None
-        or progress.observed_time is None
-        or snapshot.end is not None
-        or not coordinator.ready
-        or not progress.round
-    ):
+    """Return the open round and the coordinator's attempt; None if no round is known to be open."""
+    progress = _progress_of(snapshot)
+    coordinator = snapshot.status.coordinator
+    if snapshot.end is not None or not coordinator.ready:
         return None
-    last = coordinator.last_exit
-    if last is not None and progress.observed_time <= last.time:
+    if progress.observed_time is None or not progress.round:
+        return None
+    last_exit = coordinator.last_exit
+    if last_exit is not None and progress.observed_time <= last_exit.time:
         return None  # reported by its predecessor
     return progress.round, coordinator.attempt
 
 
-def _closed(one: RecentRound) -> RoundClosed:
-    outcome = Outcome.FULL if not one.late else Outcome.QUORUM
+def _closed(closed: RecentRound) -> RoundClosed:
     return RoundClosed(
-        round=one.round,
-        outcome=outcome,
-        accepted=one.accepted,
-        required=one.required,
-        stragglers=one.late,
-        duration_s=number(one.seconds) or 0.0,
+        round=closed.round,
+        outcome=Outcome.QUORUM if closed.late else Outcome.FULL,
+        accepted=closed.accepted,
+        required=closed.required,
+        stragglers=closed.late,
+        duration_s=number(closed.seconds) or 0.0,
     )
-
-
-def _evaluated(snapshot: Snapshot) -> VersionEvaluated | None:
-    progress = snapshot.status.progress
-    if progress is None or progress.metrics_version is None or not progress.metrics:
-        return None
-    return evaluation(progress.metrics_version, progress.metrics, progress.best)
 
 
 def evaluation(
     version: int, metrics: tuple[MetricValue, ...], best: BestRound | None
 ) -> VersionEvaluated:
     """Return the event for metrics of the status, which lists the main metric first."""
-    main = best.metric if best is not None else metrics[0].name if metrics else None
-    known = {} if best is None else {"best_version": best.round}
-    return VersionEvaluated(
-        version=version, metrics=metric_values(metrics), main_metric=main
-    ).model_copy(update=known)
+    fields: dict[str, Any] = {"main_metric": metrics[0].name}
+    if best is not None:
+        fields = {"main_metric": best.metric, "best_version": best.round}
+    return VersionEvaluated(version=version, metrics=metric_values(metrics), **fields)
 
 
 def _quorum(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
-    quorum, lost = after.status.quorum, None if before is None else before.status.quorum.lost_since
-    if after.end is not None or quorum.lost_since == lost:
+    quorum = after.status.quorum
+    was_lost_since = None if before is None else before.status.quorum.lost_since
+    if after.end is not None or quorum.lost_since == was_lost_since:
         return
+    met = after.condition("QuorumMet")
     if quorum.lost_since is not None:
         yield QuorumLost(time=quorum.lost_since, live=quorum.present, required=quorum.required)
-    elif lost is not None and (met := after.condition("QuorumMet")) is not None:
-        yield QuorumRegained(lost_s=(met.last_transition_time - lost).total_seconds())
+    elif was_lost_since is not None and met is not None:
+        yield QuorumRegained(lost_s=(met.last_transition_time - was_lost_since).total_seconds())
 
 
 def _status(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
+    """Yield a change of the job's state, and new problems of the job that the state omits."""
     if after.end is not None:
         return
-    reason, message = current_reason(after)
-    phase = after.status.phase or "Pending"
-    if before is not None and (before.status.phase or "Pending", *current_reason(before)) == (
-        phase,
-        reason,
-        message,
-    ):
-        return
-    news = before is None or (before.status.phase or "Pending", current_reason(before)[0]) != (
-        phase,
-        reason,
-    )
-    open_ = _open_round(after) is not None
-    kind = JobStatus if news else JobMessage
-    yield kind(phase=phase, reason=reason, message=message, round_open=open_)
+    state = _state_of(after)
+    old_state = {} if before is None else _state_of(before)
+    if state != old_state:
+        # A new phase or reason gets a line of its own. New words for the same one do not.
+        is_reworded = state == old_state | {"message": state["message"]}
+        kind = JobMessage if is_reworded else JobStatus
+        yield kind(**state, round_open=_open_round(after) is not None)
+
+    old_problems = () if before is None else before.status.problems
+    shown = {problem.reason for problem in old_problems} | {state["reason"]}
+    for problem in after.status.problems:
+        if problem.role is None and problem.reason not in shown:
+            yield JobEvent(type="Warning", reason=problem.reason, message=problem.message)
 
 
-def _operator_events(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
-    if before is None:
-        return
-    known = {one.uid for one in before.events}
-    for one in after.events:
-        if (
-            one.uid not in known
-            and one.about == f"FederatedJob/{after.name}"
-            and one.reason not in _IN_STATUS
-        ):
-            yield JobEvent(type=one.type, reason=one.reason, message=one.message)
+def _state_of(snapshot: Snapshot) -> dict[str, Any]:
+    """Return the phase of a job, and the reason and the message that describe it best."""
+    status = snapshot.status
+    phase = status.phase or "Pending"
+    # While all is well, the status has no reason of its own.
+    source = status if status.reason else snapshot.condition("QuorumMet")
+    if source is None:
+        return {"phase": phase, "reason": "NotSeen", "message": "no operator has processed it yet"}
+    return {"phase": phase, "reason": source.reason, "message": source.message}
 
 
 def _end(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
-    end, result = after.end, after.status.result
+    end = after.end
     if end is None or (before is not None and before.end is not None):
         return
+    result = after.status.result
     if result is not None and result.metrics:
         yield evaluation(result.rounds, result.metrics, result.best)
     assert after.result is not None

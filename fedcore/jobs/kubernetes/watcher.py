@@ -1,4 +1,4 @@
-"""Read a job with its pods and events from the API server, once or continuously."""
+"""Read a job with its pods from the API server, once or continuously."""
 
 from __future__ import annotations
 
@@ -80,13 +80,12 @@ class JobSource:
         return f"{self._program} {shlex.join(words)}"
 
     def lists(self) -> dict[str, tuple[str, dict[str, str]]]:
-        """Return the path and the query that list the job, its pods and its own events."""
+        """Return the path and the query that list the job and its pods."""
         jobs_path = _fedcore_path(self.kubectl, "federatedjobs")
         core = self.core_path
         return {
             "jobs": (jobs_path, {"fieldSelector": f"metadata.name={self.name}"}),
             "pods": (f"{core}/pods", {"labelSelector": f"fedcore.dev/job={self.name}"}),
-            "events": (f"{core}/events", {"fieldSelector": f"involvedObject.name={self.name}"}),
         }
 
     def find(self) -> dict[str, Any] | None:
@@ -116,12 +115,10 @@ class JobSource:
         )
 
     def read(self) -> Snapshot:
-        """Return a snapshot of the job with its pods and events."""
+        """Return a snapshot of the job with its pods."""
         job = self.get()
         pods = self._list_if_allowed("pods", labelSelector=f"fedcore.dev/job={self.name}")
-        # All events of the namespace, because no query selects those about the job's pods.
-        events = self._list_if_allowed("events")
-        return take_snapshot(job, pods, events)
+        return take_snapshot(job, pods)
 
     def wait_until(self, is_done: Callable[[Snapshot], bool], seconds: float) -> Snapshot | None:
         """Return the first snapshot that meets a condition, or None after some time."""
@@ -211,8 +208,7 @@ class _JobWatcher:
             return self._snapshot
         if self._last_job is not None:
             pods = self._objects["pods"].values()
-            events = self._objects["events"].values()
-            self._snapshot = take_snapshot(self._last_job, pods, events)
+            self._snapshot = take_snapshot(self._last_job, pods)
         # With ttlSecondsAfterFinished: 0, a job ends and is deleted at the same time.
         is_deleted = self._snapshot.uid not in self._objects["jobs"]
         if is_deleted and self._snapshot.end is None:
@@ -253,7 +249,7 @@ class _JobWatcher:
                 self._watch_once(kind)
             except JobError as error:
                 is_forbidden = isinstance(error, ApiError) and error.code == _FORBIDDEN
-                # A job can be followed without its pods and events.
+                # A job can be followed without its pods.
                 if is_forbidden and kind != "jobs":
                     self._changes.put((kind, "LIST", []))
                     return

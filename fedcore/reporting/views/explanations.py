@@ -1,8 +1,8 @@
 """What the reasons of the operator and of Kubernetes and exit codes mean, and what to do.
 
-In ``do``, ``{job}`` stands for the job's name, ``{n}`` for ``-n NAMESPACE``, ``{logs}`` for the
-command that prints logs, and ``{again}`` for how to start the job again. A test checks that no
-reason is missing.
+There is one table for each subject: `ENDS` for how a job ends, `JOB_PROBLEMS` for what holds up a
+whole job, and `PROCESS_PROBLEMS` for what holds up or ends its processes. A test checks that no
+reason is missing. Advice contains commands only as an `AdvisedCommand`.
 """
 
 from __future__ import annotations
@@ -46,8 +46,11 @@ class AdvisedCommand(Enum):
     STOP = "stop the job", "stop"
     RESUME = "continue the job", "resume"
     RESUME_WITH_ROUNDS = "to train further, increase its rounds", "resume --rounds"
-    RESUME_WITH_PROJECT = "ship your changes and continue the job", "resume --project"
-    RESUME_WITH_MEMORY = "continue the job with more memory", "resume --set"
+    RESUME_WITH_PROJECT = (
+        "in the project's folder, ship your changes and continue the job",
+        "resume --project .",
+    )
+    RESUME_WITH_MEMORY = "continue the job with more memory", "resume"
 
     def __init__(self, purpose: str, words: str) -> None:
         self.purpose = purpose
@@ -58,41 +61,43 @@ class AdvisedCommand(Enum):
         return f"{self.purpose}: `{command(*self.words, *arguments)}`"
 
 
-@dataclass(frozen=True, slots=True)
 class Explanation:
-    """The meaning of a reason, as a sentence fragment, and the suggested action."""
+    """The meaning of a reason, as a sentence fragment, and what to do about it."""
 
-    say: str
-    do: str = ""
+    def __init__(self, meaning: str, *steps: str | AdvisedCommand) -> None:
+        self.meaning = meaning
+        self.steps = steps
+
+    def advice(self, command: CommandMaker, role: str | None = None) -> tuple[str, ...]:
+        """Return the instructions for one job. ``role`` is that of the affected processes."""
+        instructions = []
+        for step in self.steps:
+            if isinstance(step, str):
+                instructions.append(step)
+            elif step is _LOGS and role == "coordinator":
+                instructions.append(AdvisedCommand.COORDINATOR_LOGS.advice(command))
+            else:
+                instructions.append(step.advice(command))
+        return tuple(instructions)
 
 
-_WORKER_LOGS = "read the workers' logs: `{logs} --role worker`"
 ASK_SITES = (
     "ask a site that stays missing what `fedcore site jobs` shows; it reconnects automatically "
     "once the cause is fixed"
 )
-_COORDINATOR_LOGS = "read the coordinator's log: `{logs} --role coordinator`"
-_AGAIN = "then {again}"
-_IMAGE = (
-    "correct workers.image or coordinator.image, or give the nodes access to the registry "
-    "(imagePullSecrets of the chart); then delete the job and apply it again"
-)
+_LOGS = AdvisedCommand.WORKER_LOGS
+"""The logs of the affected processes, which are the workers unless it is the coordinator."""
 _RETRIED = "correct the job and apply it again; there is no need to delete it"
-_BUCKET = (
-    "allow the coordinator's traffic to the store, with coordinator.egress in the job's profile "
-    "or with a NetworkPolicy of your own; if that is done, check the store, its endpoint and the "
-    "credentials"
+_CORRECT_ENTRYPOINT = (
+    "correct task.entrypoint or task.parameters and start a new job, or correct the code or image"
 )
-_COMMAND = "correct the command in the template"
 
 ENDS = {
     "Completed": Explanation("all rounds are complete"),
     "StrategyFailed": Explanation(
-        (
-            "the job's strategy raised an error, returned something that cannot be used, took too "
-            "long, or needs a worker that has declined"
-        ),
-        "fix what the message names; " + _AGAIN,
+        "the job's strategy raised an error, returned something that cannot be used, took too "
+        "long, or needs a worker that has declined",
+        "fix what the message names",
     ),
     "TargetReached": Explanation(
         "the main metric has reached evaluation.target, so training stopped early"
@@ -105,324 +110,274 @@ ENDS = {
         "the privacy budget does not cover another round; the latest global model is final"
     ),
     "CheckpointFailed": Explanation(
-        (
-            "the coordinator could not write a checkpoint to its volume; the previous checkpoint "
-            "is intact"
-        ),
-        "free space on the volume, or expand its claim; " + _AGAIN,
+        "the coordinator could not write a checkpoint to its volume; the previous checkpoint is "
+        "intact",
+        "free space on the volume, or expand its claim",
     ),
     "DeadlineExceeded": Explanation(
         "the job ran longer than activeDeadlineSeconds",
-        "increase activeDeadlineSeconds, reduce rounds, or give the workers more CPU; " + _AGAIN,
+        "increase activeDeadlineSeconds, reduce rounds, or give the workers more CPU",
     ),
     "StartupDeadlineExceeded": Explanation(
         "too few workers were ready within startupDeadlineSeconds",
-        "fix what kept the workers from starting, or increase startupDeadlineSeconds if nodes "
-        "start slowly; " + _AGAIN,
+        "fix what kept the job from starting, or increase startupDeadlineSeconds if nodes start "
+        "slowly",
     ),
     "NonRetryableExit": Explanation(
-        (
-            "a process that the job needs failed with an error that a restart cannot fix, for "
-            "example a task that cannot be imported or an invalid parameter"
-        ),
-        "correct task.entrypoint or task.parameters and start a new job, or correct the code or "
-        "image, " + _AGAIN + "; " + _WORKER_LOGS,
+        "a process that the job needs failed with an error that a restart cannot fix",
+        _LOGS,
+        _CORRECT_ENTRYPOINT,
     ),
     "TaskFailed": Explanation(
-        (
-            "the task failed in the same way on so many workers that no round could reach the "
-            "quorum, or lacks the metric for early stopping"
-        ),
-        "correct the task as the message says; "
-        + _WORKER_LOGS
-        + " to see the whole error; "
-        + _AGAIN,
+        "the task failed in the same way on so many workers that no round could reach the quorum, "
+        "or lacks the metric for early stopping",
+        _LOGS,
+        "correct the task as the message says",
     ),
     "UpdatesRejected": Explanation(
-        (
-            "the updates of so many workers were rejected for the same reason that no round could "
-            "reach the quorum, or one update claimed implausibly many samples"
-        ),
+        "the updates of so many workers were rejected for the same reason that no round could "
+        "reach the quorum, or one update claimed implausibly many samples",
         "for too many samples, correct the count or set workers.maxSamples; non_finite means that "
-        "training diverged: lower the learning rate, or clip gradients; " + _AGAIN,
+        "training diverged: lower the learning rate, or clip gradients",
     ),
     "CoordinatorFailed": Explanation(
-        "the coordinator failed more often than coordinator.maxRestarts allows",
-        _COORDINATOR_LOGS
-        + "; if it ran out of memory, raise its memory limit in coordinator.template; "
-        + _AGAIN,
+        "the coordinator failed more often than coordinator.maxRestarts allows, or stayed "
+        "unavailable",
+        AdvisedCommand.COORDINATOR_LOGS,
     ),
     "InternalError": Explanation(
         "the coordinator stopped because of a bug in FedCore; the last checkpoint is intact",
-        "report the bug with the output of `{logs} --role coordinator`",
+        AdvisedCommand.COORDINATOR_LOGS,
+        "report the bug with that log",
     ),
     "QuorumLost": Explanation(
         "there were too few workers for longer than quorum.lossGracePeriodSeconds",
-        _WORKER_LOGS
-        + " to see why some were missing; raise lossGracePeriodSeconds if such gaps are "
-        "normal, or lower quorum.percent; " + _AGAIN,
+        _LOGS,
+        "raise lossGracePeriodSeconds if such gaps are normal, or lower quorum.percent",
     ),
     "QuorumUnreachable": Explanation(
         "too many workers exhausted their restarts, so no round could reach the quorum again",
-        _WORKER_LOGS
-        + (
-            "; if such failures are normal, raise workers.maxRestartsPerWorker or lower "
-            "quorum.percent; "
-        )
-        + _AGAIN,
+        _LOGS,
+        "correct the task if they show an error in it; if such failures are normal, raise "
+        "workers.maxRestartsPerWorker or lower quorum.percent",
     ),
-    "Interrupted": Explanation("the job was interrupted externally and can be resumed", "{again}"),
+    "Interrupted": Explanation("the job was interrupted externally"),
 }
 """By `fedcore.protocol.reasons.EndReason`."""
 
-CONDITIONS = {
-    "Valid": Explanation("the API server accepts its pods"),
-    "ValidNotDryRun": Explanation(
-        "its pods could not be checked in advance, because a webhook of this cluster does not "
-        "support dry runs"
-    ),
-    "InvalidJob": Explanation("its fields contradict each other, so it does not start", _RETRIED),
+JOB_PROBLEMS = {
+    "InvalidJob": Explanation("its fields contradict each other", _RETRIED),
     "InvalidPodTemplate": Explanation(
-        "a pod template or another field of its pods is invalid, so it does not start",
-        _RETRIED
-        + (
-            "; if the message is about resources that the job does not set, they come from a "
-            "LimitRange: `kubectl describe limits {n}`"
-        ),
+        "a pod template or another field of its pods is invalid",
+        _RETRIED,
+        "if the message is about resources that the job does not set, check the namespace's "
+        "LimitRange",
     ),
     "JobForbidden": Explanation(
-        "the operator's settings do not allow what it requests, so it does not start",
-        (
-            "change the fields that the message names, or ask whoever installed the operator "
-            "(jobs.templates and jobs.allowed of the chart)"
-        ),
+        "the operator's settings do not allow what it requests, so it gets no new pods",
+        "change the fields that the message names, or ask whoever installed the operator "
+        "(jobs.templates and jobs.allowed of the chart)",
     ),
     "PodForbidden": Explanation(
-        (
-            "this namespace does not allow its pods (pod security, a quota, a policy, or a "
-            "webhook that does not answer), so it does not start"
-        ),
-        (
-            "change the template, or ask the owner of the namespace or of the webhook; the "
-            "operator retries automatically"
-        ),
+        "this namespace does not allow its pods (pod security, a quota, a policy, or a webhook "
+        "that does not answer)",
+        "change the template, or ask the owner of the namespace or of the webhook; the operator "
+        "retries automatically",
     ),
     "NameConflict": Explanation(
         "an object that does not belong to this job already has a name that it needs",
         "delete that object, or choose another name for the job",
     ),
     "NoStorageClass": Explanation(
-        "there is no storage for its model, so it does not start",
-        (
-            "choose one of the classes that `kubectl get storageclass` lists; the job also starts "
-            "as soon as the cluster has a default one"
-        ),
+        "there is no storage for its model",
+        "name one of the cluster's StorageClasses; the job also starts as soon as the cluster has "
+        "a default one",
     ),
     "NoGangScheduler": Explanation(
-        "the operator is set up for a gang scheduler that is not installed, so it does not start",
+        "the operator is set up for a gang scheduler that is not installed",
         "ask whoever installed the operator; it retries automatically",
     ),
-    "CannotContinue": Explanation("it has ended and cannot continue"),
-    "Suspended": Explanation(
-        "it is suspended: its pods are deleted and its state is kept",
-        "`kubectl fedjob resume {job} {n}` resumes it, as does spec.suspend: false",
+    "ChangeRefused": Explanation(
+        "its latest change is not accepted, so it keeps the previous settings",
+        "undo or correct the change, and apply the job again",
     ),
-    "Resumed": Explanation("it was resumed and continues after its last checkpoint"),
+    "Finished": Explanation("it has been changed since its end"),
     "Queued": Explanation(
-        (
-            "it waits until there is room for a quorum of its workers, holds no resources, and "
-            "has no time limit meanwhile"
-        ),
+        "it waits until there is room for a quorum of its workers, holds no resources, and has no "
+        "time limit meanwhile",
         "wait for other jobs to end, add nodes, or lower quorum.percent or the workers' requests",
     ),
-    "Admitted": Explanation("there was room for a quorum of its workers"),
-    "Ready": Explanation("the coordinator is ready"),
-    "Starting": Explanation("the coordinator is starting"),
-    "Restarting": Explanation(
-        "the coordinator exited and is being restarted",
-        _COORDINATOR_LOGS + " (with --previous for the previous attempt)",
+    "NoScheduler": Explanation(
+        "no scheduler has looked at its pods", "check whether the scheduler is running"
     ),
-    "Unschedulable": Explanation(
-        "no node can run the coordinator's pod",
-        (
-            "free resources on the nodes, or lower the pod's requests; also check nodeSelector, "
-            "tolerations and the zone of its volume; an autoscaler may only need a minute"
-        ),
+    "NoRoomForQuorum": Explanation(
+        "it cannot train, because there is no room for a quorum",
+        "with the chart's jobs.gangScheduler, jobs wait without holding any resources",
     ),
-    "ImagePullFailed": Explanation("the coordinator's image cannot be pulled", _IMAGE),
-    "PodCreateFailed": Explanation(
-        "the API server rejected the coordinator's pod or an object that it needs",
-        (
-            "check the quotas of the namespace (`kubectl describe quota {n}`) and its policies; "
-            "if one requires a label, set it on the job (`kubectl label fj {job} {n} "
-            "NAME=VALUE`), and for pods in their template; the operator retries every 30 s"
-        ),
-    ),
-    "BucketUnavailable": Explanation("the coordinator cannot reach its bucket", _BUCKET),
-    "Finished": Explanation("the job has ended"),
-    "Enough": Explanation("there are enough workers"),
-    "BelowQuorum": Explanation("there are too few workers for a round"),
-    "NotStarted": Explanation("it has not started"),
-    "CoordinatorUnreachable": Explanation(
-        (
-            "the operator cannot reach the coordinator, so the progress is unknown; training may "
-            "still continue"
-        ),
-        _COORDINATOR_LOGS + "; check whether a network policy blocks port 9464 for the operator",
+    "RestartedFromRoundOne": Explanation(
+        "the coordinator started again at round 1, because it has no volume",
+        "do not set coordinator.checkpoint.ephemeral in your next job, so that a restarted "
+        "coordinator can continue",
     ),
 }
-"""By the operator's `Reason`, for conditions that do not end a job."""
-
-WAITS = {
-    "ImagePullFailed": Explanation("the image cannot be pulled", _IMAGE),
-    "Unschedulable": Explanation(
-        "no node can run the pod",
-        (
-            "free resources on the nodes, or lower the pods' requests; also check nodeSelector, "
-            "tolerations and volumes; an autoscaler may only need a minute"
-        ),
-    ),
-    "SchedulingGated": Explanation(
-        "another controller, for example Kueue, holds the pod back", "check its queue"
-    ),
-    "CreateContainerConfigError": Explanation(
-        "a ConfigMap or Secret that the template names does not exist",
-        "create it, or correct its name; the pod then starts automatically",
-    ),
-    "CreateContainerError": Explanation(
-        "the node cannot create the container",
-        "correct the command, mounts or devices in the template",
-    ),
-    "RunContainerError": Explanation("the container does not start", _COMMAND),
-    "CrashLoopBackOff": Explanation(
-        "an init container or sidecar of the template keeps failing",
-        "read its log: `kubectl logs POD -c CONTAINER {n}`",
-    ),
-    "FailedMount": Explanation(
-        "a volume cannot be mounted", "check the claim and its driver: `kubectl describe pvc {n}`"
-    ),
-    "FailedAttachVolume": Explanation(
-        "a volume cannot be attached to the node",
-        (
-            "it may still be attached to a lost node; delete that Node object once the machine is "
-            "really off"
-        ),
-    ),
-    "FailedCreatePodSandBox": Explanation(
-        "the node cannot set up the pod's network", "check the node and its network plugin"
-    ),
-}
-"""Keyed by what a pod is waiting for: a Kubernetes reason, or the reason of the pod's last
-warning."""
+"""By the reason of a problem in the status that names no processes."""
 
 _PREEMPTED = Explanation(
-    "was preempted by a pod with a higher priority", "give the job a priorityClassName"
+    "got preempted by a pod with a higher priority", "give the job a priorityClassName"
 )
-_INIT = (
-    "correct that container; read its log in the latest pod: `kubectl logs POD -c CONTAINER {n}`"
-)
-_SHUTDOWN = Explanation("was on a node that was shut down")
+_NOT_STARTED = Explanation("could not be started", "correct the command in the template")
+_SHUTDOWN = Explanation("ran on a node that was shut down")
 
-EXITS = {
-    "OOMKilled": Explanation(
-        "ran out of memory",
-        (
-            "raise the memory limit in the template (workers.template, coordinator.template), or "
-            "lower the batch size"
-        ),
+PROCESS_PROBLEMS = {
+    # Why a process does not run.
+    "Unschedulable": Explanation(
+        "cannot be placed on any node",
+        "free resources on the nodes, or lower the pods' requests; also check nodeSelector, "
+        "tolerations and the zone of their volumes; an autoscaler may only need a minute",
     ),
-    "Error": Explanation("failed"),
-    "Init:Error": Explanation("failed in an init container of the template", _INIT),
+    "SchedulingGated": Explanation(
+        "must wait for another controller, for example Kueue", "check that controller's queue"
+    ),
+    "ImagePullFailed": Explanation(
+        "cannot pull the image",
+        "correct workers.image or coordinator.image, which can change while the job is suspended "
+        "or after its end, or give the nodes access to the registry (imagePullSecrets of the "
+        "chart)",
+    ),
+    "PodCreateFailed": Explanation(
+        "cannot be created, because the API server rejects a pod or an object that it needs",
+        "check the quotas and policies of the namespace; if one requires a label, set it on the "
+        "job, and for pods in their template; the operator retries every 30 s",
+    ),
+    "JobForbidden": Explanation("cannot be replaced while the job is forbidden"),
+    "CreateContainerConfigError": Explanation(
+        "cannot start without a ConfigMap or Secret that the template names",
+        "create it, and the pod starts automatically; or correct its name",
+    ),
+    "CreateContainerError": Explanation(
+        "cannot get a container on the node",
+        "correct the command, mounts or devices in the template",
+    ),
+    "RunContainerError": _NOT_STARTED,
+    "CrashLoopBackOff": Explanation(
+        "cannot start, because an init container or sidecar of the template keeps failing", _LOGS
+    ),
+    "FailedMount": Explanation("cannot mount a volume", "check the claim and its driver"),
+    "FailedAttachVolume": Explanation(
+        "cannot attach a volume to the node",
+        "it may still be attached to a lost node; delete that Node object once the machine is "
+        "really off",
+    ),
+    "FailedCreatePodSandBox": Explanation(
+        "cannot get a network on the node", "check the node and its network plugin"
+    ),
+    "BucketUnavailable": Explanation(
+        "could not reach its bucket",
+        "allow the coordinator's traffic to the store, with coordinator.egress in the job's "
+        "profile or with a NetworkPolicy of your own; if that is done, check the store, its "
+        "endpoint and the credentials",
+    ),
+    "CoordinatorUnreachable": Explanation(
+        "does not answer the operator, so the progress is unknown",
+        "check whether its node is up, and whether a network policy blocks port 9464 for the "
+        "operator",
+    ),
+    "NodeUnresponsive": Explanation(
+        "is on a node that does not respond, and cannot be replaced while it may still write to "
+        "its volume",
+        "bring the node back, or delete its Node object once the machine is really off",
+    ),
+    "Restarting": Explanation("will be restarted"),
+    "GaveUp": Explanation("will not be restarted again"),
+    # How an attempt ended, according to Kubernetes.
+    "OOMKilled": Explanation(
+        "ran out of memory", "give it more memory, or use less, for example with smaller batches"
+    ),
+    "Error": Explanation("failed", _LOGS),
+    "Init:Error": Explanation(
+        "failed in an init container of the template", _LOGS, "correct that container"
+    ),
     "Init:OOMKilled": Explanation(
         "ran out of memory in an init container of the template",
         "raise the memory limit of that container",
     ),
     "Completed": Explanation("ended normally"),
-    "ContainerCannotRun": Explanation("could not be started", _COMMAND),
-    "StartError": Explanation("could not be started", _COMMAND),
+    "ContainerCannotRun": _NOT_STARTED,
+    "StartError": _NOT_STARTED,
     "Evicted": Explanation(
-        "was evicted because its node ran short of memory or disk space",
+        "got evicted from a node that ran short of memory or disk space",
         "set resources.requests to what the pod needs, including ephemeral-storage",
     ),
     "EmptyDirLimitExceeded": Explanation(
         "wrote more to a temporary volume than its size limit allows",
-        (
-            "write less there, or raise emptyDir.sizeLimit of the volume that the message names, "
-            "in workers.template or coordinator.template (the default is the scratchSize of the "
-            "job's profile)"
-        ),
+        "write less there, or raise emptyDir.sizeLimit of the volume that the message names, in "
+        "workers.template or coordinator.template (the default is the scratchSize of the job's "
+        "profile)",
     ),
     "StorageLimitExceeded": Explanation(
-        "used more of the node's disk than its limit allows",
-        (
-            "raise resources.limits.ephemeral-storage in workers.template or "
-            "coordinator.template, or write fewer temporary files and logs"
-        ),
+        "used more of the node's disk than the limit allows",
+        "raise resources.limits.ephemeral-storage in workers.template or coordinator.template, or "
+        "write fewer temporary files and logs",
     ),
     "UnexpectedAdmissionError": Explanation(
-        "was refused by its node",
-        (
-            "check the node and its device plugins, for example the GPU plugin: `kubectl describe "
-            "node`"
-        ),
+        "got refused by the node",
+        "check the node and its device plugins, for example the GPU plugin",
     ),
-    "NodeLost": Explanation("was on a node that no longer responds"),
+    "NodeLost": Explanation("ran on a node that no longer responds"),
     "NodeShutdown": _SHUTDOWN,
     "Terminated": _SHUTDOWN,
     "Shutdown": _SHUTDOWN,
     "Preempting": _PREEMPTED,
-    "Deleted": Explanation("was deleted"),
+    "Deleted": Explanation("got deleted"),
     "PreemptionByScheduler": _PREEMPTED,
-    "DeletionByTaintManager": Explanation("was on a node that was lost or tainted"),
-    "EvictionByEvictionAPI": Explanation("was evicted, for example by a drain"),
-    "DeletionByPodGC": Explanation("was on a node that no longer exists"),
-    "TerminationByKubelet": Explanation("was stopped by its node"),
-    "DisruptionTarget": Explanation("was stopped by the cluster"),
+    "DeletionByTaintManager": Explanation("ran on a node that was lost or tainted"),
+    "EvictionByEvictionAPI": Explanation("got evicted, for example by a drain"),
+    "DeletionByPodGC": Explanation("ran on a node that no longer exists"),
+    "TerminationByKubelet": Explanation("got stopped by the node"),
+    "DisruptionTarget": Explanation("got stopped by the cluster"),
     "DeadlineExceeded": Explanation(
-        "reached the activeDeadlineSeconds of its pod",
+        "reached the activeDeadlineSeconds of the pod",
         "raise or remove activeDeadlineSeconds in workers.template or coordinator.template",
     ),
-    "Failed": Explanation("failed before it started"),
+    "Failed": Explanation("failed before starting"),
+    # How an attempt ended, according to the process.
     "stopped": Explanation("stopped because the job is over"),
     "retired": Explanation("stopped because the job continues with fewer workers"),
-    "left": Explanation("was stopped externally"),
-    "replaced": Explanation("was replaced by a later attempt"),
-    "name_in_use": Explanation("found that an earlier attempt still uses its name"),
+    "left": Explanation("got stopped externally"),
+    "replaced": Explanation("made way for a later attempt"),
+    "name_in_use": Explanation("found that an earlier attempt still uses the name"),
     "unauthorized": Explanation(
-        "was rejected by the coordinator because of its token or certificate",
-        (
-            "the job's Secret or its certificate authority has changed; delete the job and apply "
-            "it again to create new ones"
-        ),
+        "got rejected by the coordinator because of a token or certificate",
+        "find out what has changed the job's Secrets or its certificate authority",
     ),
-    "invalid": Explanation("has an invalid entrypoint, parameter or option"),
+    "invalid": Explanation(
+        "found an invalid entrypoint, parameter or option", _LOGS, _CORRECT_ENTRYPOINT
+    ),
     "unreachable": Explanation(
         "could not reach the coordinator",
-        (
-            "check whether a network policy blocks port 8470 of the coordinator for the workers, "
-            "or their DNS (the chart's value dns)"
-        ),
+        "check whether a network policy blocks port 8470 of the coordinator for the workers, or "
+        "their DNS (the chart's value dns)",
     ),
-    "crashed": Explanation("crashed", "correct the error that the message names"),
+    "crashed": Explanation("crashed", _LOGS, "correct the task as the message says"),
     "disk_full": Explanation(
         "ran out of disk space",
-        "free space on its volume, or request a larger one in workers.stateClaimTemplate",
+        "free space on the volume, or request a larger one in workers.stateClaimTemplate",
     ),
-    "InvalidJob": Explanation("has an invalid job or option"),
-    "InvalidProject": Explanation("could not use the shipped project"),
+    "InvalidJob": Explanation("found an invalid job or option", _LOGS),
+    "InvalidProject": Explanation("could not use the shipped project", _LOGS),
     "InstallFailed": Explanation(
         "could not install the project's requirements",
-        (
-            "read pip's output: `{logs} --role worker`; correct the requirements, or build an "
-            "image if the index has no wheels for them"
-        ),
+        _LOGS,
+        "correct the requirements, or build an image if the index has no wheels for them",
     ),
     "RunDirectoryLocked": Explanation("found that its predecessor still uses the run directory"),
-    "PrefixInUse": Explanation("found its prefix in the bucket in use", "{again}"),
-    "BucketUnavailable": Explanation("could not reach its bucket", _BUCKET),
+    "PrefixInUse": Explanation(
+        "found its prefix in the bucket in use", "choose another prefix for a new job"
+    ),
     "CheckpointFailed": Explanation("could not write to its volume", "free space on the volume"),
 }
-"""Keyed by how an attempt ended: a reason from the process or from Kubernetes."""
+"""By the reason of a problem in the status that names processes. The meaning follows their names,
+so it must fit one of them as well as several."""
 
 SIGNAL_EXITS = {134: "aborted", 137: "killed", 139: "crashed", 143: "asked to stop"}
 """What has happened to a process whose exit code stands for a signal."""
@@ -470,7 +425,7 @@ def upper_first(text: str) -> str:
 
 def reasoned(head: str, explanation: Explanation, reason: str, message: str) -> str:
     """Return ``head: explanation (Reason). The operator's message``."""
-    meaning = f"{explanation.say} ({reason})" if explanation.say else reason
+    meaning = f"{explanation.meaning} ({reason})" if explanation.meaning else reason
     start = f"{head}: {meaning}" if head else upper_first(meaning)
     message = message.strip().rstrip(".")
     if not message:

@@ -325,8 +325,7 @@ def explain_end(
         return Remark(sentence)
     explanation = ENDS[reason]
     sentence = reasoned(f"{name} failed after {done}", explanation, reason, message)
-    advice = explanation.do.format(logs=command("logs"), again="continue the job")
-    return Remark(sentence, (advice,))
+    return Remark(sentence, explanation.advice(command))
 
 
 def short(path: Path) -> str:

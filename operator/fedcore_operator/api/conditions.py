@@ -34,8 +34,9 @@ class ConditionType(StrEnum):
 
 
 class Reason(StrEnum):
-    """Reasons of conditions, except those of ``Complete`` and ``Failed``: these are in
-    `fedcore.protocol.reasons.EndReason`.
+    """The operator's own reasons of conditions and problems.
+
+    Those of ``Complete`` and ``Failed`` are in `fedcore.protocol.reasons.EndReason`.
     """
 
     VALID = "Valid"
@@ -64,6 +65,12 @@ class Reason(StrEnum):
     BELOW_QUORUM = "BelowQuorum"
     NOT_STARTED = "NotStarted"
     COORDINATOR_UNREACHABLE = "CoordinatorUnreachable"
+    NODE_UNRESPONSIVE = "NodeUnresponsive"
+    CHANGE_REFUSED = "ChangeRefused"
+    NO_SCHEDULER = "NoScheduler"
+    NO_ROOM_FOR_QUORUM = "NoRoomForQuorum"
+    GAVE_UP = "GaveUp"
+    RESTARTED_FROM_ROUND_ONE = "RestartedFromRoundOne"
 
 
 _ORDER = {str(kind): position for position, kind in enumerate(ConditionType)}
@@ -76,8 +83,20 @@ def condition(status: Status, kind: ConditionType) -> Condition | None:
 
 def is_true(status: Status, kind: ConditionType) -> bool:
     """Return whether a condition is True."""
-    found = condition(status, kind)
-    return found is not None and found.status == "True"
+    current = condition(status, kind)
+    return current is not None and current.status == "True"
+
+
+def reason_of(status: Status, kind: ConditionType) -> str:
+    """Return the reason of a condition; empty if it was never set."""
+    current = condition(status, kind)
+    return "" if current is None else current.reason
+
+
+def end_condition(status: Status) -> Condition | None:
+    """Return ``Complete`` or ``Failed``; None if the job has not ended."""
+    # Both are only ever set to True, and are removed when the job is continued.
+    return condition(status, ConditionType.COMPLETE) or condition(status, ConditionType.FAILED)
 
 
 def is_finished(status: Status) -> bool:
@@ -85,13 +104,12 @@ def is_finished(status: Status) -> bool:
 
     It runs again only if its user asks for that in the spec.
     """
-    return is_true(status, ConditionType.COMPLETE) or is_true(status, ConditionType.FAILED)
+    return end_condition(status) is not None
 
 
 def is_forbidden(status: Status) -> bool:
     """Return whether the operator's settings forbid the job, so that it gets no new pods."""
-    accepted = condition(status, ConditionType.ACCEPTED)
-    return accepted is not None and accepted.reason == Reason.JOB_FORBIDDEN
+    return reason_of(status, ConditionType.ACCEPTED) == Reason.JOB_FORBIDDEN
 
 
 def is_queued(status: Status) -> bool:
@@ -109,8 +127,8 @@ def has_trained(status: Status) -> bool:
 
 def end_reason(status: Status) -> str:
     """Return why the job ended; empty if it has not."""
-    ends = (condition(status, kind) for kind in (ConditionType.COMPLETE, ConditionType.FAILED))
-    return next((end.reason for end in ends if end is not None and end.status == "True"), "")
+    end = end_condition(status)
+    return "" if end is None else end.reason
 
 
 def set_condition(
@@ -128,14 +146,15 @@ def set_condition(
     ``lastTransitionTime`` changes only when the state does.
     """
     old = condition(status, kind)
+    changed_at = now
+    if old is not None and old.status == state:
+        changed_at = old.last_transition_time
     new = Condition(
         type=str(kind),
         status=state,
         reason=str(reason),
         message=one_line(message)[:MESSAGE_CHARS],
-        last_transition_time=old.last_transition_time
-        if old is not None and old.status == state
-        else now,
+        last_transition_time=changed_at,
         observed_generation=generation,
     )
     others = [other for other in status.conditions if other.type != kind]
@@ -145,6 +164,5 @@ def set_condition(
 
 def remove_conditions(status: Status, *kinds: ConditionType) -> Status:
     """Return the status without these conditions."""
-    return status.model_copy(
-        update={"conditions": tuple(one for one in status.conditions if one.type not in kinds)}
-    )
+    others = tuple(other for other in status.conditions if other.type not in kinds)
+    return status.model_copy(update={"conditions": others})

@@ -5,6 +5,7 @@ An end stays until the job is continued.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import count
@@ -13,9 +14,9 @@ from fedcore.spec.status import DeliveryStatus, ProgressStatus, ResultStatus
 from fedcore_operator.api.conditions import (
     ConditionType,
     Reason,
-    condition,
     is_finished,
     is_queued,
+    is_true,
     remove_conditions,
     set_condition,
 )
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.spec import Status
+    from fedcore_operator.api.conditions import State
     from fedcore_operator.api.job import RejectedJob, StoredJob
     from fedcore_operator.controller.observation import CoordinatorResult, JobPods, Observation
 
@@ -38,15 +40,11 @@ if TYPE_CHECKING:
 def apply_result(
     status: Status, job: Job | RejectedJob, observed: Observation, now: datetime
 ) -> Status:
-    """Return the status of a job whose coordinator has reported its result; unchanged if it has
-    not.
-    """
+    """Return the status with the result that the coordinator has reported, if it has."""
     result = _find_result(status, observed.pods)
-    return (
-        status
-        if result is None
-        else _finish(set_final_progress(status, observed, now), job, result, now)
-    )
+    if result is None:
+        return status
+    return _finish(set_final_progress(status, observed, now), job, result, now)
 
 
 def _find_result(status: Status, pods: JobPods) -> CoordinatorResult | None:
@@ -58,10 +56,10 @@ def _find_result(status: Status, pods: JobPods) -> CoordinatorResult | None:
     """
     first = 1 if status.continuation is None else status.continuation.first_attempt
     for pod in reversed(pods.attempts(None)):
-        result = None if pod.exit is None or pod.attempt < first else pod.exit.result
-        if result is not None and (
-            pod.attempt == status.coordinator.attempt or result.reason in SUCCESSES
-        ):
+        if pod.attempt < first or pod.exit is None or pod.exit.result is None:
+            continue
+        result = pod.exit.result
+        if pod.attempt == status.coordinator.attempt or result.reason in SUCCESSES:
             return result
     return None
 
@@ -70,7 +68,9 @@ def _finish(status: Status, job: StoredJob, result: CoordinatorResult, now: date
     metrics = format_metrics(dict(result.metrics), result.main_metric)
     best = format_best(result.main_metric, result.best_round, result.best_value)
     # A short job may end between two reconciles. If a round closed, there was a quorum.
-    met_at = status.quorum_first_met_time or (now if result.rounds else None)
+    met_at = status.quorum_first_met_time
+    if met_at is None and result.rounds:
+        met_at = now
     written = ResultStatus(
         reason=str(result.reason),
         rounds=result.rounds,
@@ -94,19 +94,17 @@ def _finish(status: Status, job: StoredJob, result: CoordinatorResult, now: date
         if result.rounds > progress.round:  # rounds have closed since the last poll
             status = status.model_copy(update={"progress": progress.model_copy(update=final)})
         return fail(status, job, result.reason, result.message, now)
-    shown = metric_fields(metrics)
-    message = result.message or ", ".join(
-        filter(None, (count(result.rounds, "round"), shown["metric_display"]))
-    )
+
     if metrics:
-        final |= shown | {"metrics_version": result.rounds}
+        final |= metric_fields(metrics) | {"metrics_version": result.rounds}
     if best is not None:
         final["best"] = best
-    delivery = (
-        DeliveryStatus(sites=result.undelivered, first_attempt=status.coordinator.attempt + 1)
-        if result.undelivered
-        else None
-    )
+    summary = filter(None, [count(result.rounds, "round"), final.get("metric_display")])
+    message = result.message or ", ".join(summary)
+    delivery = None
+    if result.undelivered:
+        first_attempt = status.coordinator.attempt + 1
+        delivery = DeliveryStatus(sites=result.undelivered, first_attempt=first_attempt)
     status = status.model_copy(
         update={"progress": progress.model_copy(update=final), "delivery": delivery}
     )
@@ -117,42 +115,30 @@ def fail(
     status: Status, job: StoredJob, reason: EndReason | str, message: str, now: datetime
 ) -> Status:
     """Return the status of a job that has failed; unchanged if it has ended already."""
-    return (
-        status
-        if is_finished(status)
-        else _end(status, job, ConditionType.FAILED, reason, message, now)
-    )
+    if is_finished(status):
+        return status
+    return _end(status, job, ConditionType.FAILED, reason, message, now)
 
 
 def _end(
     status: Status, job: StoredJob, kind: ConditionType, reason: str, message: str, now: datetime
 ) -> Status:
-    quorum = condition(status, ConditionType.QUORUM_MET)
+    """Return the status with ``Complete`` or ``Failed``, and with nothing running anymore."""
     # QuorumMet keeps its last state, except that no job completes without a quorum.
-    met = kind is ConditionType.COMPLETE or (quorum is not None and quorum.status == "True")
-    ended = "the job has ended"
+    had_quorum = kind is ConditionType.COMPLETE or is_true(status, ConditionType.QUORUM_MET)
+    quorum_state: State = "True" if had_quorum else "False"
     if is_queued(status):
         status = remove_conditions(status, ConditionType.QUEUED)
-    status = set_condition(
-        status, kind, "True", str(reason), message, generation=job.generation, now=now
-    )
-    status = set_condition(
-        status,
-        ConditionType.COORDINATOR_READY,
-        "False",
-        Reason.FINISHED,
-        ended,
-        generation=job.generation,
-        now=now,
-    )
-    status = set_condition(
-        status,
-        ConditionType.QUORUM_MET,
-        "True" if met else "False",
-        Reason.FINISHED,
-        ended,
-        generation=job.generation,
-        now=now,
-    )
+    with_condition = partial(set_condition, generation=job.generation, now=now)
+    ended = (Reason.FINISHED, "the job has ended")
+    status = with_condition(status, kind, "True", reason, message)
+    status = with_condition(status, ConditionType.COORDINATOR_READY, "False", *ended)
+    status = with_condition(status, ConditionType.QUORUM_MET, quorum_state, *ended)
+
+    # The status is not updated after the end, so it would show for ever how many workers happened
+    # to be left at this moment.
+    workers = status.workers.model_copy(update={"active": 0, "ready": 0, "display": "-"})
     coordinator = status.coordinator.model_copy(update={"ready": False})
-    return status.model_copy(update={"completion_time": now, "coordinator": coordinator})
+    return status.model_copy(
+        update={"completion_time": now, "coordinator": coordinator, "workers": workers}
+    )

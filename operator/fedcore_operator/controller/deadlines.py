@@ -12,12 +12,11 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names
 from fedcore.protocol.reasons import EndReason
-from fedcore.spec.status import MESSAGE_CHARS, Ending
+from fedcore.spec.status import MESSAGE_CHARS, Deadline, Ending
 from fedcore.supervision.restart_backoff import NON_RETRYABLE_EXIT_CODE
-from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_queued
+from fedcore_operator.api.conditions import ConditionType, Reason, is_queued, reason_of
 from fedcore_operator.controller.completion import fail
 from fedcore_operator.controller.exit_causes import has_ended
-from fedcore_operator.controller.pending_pods import pending_workers
 from fedcore_operator.controller.progress import run_has_ended
 from fedcore_operator.controller.restarts import describe_exit, given_up_workers
 
@@ -33,148 +32,135 @@ _GRACE = timedelta(seconds=60)
 deadline."""
 
 
-def request_end(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status with ``ending`` set if the coordinator has to end the job; the first reason
-    is kept.
-    """
+def request_end(status: Status, job: Job, _observed: Observation, now: datetime) -> Status:
+    """Return the status with ``ending`` set if the coordinator has to end the job."""
+    # The first reason is kept.
     if status.ending is not None:
         return status
-    reason = _quorum_unreachable(status, job) or _passed_deadline(status, job, observed, now)
-    if reason is None:
+    cause = _quorum_unreachable(status, job) or _passed_deadline(status, job, now)
+    if cause is None:
         return status
-    return status.model_copy(
-        update={"ending": Ending(reason=str(reason[0]), message=reason[1], since=now)}
-    )
+    reason, message = cause
+    ending = Ending(reason=str(reason), message=message[:MESSAGE_CHARS], since=now)
+    return status.model_copy(update={"ending": ending})
 
 
 def fail_overdue_job(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status of a failed job if the coordinator should have ended it by now,
-    or cannot.
-    """
+    """Return the status as failed if the coordinator should have ended the job, or cannot."""
     ending = status.ending
     if ending is not None:
+        overdue_at = ending.since + _GRACE
         # A run that has ended in time waits for its last scrape, and its own result counts.
-        linger = (
-            timedelta(seconds=job.spec.metrics.linger_seconds)
-            if run_has_ended(status, observed, now)
-            else timedelta(0)
-        )
-        if now >= ending.since + _GRACE + linger or not _coordinator_runs(
-            status, observed.pods, now
-        ):
+        if run_has_ended(status, observed, now):
+            overdue_at += timedelta(seconds=job.spec.metrics.linger_seconds)
+        if now >= overdue_at or not _coordinator_runs(status, observed.pods, now):
             return fail(status, job, ending.reason, ending.message, now)
-    lost_at = _quorum_loss_deadline(status, job)
-    if lost_at is not None and now >= lost_at:
-        quorum, grace = status.quorum, job.spec.quorum.loss_grace_period_seconds
-        message = (
-            f"only {quorum.present} of "
-            f"{count(quorum.required, 'required worker is', 'required workers are')} ready, for "
-            f"more than {grace} s"
-        )
-        return fail(status, job, EndReason.QUORUM_LOST, message, now)
-    return status
+
+    # The coordinator measures a lost quorum by its own clock, and is given time to end the job.
+    loss = _quorum_loss_deadline(status, job)
+    if loss is None or now < loss.time + _GRACE:
+        return status
+    if loss.reason == EndReason.COORDINATOR_FAILED:
+        message = "the coordinator was unavailable"
+    else:
+        required = count(status.quorum.required, "required worker is", "required workers are")
+        message = f"only {status.quorum.present} of {required} ready,"
+    message += f" for more than {job.spec.quorum.loss_grace_period_seconds} s"
+    return fail(status, job, loss.reason, message, now)
 
 
 def deadlines(status: Status, job: Job) -> list[datetime]:
     """Return the times at which `request_end` or `fail_overdue_job` may have to act."""
-    times = [
+    limits = filter(None, [_startup_deadline(status, job), _active_deadline(status, job)])
+    times = [limit.time for limit in limits]
+    loss = _quorum_loss_deadline(status, job)
+    if loss is not None:
+        times.append(loss.time + _GRACE)
+    if status.ending is not None:
+        overdue_at = status.ending.since + _GRACE
+        times += [overdue_at, overdue_at + timedelta(seconds=job.spec.metrics.linger_seconds)]
+    return times
+
+
+def next_deadline(status: Status, job: Job) -> Deadline | None:
+    """Return the earliest time limit of an active job; None if it has none."""
+    limits = [
         _startup_deadline(status, job),
         _active_deadline(status, job),
         _quorum_loss_deadline(status, job),
     ]
-    if status.ending is not None:
-        requested = status.ending.since + _GRACE
-        times += [requested, requested + timedelta(seconds=job.spec.metrics.linger_seconds)]
-    return [time for time in times if time is not None]
+    return min(filter(None, limits), key=lambda limit: limit.time, default=None)
 
 
 def _quorum_unreachable(status: Status, job: Job) -> tuple[EndReason, str] | None:
-    needed, replicas = job.spec.needed_workers
-    given_up = [entry for entry in given_up_workers(status, job) if entry.index < replicas]
-    if replicas - len(given_up) >= needed:
+    """Return the reason and the message of the end if too many workers have been given up."""
+    needed, counted = job.spec.needed_workers
+    given_up = [entry for entry in given_up_workers(status, job) if entry.index < counted]
+    if counted - len(given_up) >= needed:
         return None
     workers = first_names([f"worker-{entry.index}" for entry in given_up], 5)
     message = (
-        f"{needed} of {count(replicas, 'worker is', 'workers are')} required, and {len(given_up)} "
+        f"{needed} of {count(counted, 'worker is', 'workers are')} required, and {len(given_up)} "
         f"will not be restarted again: {workers}"
     )
-    ends = [
-        (entry.last_exit.time, entry.index, entry.last_exit)
-        for entry in given_up
-        if entry.last_exit is not None
-    ]
-    if not ends:
+    exits = {entry.index: entry.last_exit for entry in given_up if entry.last_exit is not None}
+    if not exits:
         return EndReason.QUORUM_UNREACHABLE, message
-    _, index, last = max(ends, key=lambda end: end[:2])
-    message = f"{message}; {describe_exit(f'worker-{index}', last)}"[:MESSAGE_CHARS]
-    fatal = last.exit_code == NON_RETRYABLE_EXIT_CODE
-    return EndReason.NON_RETRYABLE_EXIT if fatal else EndReason.QUORUM_UNREACHABLE, message
+
+    # The last exit has made the quorum unreachable, so it decides the reason.
+    last = max(exits, key=lambda index: (exits[index].time, index))
+    message += "; " + describe_exit(f"worker-{last}", exits[last])
+    if exits[last].exit_code == NON_RETRYABLE_EXIT_CODE:
+        return EndReason.NON_RETRYABLE_EXIT, message
+    return EndReason.QUORUM_UNREACHABLE, message
 
 
-def _passed_deadline(
-    status: Status, job: Job, observed: Observation, now: datetime
-) -> tuple[EndReason, str] | None:
-    startup, active = _startup_deadline(status, job), _active_deadline(status, job)
-    if startup is not None and now >= startup:
-        quorum = status.quorum
-        message = (
-            f"only {quorum.present} of "
-            f"{count(quorum.required, 'required worker was', 'required workers were')} ready "
-            f"within {job.spec.startup_deadline_seconds} s"
+def _passed_deadline(status: Status, job: Job, now: datetime) -> tuple[EndReason, str] | None:
+    """Return the reason and the message of the end if the job has started or run too slowly."""
+    startup = _startup_deadline(status, job)
+    if startup is not None and now >= startup.time:
+        required = count(status.quorum.required, "required worker was", "required workers were")
+        return EndReason.STARTUP_DEADLINE_EXCEEDED, (
+            f"only {status.quorum.present} of {required} ready within "
+            f"{job.spec.startup_deadline_seconds} s"
         )
-        # Once the job has ended its pods are gone, and only this message still says what they
-        # waited for.
-        details = [message, _pending_coordinator(status), pending_workers(status, job, observed)]
-        return EndReason.STARTUP_DEADLINE_EXCEEDED, "; ".join(filter(None, details))[:MESSAGE_CHARS]
-    if active is not None and now >= active:
-        return (
-            EndReason.DEADLINE_EXCEEDED,
-            f"the job ran for more than {job.spec.active_deadline_seconds} s",
-        )
+    active = _active_deadline(status, job)
+    if active is not None and now >= active.time:
+        message = f"the job ran for more than {job.spec.active_deadline_seconds} s"
+        return EndReason.DEADLINE_EXCEEDED, message
     return None
 
 
-def _pending_coordinator(status: Status) -> str:
-    ready = condition(status, ConditionType.COORDINATOR_READY)
-    pending = {
-        Reason.UNSCHEDULABLE,
-        Reason.IMAGE_PULL_FAILED,
-        Reason.POD_CREATE_FAILED,
-        Reason.BUCKET_UNAVAILABLE,
-    }
-    return ready.message if ready is not None and ready.reason in pending else ""
-
-
-def _startup_deadline(status: Status, job: Job) -> datetime | None:
-    seconds = job.spec.startup_deadline_seconds
-    if (
-        not seconds
-        or status.start_time is None
-        or status.quorum_first_met_time is not None
-        or is_queued(status)
-    ):
+def _startup_deadline(status: Status, job: Job) -> Deadline | None:
+    if status.quorum_first_met_time is not None or is_queued(status):
         return None
-    return status.start_time + timedelta(seconds=seconds)
+    reason = EndReason.STARTUP_DEADLINE_EXCEEDED
+    return _deadline(reason, status.start_time, job.spec.startup_deadline_seconds)
 
 
-def _active_deadline(status: Status, job: Job) -> datetime | None:
-    seconds = job.spec.active_deadline_seconds
-    if seconds is None or status.start_time is None or is_queued(status):
+def _active_deadline(status: Status, job: Job) -> Deadline | None:
+    if is_queued(status):
         return None
-    return status.start_time + timedelta(seconds=seconds)
+    reason = EndReason.DEADLINE_EXCEEDED
+    return _deadline(reason, status.start_time, job.spec.active_deadline_seconds)
 
 
-def _quorum_loss_deadline(status: Status, job: Job) -> datetime | None:
-    """Return when the operator fails a job that has lost its quorum: a minute after the coordinator
-    should have, by its own clock.
-    """
-    seconds, since = job.spec.quorum.loss_grace_period_seconds, status.quorum.lost_since
-    return None if not seconds or since is None else since + timedelta(seconds=seconds) + _GRACE
+def _quorum_loss_deadline(status: Status, job: Job) -> Deadline | None:
+    reason = EndReason.QUORUM_LOST
+    # No worker can be ready without a coordinator, so then the workers are not to blame.
+    if reason_of(status, ConditionType.QUORUM_MET) == Reason.COORDINATOR_UNREACHABLE:
+        reason = EndReason.COORDINATOR_FAILED
+    return _deadline(reason, status.quorum.lost_since, job.spec.quorum.loss_grace_period_seconds)
+
+
+def _deadline(reason: EndReason, since: datetime | None, seconds: int | None) -> Deadline | None:
+    """Return the end of a time limit; None if its clock does not run, or the job has no limit."""
+    if since is None or not seconds:
+        return None
+    return Deadline(reason=str(reason), time=since + timedelta(seconds=seconds))
 
 
 def _coordinator_runs(status: Status, pods: JobPods, now: datetime) -> bool:
-    """Return whether the current attempt of the coordinator runs, so that it can be asked to end
-    the job.
-    """
+    """Return whether the current coordinator runs, so that it can be asked to end the job."""
     pod = pods.get(None, status.coordinator.attempt)
     return pod is not None and pod.running_since is not None and not has_ended(pod, now)

@@ -12,28 +12,30 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Literal
 
-from fedcore._util.text import count as pluralize
-from fedcore._util.text import first_names
-from fedcore.spec import Status
+from fedcore._util.text import count, first_names
+from fedcore.spec.status import ProgressStatus, Status
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import (
     ConditionType,
     Reason,
     condition,
+    end_condition,
     end_reason,
     has_trained,
     is_finished,
-    is_queued,
     is_true,
+    reason_of,
 )
 from fedcore_operator.api.job import Job
+from fedcore_operator.controller.continuation import keeps_client_state
+from fedcore_operator.controller.restarts import describe_exit
 from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
     from datetime import datetime
 
-    from fedcore.spec.status import WorkerIndex
+    from fedcore.spec.status import EndedAttempt
     from fedcore_operator.api.job import RejectedJob, StoredJob
     from fedcore_operator.controller.observation import CreateFailure
 
@@ -57,11 +59,10 @@ def job_events(job: Job, before: Status, after: Status) -> tuple[KubeEvent, ...]
     """Return the events for a change of the status."""
     return (
         *_acceptance(before, after),
-        *_suspension(before, after),
+        *_switch(before, after, ConditionType.SUSPENDED),
         *_start(before, after),
-        *_queue(before, after),
-        *_coordinator_restart(job, before, after),
-        *_worker_restarts(job, before, after),
+        *_switch(before, after, ConditionType.QUEUED),
+        *_restarts(job, before, after),
         *_quorum(before, after),
         *_round(before, after),
         *_end(before, after),
@@ -76,54 +77,41 @@ def rejected_job_events(before: Status, after: Status) -> tuple[KubeEvent, ...]:
 
 
 def recent_events(job: Job | RejectedJob, now: datetime) -> Iterator[KubeEvent]:
-    """Yield the events for a job's refusal, start, latest restarts and end again, in case they have
-    not been posted.
+    """Yield the events for a job's refusal, start, latest restarts and end again.
+
+    The operator that wrote the status may have stopped before it posted them.
     """
     status = job.status
+    empty = Status()
 
     def is_recent(time: datetime | None) -> bool:
         return time is not None and now - time < _RECENT
 
     if is_finished(status):
-        yield from _end_of(status) if is_recent(status.completion_time) else ()
+        if is_recent(status.completion_time):
+            yield from _end(empty, status)
         return
-    yield from _acceptance(Status(), status)
-    yield from _start(Status(), status) if is_recent(status.start_time) else ()
-    if isinstance(job, Job):
-        last = status.coordinator.last_exit
-        if (
-            last is not None
-            and is_recent(last.time)
-            and status.coordinator.restarts + status.coordinator.disruptions
-        ):
-            yield _coordinator_restarted(job, status, f"an attempt ended ({last.reason})")
-        quiet = tuple(
-            one
-            for one in status.worker_indexes
-            if one.last_exit is None or not is_recent(one.last_exit.time)
-        )
-        yield from _worker_restarts(job, Status(worker_indexes=quiet), status)
+    yield from _acceptance(empty, status)
+    if is_recent(status.start_time):
+        yield from _start(empty, status)
+    for ended in status.ended_attempts:
+        if isinstance(job, Job) and is_recent(ended.exit.time):
+            yield _restart_event(job, ended)
 
 
 def _key(status: Status, *parts: object) -> str:
     """Return a `KubeEvent.key` that differs after a job has been continued."""
-    return "/".join(
-        map(str, ["" if status.continuation is None else status.continuation.count, *parts])
-    )
+    continuations = "" if status.continuation is None else status.continuation.count
+    return "/".join(map(str, [continuations, *parts]))
 
 
 def continued_event(job: Job) -> KubeEvent:
     """Return the event for a job that continues, given as it was at its end."""
-    workers = job.spec.workers
     message = (
         f"the job had ended ({end_reason(job.status)}), and continues from its latest checkpoint "
         f"up to round {job.spec.rounds}"
     )
-    if (
-        workers.own_slots
-        and workers.state_claim_template is None
-        and workers.state_claim_name is None
-    ):
+    if not keeps_client_state(job):
         message += (
             "; its workers have no state volumes, so they start without the client state of "
             "earlier rounds"
@@ -133,10 +121,12 @@ def continued_event(job: Job) -> KubeEvent:
 
 def delivery_events(before: Status, after: Status) -> Iterator[KubeEvent]:
     """Yield the event for an attempt to deliver the final model that has ended."""
-    old, new = before.delivery, after.delivery
+    old = before.delivery
+    new = after.delivery
     if old is None or new is None:
         return
-    if delivered := [name for name in old.sites if name not in new.sites]:
+    delivered = [name for name in old.sites if name not in new.sites]
+    if delivered:
         yield KubeEvent(
             "Normal",
             "ModelDelivered",
@@ -150,201 +140,103 @@ def delivery_events(before: Status, after: Status) -> Iterator[KubeEvent]:
 
 def create_failure_event(job: StoredJob, failure: CreateFailure) -> KubeEvent:
     """Return the event for an object that the API server refused."""
-    pod = (
-        ""
-        if failure.attempt is None
-        else f"{names.pod_name(job, failure.index, failure.attempt)}: "
-    )
-    return KubeEvent("Warning", "PodCreateFailed", f"{pod}{failure.message}")
+    message = failure.message
+    if failure.attempt is not None:
+        message = f"{names.pod_name(job, failure.index, failure.attempt)}: {message}"
+    return KubeEvent("Warning", "PodCreateFailed", message)
 
 
 def _acceptance(before: Status, after: Status) -> Iterator[KubeEvent]:
-    old, new = condition(before, ConditionType.ACCEPTED), condition(after, ConditionType.ACCEPTED)
+    old = condition(before, ConditionType.ACCEPTED)
+    new = condition(after, ConditionType.ACCEPTED)
     if new is None or new.status == "True":
         return
-    if old is None or (old.status, old.reason, old.message) != (
-        new.status,
-        new.reason,
-        new.message,
-    ):
-        yield KubeEvent(
-            "Warning",
-            "NotAccepted",
-            f"{new.reason}: {new.message}",
-            _key(after, new.last_transition_time, new.reason, new.message),
-        )
+    if old is not None and old.reason == new.reason and old.message == new.message:
+        return
+    key = _key(after, new.last_transition_time, new.reason, new.message)
+    yield KubeEvent("Warning", "NotAccepted", f"{new.reason}: {new.message}", key)
 
 
-def _suspension(before: Status, after: Status) -> Iterator[KubeEvent]:
-    was_suspended, suspended = (
-        is_true(before, ConditionType.SUSPENDED),
-        condition(after, ConditionType.SUSPENDED),
-    )
-    if suspended is not None and suspended.status == "True" and not was_suspended:
-        yield KubeEvent("Normal", "Suspended", suspended.message)
-    elif suspended is not None and suspended.status == "False" and was_suspended:
-        yield KubeEvent("Normal", "Resumed", suspended.message)
+def _switch(before: Status, after: Status, kind: ConditionType) -> Iterator[KubeEvent]:
+    """Yield an event with the reason of a condition that has become True, or is no longer."""
+    new = condition(after, kind)
+    if new is not None and is_true(before, kind) != is_true(after, kind):
+        yield KubeEvent("Normal", new.reason, new.message)
 
 
 def _start(before: Status, after: Status) -> Iterator[KubeEvent]:
-    if (
-        after.coordinator.started
-        and not before.coordinator.started
-        and after.coordinator.attempt == 1
-    ):
-        yield KubeEvent(
-            "Normal",
-            "Started",
-            f"the coordinator's address is {after.coordinator.address}",
-            _key(after),
-        )
+    coordinator = after.coordinator
+    if coordinator.attempt == 1 and coordinator.started and not before.coordinator.started:
+        message = f"the coordinator's address is {coordinator.address}"
+        yield KubeEvent("Normal", "Started", message, _key(after))
 
 
-def _queue(before: Status, after: Status) -> Iterator[KubeEvent]:
-    queued = condition(after, ConditionType.QUEUED)
-    if queued is None or is_queued(before) == is_queued(after):
-        return
-    yield (
-        KubeEvent("Normal", "Queued", queued.message)
-        if is_queued(after)
-        else KubeEvent("Normal", "Admitted", queued.message)
-    )
+def _restarts(job: Job, before: Status, after: Status) -> Iterator[KubeEvent]:
+    for ended in after.ended_attempts:
+        if ended not in before.ended_attempts:
+            yield _restart_event(job, ended)
 
 
-def _coordinator_restart(job: Job, before: Status, after: Status) -> Iterator[KubeEvent]:
-    old, new = before.coordinator, after.coordinator
-    has_ended = new.restarts + new.disruptions > old.restarts + old.disruptions
-    if not has_ended or new.last_exit is None:
-        return
-    is_restart = new.restarts > old.restarts
-    count = (
-        f"restart {new.restarts} of {job.spec.coordinator.max_restarts}"
-        if is_restart
-        else "a disruption, which does not count as a restart"
-    )
-    message = (
-        f"attempt {old.attempt} ended in round "
-        f"{0 if before.progress is None else before.progress.round} or later "
-        f"({new.last_exit.reason}), {count}"
-    )
-    yield _coordinator_restarted(job, after, message)
-
-
-def _coordinator_restarted(job: Job, status: Status, message: str) -> KubeEvent:
-    key = _key(status, status.coordinator.restarts + status.coordinator.disruptions)
-    if keeps_checkpoints(job):
-        return KubeEvent(
-            "Warning",
-            "CoordinatorRestarted",
-            f"{message}; the job continues from its latest checkpoint",
-            key,
-        )
-    return KubeEvent(
-        "Warning",
-        "RestartedFromRoundOne",
-        f"{message}; the job has no checkpoint volume and starts again at round 1",
-        key,
-    )
-
-
-def _worker_restarts(job: Job, before: Status, after: Status) -> Iterator[KubeEvent]:
-    known = {entry.index: entry for entry in before.worker_indexes}
-    max_restarts = job.spec.workers.max_restarts_per_worker
-
-    def increase(
-        kind: Literal["Normal", "Warning"],
-        reason: str,
-        count: Callable[[WorkerIndex], int],
-        remark: str,
-    ) -> Iterator[KubeEvent]:
-        counted = [entry for entry in after.worker_indexes if count(entry)]
-        if entries := [
-            entry
-            for entry in counted
-            if entry.index not in known or count(entry) > count(known[entry.index])
-        ]:
-            yield KubeEvent(
-                kind,
-                reason,
-                f"{_list_workers(entries)}; {remark}",
-                _key(after, [(one.index, count(one)) for one in counted]),
-            )
-
-    yield from increase(
-        "Warning",
-        "WorkerRestarted",
-        lambda entry: entry.restarts,
-        f"each worker has {pluralize(max_restarts, 'restart')}",
-    )
-    yield from increase(
-        "Normal",
-        "WorkerDisrupted",
-        lambda entry: entry.disruptions,
-        "disruptions do not count as restarts",
-    )
-    yield from increase(
-        "Warning",
-        "WorkerGaveUp",
-        lambda entry: entry.gave_up,
-        f"no restarts left out of {max_restarts}",
-    )
-
-
-def _list_workers(entries: list[WorkerIndex]) -> str:
-    return first_names(
-        [
-            f"worker-{entry.index} ({'?' if entry.last_exit is None else entry.last_exit.reason})"
-            for entry in entries
-        ],
-        5,
-    )
+def _restart_event(job: Job, ended: EndedAttempt) -> KubeEvent:
+    """Return the event for an attempt that has ended."""
+    pod = names.pod_name(job, ended.index, ended.attempt)
+    consequence = {
+        "Restarted": f"restart {ended.count} of {ended.limit}",
+        "Disrupted": "a disruption, which does not count as a restart",
+        "GaveUp": f"it is not restarted again; {ended.count} of {ended.limit} restarts used",
+    }[ended.outcome]
+    message = f"{describe_exit(pod, ended.exit)}; {consequence}"
+    if ended.index is not None:
+        reason = f"Worker{ended.outcome}"
+    elif keeps_checkpoints(job):
+        reason = "CoordinatorRestarted"
+        message += "; the job continues from its latest checkpoint"
+    else:
+        reason = "RestartedFromRoundOne"
+        message += "; the job has no checkpoint volume and starts again at round 1"
+    # Losing a worker now and then is normal, for example on spot nodes.
+    if reason == "WorkerDisrupted":
+        return KubeEvent("Normal", reason, message, key=pod)
+    return KubeEvent("Warning", reason, message, key=pod)
 
 
 def _quorum(before: Status, after: Status) -> Iterator[KubeEvent]:
-    old, new = (
-        condition(before, ConditionType.QUORUM_MET),
-        condition(after, ConditionType.QUORUM_MET),
-    )
-    if is_finished(after) or old is None or new is None or not has_trained(before):
+    old_reason = reason_of(before, ConditionType.QUORUM_MET)
+    new = condition(after, ConditionType.QUORUM_MET)
+    if new is None or new.reason == old_reason or is_finished(after) or not has_trained(before):
         return
-    if new.reason == Reason.BELOW_QUORUM and old.reason != Reason.BELOW_QUORUM:
-        yield KubeEvent("Warning", "BelowQuorum", new.message)
-    elif new.reason == Reason.ENOUGH and old.reason == Reason.BELOW_QUORUM:
+    if new.reason in {Reason.BELOW_QUORUM, Reason.COORDINATOR_UNREACHABLE}:
+        yield KubeEvent("Warning", new.reason, new.message)
+    elif new.reason == Reason.ENOUGH:
         yield KubeEvent("Normal", "QuorumRegained", new.message)
 
 
 def _round(before: Status, after: Status) -> Iterator[KubeEvent]:
     """Yield an event for the latest closed round, at most one a minute."""
-    old, new = before.progress, after.progress
+    old = before.progress or ProgressStatus()
+    new = after.progress
     if new is None or new.observed_time is None or not new.recent_rounds:
         return
     closed = new.recent_rounds[-1]
-    last_closed = 0 if old is None or not old.recent_rounds else old.recent_rounds[-1].round
-    old_time = None if old is None else old.observed_time
-    is_same_minute = old_time is not None and old_time.replace(
-        second=0
-    ) == new.observed_time.replace(second=0)
-    if closed.round > last_closed and not is_same_minute:
-        metric = f", {new.metric_display}" if new.metric_display else ""
-        updates = f"{pluralize(closed.accepted, 'update')}, {closed.required} required"
-        yield KubeEvent(
-            "Normal",
-            "RoundCompleted",
-            f"round {closed.round}/{new.total_rounds} took {closed.seconds} s: {updates}{metric}",
-        )
+    if old.recent_rounds and old.recent_rounds[-1].round >= closed.round:
+        return
+    this_minute = new.observed_time.replace(second=0)
+    if old.observed_time is not None and old.observed_time.replace(second=0) == this_minute:
+        return
+    message = (
+        f"round {closed.round}/{new.total_rounds} took {closed.seconds} s: "
+        f"{count(closed.accepted, 'update')}, {closed.required} required"
+    )
+    if new.metric_display:
+        message += f", {new.metric_display}"
+    yield KubeEvent("Normal", "RoundCompleted", message)
 
 
 def _end(before: Status, after: Status) -> Iterator[KubeEvent]:
-    if not is_finished(before):
-        yield from _end_of(after)
-
-
-def _end_of(status: Status) -> Iterator[KubeEvent]:
-    complete, failed = (
-        condition(status, ConditionType.COMPLETE),
-        condition(status, ConditionType.FAILED),
-    )
-    if complete is not None:
-        yield KubeEvent("Normal", complete.reason, complete.message, _key(status))
-    elif failed is not None:
-        yield KubeEvent("Warning", failed.reason, failed.message, _key(status))
+    end = end_condition(after)
+    if end is None or is_finished(before):
+        return
+    if end.type == ConditionType.COMPLETE:
+        yield KubeEvent("Normal", end.reason, end.message, _key(after))
+    else:
+        yield KubeEvent("Warning", end.reason, end.message, _key(after))

@@ -49,6 +49,7 @@ _VERDICT_WAIT = timedelta(seconds=15)
 two, unless a sidecar keeps running."""
 _STOPPED_BY_SIGNAL = {0, 137, 143}
 """Exit codes after SIGTERM or SIGKILL. A worker handles the former, and leaves with 0."""
+_OUT_OF_MEMORY = "OOMKilled"
 _STOPPED = "stopped"
 _NAME_IN_USE = "name_in_use"
 _RUN_DIRECTORY_LOCKED = "RunDirectoryLocked"
@@ -77,14 +78,20 @@ def has_ended(pod: JobPod, now: datetime, *, exclusive_volume: bool = False) -> 
     """
     if _awaits_verdict(pod, now):
         return False
-    is_lost = pod.deletion_deadline is not None and now >= pod.deletion_deadline + LOST_AFTER
-    return pod.exit is not None or pod.terminated or (is_lost and not exclusive_volume)
+    if pod.exit is not None or pod.terminated:
+        return True
+    return is_lost(pod, now) and not exclusive_volume
+
+
+def is_lost(pod: JobPod, now: datetime) -> bool:
+    """Return whether a pod should be gone, but may still run on a node that does not respond."""
+    if pod.deletion_deadline is None or pod.exit is not None or pod.terminated:
+        return False
+    return now >= pod.deletion_deadline + LOST_AFTER
 
 
 def _awaits_verdict(pod: JobPod, now: datetime) -> bool:
-    """Return whether something has stopped the container, and the kubelet may yet report that it
-    was an eviction.
-    """
+    """Return whether the container was stopped, and the kubelet may yet call it an eviction."""
     container = pod.exit
     if container is None or pod.has_final_phase or _is_disrupted(pod):
         return False
@@ -99,55 +106,58 @@ def _awaits_verdict(pod: JobPod, now: datetime) -> bool:
 def attempt_end(pod: JobPod, now: datetime) -> AttemptEnd:
     """Return how an attempt ended, given that it has."""
     max_chars = COORDINATOR_EXIT_CHARS if pod.index is None else WORKER_EXIT_CHARS
-    if limit := _exceeded_limit(pod):
+    container = pod.exit
+    limit = _exceeded_limit(pod)
+    if limit:
         # Omit the exit code: it only says how the process took the kubelet's signal.
-        time, started_at = (
-            (pod.terminated_at or now, None)
-            if pod.exit is None
-            else (pod.exit.at, pod.exit.started_at)
-        )
-        return AttemptEnd(
-            Cause.FAILED,
-            LastExit(reason=limit, message=pod.message[:max_chars], time=time),
-            started_at,
-        )
-    if pod.exit is None and pod.init_exit is not None and not _is_disrupted(pod):
-        name, container = pod.init_exit
-        # Omit the exit code field: it is not one of our codes, and must not end the job
-        # immediately.
-        how = f"init container {name} ended with exit code {container.code}"
-        message = (
-            f"{how}: {container.message[len(how) + 2 - max_chars :]}" if container.message else how
-        )
-        last_exit = LastExit(
-            reason=f"Init:{container.kubernetes_reason}"[:128],
-            message=message[:max_chars],
-            time=container.at,
-        )
-        return AttemptEnd(Cause.FAILED, last_exit)
-    if pod.exit is None:
-        # Evicted before it ran, rejected by the kubelet, or on a lost node.
-        time = pod.terminated_at if pod.terminated and pod.terminated_at is not None else now
-        reason = (
-            pod.reason
-            or pod.disruption
-            or ("NodeLost" if pod.deletion_deadline is not None else "Failed")
-        )
-        message = pod.message or "the pod ended before its container ran"
-        return AttemptEnd(
-            Cause.DISRUPTED,
-            LastExit(reason=reason[:128], message=message[:max_chars], time=time),
-            pod.running_since,
-        )
-    cause = _cause(pod, pod.exit)
-    message = pod.exit.message or pod.message
+        message = pod.message[:max_chars]
+        if container is None:
+            last_exit = LastExit(reason=limit, message=message, time=pod.terminated_at or now)
+            return AttemptEnd(Cause.FAILED, last_exit)
+        last_exit = LastExit(reason=limit, message=message, time=container.at)
+        return AttemptEnd(Cause.FAILED, last_exit, container.started_at)
+    if container is None:
+        if pod.init_exit is not None and not _is_disrupted(pod):
+            return _failed_init(*pod.init_exit, max_chars)
+        return _end_without_exit(pod, now, max_chars)
+
+    cause = _cause(pod, container)
+    reason = _reason(pod, container, cause)
+    message = container.message or pod.message
     last_exit = LastExit(
-        reason=_reason(pod, pod.exit, cause)[:128],
-        exit_code=pod.exit.code,
+        reason=reason[:128],
+        exit_code=container.code,
         message=message[:max_chars],
-        time=pod.exit.at,
+        time=container.at,
+        memory_limit=pod.memory_limit if reason == _OUT_OF_MEMORY else None,
     )
-    return AttemptEnd(cause, last_exit, pod.exit.started_at)
+    return AttemptEnd(cause, last_exit, container.started_at)
+
+
+def _failed_init(name: str, container: ContainerExit, max_chars: int) -> AttemptEnd:
+    """Return the end of an attempt whose init container has failed."""
+    message = f"init container {name} ended with exit code {container.code}"
+    if container.message:
+        # The end of a log says more than its start.
+        message += ": "
+        room = max_chars - len(message)
+        message += container.message[-room:]
+    # Omit the exit code: it is not one of ours, and must not end the job immediately.
+    reason = f"Init:{container.kubernetes_reason}"
+    last_exit = LastExit(reason=reason[:128], message=message[:max_chars], time=container.at)
+    return AttemptEnd(Cause.FAILED, last_exit)
+
+
+def _end_without_exit(pod: JobPod, now: datetime, max_chars: int) -> AttemptEnd:
+    """Return the end of a pod that was evicted before it ran, rejected by its node, or lost."""
+    time = now
+    if pod.terminated and pod.terminated_at is not None:
+        time = pod.terminated_at
+    default_reason = "Failed" if pod.deletion_deadline is None else "NodeLost"
+    reason = pod.reason or pod.disruption or default_reason
+    message = pod.message or "the pod ended before its container ran"
+    last_exit = LastExit(reason=reason[:128], message=message[:max_chars], time=time)
+    return AttemptEnd(Cause.DISRUPTED, last_exit, pod.running_since)
 
 
 def deleted_attempt_end(now: datetime) -> AttemptEnd:
@@ -158,19 +168,14 @@ def deleted_attempt_end(now: datetime) -> AttemptEnd:
 
 
 def _exceeded_limit(pod: JobPod) -> str:
-    """Return the reason in `OWN_LIMITS` for which the kubelet has stopped a pod; empty if there is
-    none, or the worker had finished.
-    """
+    """Return the reason in `OWN_LIMITS` for which the kubelet has stopped a pod, if any."""
+    # A worker that had finished has not failed, whatever became of its pod.
     if pod.exit is not None and pod.exit.reason == _STOPPED:
         return ""
-    return next(
-        (
-            reason
-            for reason, pattern in OWN_LIMITS.items()
-            if pattern.match(f"{pod.reason}: {pod.message}")
-        ),
-        "",
-    )
+    for reason, pattern in OWN_LIMITS.items():
+        if pattern.match(f"{pod.reason}: {pod.message}"):
+            return reason
+    return ""
 
 
 def _is_disrupted(pod: JobPod) -> bool:
@@ -190,21 +195,21 @@ def _cause(pod: JobPod, container: ContainerExit) -> Cause:
     if is_worker and container.code in _NOT_THE_WORKERS_FAULT:
         return Cause.DISRUPTED
     # These have a non-retryable exit code, but go away when the previous attempt is gone.
-    is_temporary = container.reason == (_NAME_IN_USE if is_worker else _RUN_DIRECTORY_LOCKED)
-    if container.code == NON_RETRYABLE_EXIT_CODE and not is_temporary:
+    temporary_reason = _NAME_IN_USE if is_worker else _RUN_DIRECTORY_LOCKED
+    if container.code == NON_RETRYABLE_EXIT_CODE and container.reason != temporary_reason:
         return Cause.FATAL
     return Cause.FAILED
 
 
 def _reason(pod: JobPod, container: ContainerExit, cause: Cause) -> str:
-    if container.kubernetes_reason == "OOMKilled":
-        return "OOMKilled"
-    reasons = [container.reason, container.kubernetes_reason, "Error"]
+    """Return the most telling of the reasons that the pod and its container give for an exit."""
+    if container.kubernetes_reason == _OUT_OF_MEMORY:
+        return _OUT_OF_MEMORY
+    # The container of a disrupted pod knows only that it was stopped, and not why.
     if cause is Cause.DISRUPTED:
-        reasons = [
-            pod.reason,
-            pod.disruption or "",
-            "Deleted" if pod.deletion_deadline is not None else "",
-            *reasons,
-        ]
-    return next(filter(None, reasons))
+        disruption = pod.reason or pod.disruption
+        if disruption:
+            return disruption
+        if pod.deletion_deadline is not None:
+            return "Deleted"
+    return container.reason or container.kubernetes_reason or "Error"

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 _MESSAGE_CHARS = 512
 _MAX_COUNT = 100_000
+_UNKNOWN_TIME = parse_time("1970-01-01T00:00:00Z")
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +157,7 @@ class JobPod:
     disruption: str | None = None
     """Reason of the DisruptionTarget condition, if that is True."""
     pending: PendingReason | None = None
+    memory_limit: str | None = None
     ip: str = ""
     job_input: str = ""
     certificates: str = ""
@@ -206,72 +208,86 @@ class CoordinatorResult:
 
 
 def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
-    """Parse a pod; None if it does not belong to the job, such as one left over from an earlier job
-    of the same name.
+    """Parse a pod; None if it does not belong to the job.
+
+    It may be left over from an earlier job of the same name.
     """
-    metadata, status = raw["metadata"], raw.get("status") or {}
+    metadata = raw["metadata"]
     owners = metadata.get("ownerReferences") or []
-    labels = metadata.get("labels") or {}
     if not any(owner.get("controller") and owner.get("uid") == job_uid for owner in owners):
         return None
-    role = labels.get(names.ROLE_LABEL)
-    attempt, index = (
-        _parse_number(labels.get(names.ATTEMPT_LABEL)),
-        _parse_number(labels.get(names.INDEX_LABEL)),
-    )
-    if role not in set(Role) or attempt is None or (index is None) != (role == Role.COORDINATOR):
+
+    # The labels say which process and attempt it is. Only a worker has an index.
+    labels = metadata.get("labels") or {}
+    attempt = _parse_number(labels.get(names.ATTEMPT_LABEL))
+    index = _parse_number(labels.get(names.INDEX_LABEL))
+    role = Role.COORDINATOR if index is None else Role.WORKER
+    if attempt is None or labels.get(names.ROLE_LABEL) != role:
         return None
+
+    status = raw.get("status") or {}
     containers = status.get("containerStatuses") or []
-    container: Mapping[str, Any] = next(
-        (item for item in containers if item.get("name") == role), {}
-    )
-    init_containers = status.get("initContainerStatuses") or []
-    annotations = metadata.get("annotations") or {}
-    conditions = {condition["type"]: condition for condition in status.get("conditions") or []}
+    container = _find(containers, "name", role)
     state = container.get("state") or {}
+    init_containers = status.get("initContainerStatuses") or []
+    conditions = status.get("conditions") or []
+    scheduled = _find(conditions, "type", "PodScheduled")
+    transitions = [_parse_time(condition.get("lastTransitionTime")) for condition in conditions]
+    annotations = metadata.get("annotations") or {}
     # The kubelet updates the pod's phase a moment after the states of its containers, which never
     # start again.
-    all_terminated = bool(containers) and all(
-        "terminated" in (item.get("state") or {}) for item in containers
-    )
+    all_terminated = bool(containers) and all(_state(item, "terminated") for item in containers)
     has_final_phase = status.get("phase") in {"Succeeded", "Failed"}
-    disruption = conditions.get("DisruptionTarget", {})
-    transitions = (
-        _parse_time(condition.get("lastTransitionTime")) for condition in conditions.values()
-    )
     return JobPod(
         name=metadata["name"],
         uid=metadata["uid"],
         index=index,
         attempt=attempt,
         created_at=parse_time(metadata["creationTimestamp"]),
-        scheduled=bool(containers) or conditions.get("PodScheduled", {}).get("status") == "True",
+        scheduled=bool(containers) or scheduled.get("status") == "True",
         terminated=all_terminated or has_final_phase,
         has_final_phase=has_final_phase,
-        terminated_at=max((time for time in transitions if time), default=None),
-        running_since=_parse_time((state.get("running") or {}).get("startedAt")),
-        exit=_parse_exit(state.get("terminated"), Role(role)),
+        terminated_at=max(filter(None, transitions), default=None),
+        running_since=_parse_time(_state(container, "running").get("startedAt")),
+        exit=_parse_exit(state.get("terminated"), role),
         init_exit=_parse_init_exit(init_containers),
         ready=bool(container.get("ready")),
         deletion_deadline=_parse_time(metadata.get("deletionTimestamp")),
         reason=_text(status, "reason"),
         message=_text(status, "message"),
-        disruption=str(disruption.get("reason") or "DisruptionTarget")
-        if disruption.get("status") == "True"
-        else None,
-        pending=_parse_pending(
-            state.get("waiting"), init_containers, conditions.get("PodScheduled", {})
-        ),
+        disruption=_parse_disruption(_find(conditions, "type", "DisruptionTarget")),
+        pending=_parse_pending(state.get("waiting"), init_containers, scheduled),
+        memory_limit=_parse_memory_limit(raw.get("spec") or {}, role),
         ip=str(status.get("podIP") or ""),
         job_input=str(annotations.get(names.JOB_INPUT_ANNOTATION, "")),
         certificates=str(annotations.get(names.CERTIFICATES_ANNOTATION, "")),
     )
 
 
+def _find(items: Iterable[Mapping[str, Any]], key: str, value: str) -> Mapping[str, Any]:
+    """Return the item of a list whose key has this value; empty if there is none."""
+    return next((item for item in items if item.get(key) == value), {})
+
+
+def _state(container: Mapping[str, Any], name: str) -> Mapping[str, Any]:
+    """Return the details of a container's state, such as ``waiting``; empty in any other state."""
+    return (container.get("state") or {}).get(name) or {}
+
+
+def _parse_disruption(condition: Mapping[str, Any]) -> str | None:
+    if condition.get("status") != "True":
+        return None
+    return str(condition.get("reason") or "DisruptionTarget")
+
+
+def _parse_memory_limit(spec: Mapping[str, Any], role: Role) -> str | None:
+    container = _find(spec.get("containers", []), "name", role)
+    limit = container.get("resources", {}).get("limits", {}).get("memory")
+    return None if limit is None else str(limit)
+
+
 def parse_warning(events: Iterable[Mapping[str, Any]]) -> PendingReason | None:
-    """Return the last of the warnings about a pod, given as events.k8s.io/v1; None if there are
-    none.
-    """
+    """Return the last of the warnings about a pod, which are events.k8s.io/v1, if there are any."""
 
     def last_seen(event: Mapping[str, Any]) -> str:
         times = (
@@ -298,13 +314,11 @@ def _parse_pending(
         return None
     # Our container waits for the init containers, one after the other. Those that have to wait for
     # others have the reason PodInitializing.
-    first = (
-        container["state"]["waiting"]
-        for container in init_containers
-        if (container.get("state") or {}).get("waiting")
-    )
-    waiting = next((state for state in first if state.get("reason") != "PodInitializing"), waiting)
-    return PendingReason(str(waiting.get("reason") or ""), _text(waiting, "message"))
+    for container in init_containers:
+        state = _state(container, "waiting")
+        if state and state.get("reason") != "PodInitializing":
+            return PendingReason(_text(state, "reason"), _text(state, "message"))
+    return PendingReason(_text(waiting, "reason"), _text(waiting, "message"))
 
 
 def _parse_init_exit(containers: Sequence[Mapping[str, Any]]) -> tuple[str, ContainerExit] | None:
@@ -313,13 +327,13 @@ def _parse_init_exit(containers: Sequence[Mapping[str, Any]]) -> tuple[str, Cont
     It is the last one, since later ones never start and earlier sidecars are stopped.
     """
     for container in reversed(containers):
-        state = (container.get("state") or {}).get("terminated") or {}
+        state = _state(container, "terminated")
         if state.get("exitCode"):
             # The template decides whether the message is what the container wrote to its
             # termination file, or the end of its log.
             return str(container["name"]), ContainerExit(
                 code=int(state["exitCode"]),
-                at=_parse_time(state.get("finishedAt")) or parse_time("1970-01-01T00:00:00Z"),
+                at=_parse_time(state.get("finishedAt")) or _UNKNOWN_TIME,
                 kubernetes_reason=str(state.get("reason") or "Error"),
                 message=one_line(str(state.get("message") or ""))[-_MESSAGE_CHARS:],
             )
@@ -331,27 +345,27 @@ def _parse_exit(terminated: Mapping[str, Any] | None, role: Role) -> ContainerEx
         return None
     text = str(terminated.get("message") or "")
     report = _parse_termination_message(text)
-    # The end of a log is more informative than its start. A worker's log may contain data, and a
+    message = _text(report, "message")
+    # Without a report, the text is the end of the log. A worker's log may contain data, and a
     # template can still request it.
-    log = (
-        re.sub(r"token=\S+", "token=...", one_line(text))[-_MESSAGE_CHARS:]
-        if role is Role.COORDINATOR
-        else ""
-    )
+    if not report and role is Role.COORDINATOR:
+        log = re.sub(r"token=\S+", "token=...", one_line(text))
+        message = log[-_MESSAGE_CHARS:]
     return ContainerExit(
         code=int(terminated.get("exitCode", 0)),
-        at=_parse_time(terminated.get("finishedAt")) or parse_time("1970-01-01T00:00:00Z"),
+        at=_parse_time(terminated.get("finishedAt")) or _UNKNOWN_TIME,
         started_at=_parse_time(terminated.get("startedAt")),
         kubernetes_reason=str(terminated.get("reason") or ""),
         reason=_text(report, "reason")[:64],
-        message=_text(report, "message") if report else log,
+        message=message,
         result=_parse_result(report),
     )
 
 
 def _parse_termination_message(text: str) -> dict[str, Any]:
-    """Parse what a process wrote to its termination file; empty if it wrote nothing and Kubernetes
-    put the end of the log there.
+    """Parse what a process wrote to its termination file.
+
+    The result is empty if it wrote nothing, and Kubernetes put the end of the log there.
     """
     try:
         report = json.loads(text)
@@ -362,20 +376,12 @@ def _parse_termination_message(text: str) -> dict[str, Any]:
 
 
 def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
-    reason = report.get("reason")
-    if (
-        report.get("final") is not True
-        or not isinstance(reason, str)
-        or reason not in set(EndReason)
-    ):
+    reason = _text(report, "reason")
+    if report.get("final") is not True or reason not in set(EndReason):
         return None
-    metrics = report.get("metrics")
-    best_round, best_value = report.get("best_round"), report.get("best_value")
-    sites = (
-        report["undelivered"][:UNDELIVERED_SITES]
-        if isinstance(report.get("undelivered"), list)
-        else []
-    )
+    metrics = _typed(report, "metrics", dict) or {}
+    sites = _typed(report, "undelivered", list) or []
+    sites = sites[:UNDELIVERED_SITES]
     return CoordinatorResult(
         reason=EndReason(reason),
         message=_text(report, "message"),
@@ -384,26 +390,28 @@ def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
             (name, float(value))
             for name, value in metrics.items()
             if isinstance(value, int | float)
-        )
-        if isinstance(metrics, dict)
-        else (),
+        ),
         artifact=_text(report, "artifact"),
         sha256=_text(report, "sha256")[:64],
         main_metric=_text(report, "main_metric") or None,
-        best_round=best_round if isinstance(best_round, int) else None,
-        best_value=best_value if isinstance(best_value, float) else None,
+        best_round=_typed(report, "best_round", int),
+        best_value=_typed(report, "best_value", float),
         undelivered=tuple(one_line(name)[:128] for name in sites if isinstance(name, str)),
         workers_with_state=_count(report, "workers_with_state"),
         workers_lost_state=_count(report, "workers_lost_state"),
     )
 
 
-def _count(raw: Mapping[str, Any], name: str) -> int:
-    """Return a number of rounds or workers that a pod may have written; 0 if it is missing or
-    impossible.
-    """
+def _typed(raw: Mapping[str, Any], name: str, kind: type) -> Any:
+    """Return a field that a pod may have written; None if it is missing or has another type."""
     value = raw.get(name)
-    return value if isinstance(value, int) and 0 <= value <= _MAX_COUNT else 0
+    return value if isinstance(value, kind) else None
+
+
+def _count(raw: Mapping[str, Any], name: str) -> int:
+    """Return a number that a pod may have written; 0 if it is missing or impossible."""
+    value = _typed(raw, name, int) or 0
+    return value if 0 <= value <= _MAX_COUNT else 0
 
 
 def _text(raw: Mapping[str, Any], name: str) -> str:

@@ -1,14 +1,15 @@
 """Why pods are pending: no node has room, the image cannot be pulled, the API server refuses the
 pod, or a restart waits for its backoff.
 
-The ``CoordinatorReady`` condition reports this for the coordinator, and the message of
-``QuorumMet`` for the workers.
+The problems in the status report this, and for the coordinator also the ``CoordinatorReady``
+condition.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from fedcore.spec.status import MESSAGE_CHARS, JobProblem
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import (
@@ -19,18 +20,19 @@ from fedcore_operator.api.conditions import (
     set_condition,
 )
 from fedcore_operator.api.profiles import profile_name
-from fedcore_operator.controller.exit_causes import has_ended
+from fedcore_operator.controller.exit_causes import has_ended, is_lost
 from fedcore_operator.controller.progress import bucket_problem, run_has_ended
-from fedcore_operator.controller.restarts import describe_exit, worker_attempts
+from fedcore_operator.controller.restarts import current_workers
 from fedcore_operator.controller.suspend import is_active
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from datetime import datetime
 
     from fedcore.spec import Status
-    from fedcore_operator.api.conditions import State
+    from fedcore.spec.status import CoordinatorStatus, WorkerIndex
     from fedcore_operator.api.job import Job
-    from fedcore_operator.controller.observation import JobPod, Observation
+    from fedcore_operator.controller.observation import Observation
 
 IMAGE_PULL_ERRORS = {
     "ErrImagePull",
@@ -41,36 +43,91 @@ IMAGE_PULL_ERRORS = {
     "ImageInspectError",
 }
 """Reasons that the kubelet gives for an image that it cannot pull."""
-_NOT_SCHEDULED = {"Unschedulable", "SchedulingGated"}
 STARTING = {"", "ContainerCreating", "PodInitializing"}
-_MESSAGE_CHARS = 300
+
+
+def process_problem(index: int | None, reason: str, message: str = "", **fields: Any) -> JobProblem:
+    """Return a problem of one worker, or of the coordinator if ``index`` is None."""
+    # Reasons and messages may come from a pod or a webhook.
+    reason = str(reason)[:128]
+    message = message[:MESSAGE_CHARS]
+    if index is None:
+        return JobProblem(reason=reason, role="coordinator", message=message, **fields)
+    return JobProblem(reason=reason, role="worker", indexes=str(index), message=message, **fields)
+
+
+def coordinator_problem(
+    status: Status, job: Job, observed: Observation, now: datetime
+) -> JobProblem | None:
+    """Return what keeps the coordinator from running; None if it runs, or is about to."""
+    entry = status.coordinator
+    pod = observed.pods.get(None, entry.attempt)
+    # Two coordinators must never write to one volume, so a lost pod holds up its successor too.
+    for lost in observed.pods.attempts(None):
+        if is_lost(lost, now) and pod in (None, lost):
+            return process_problem(None, Reason.NODE_UNRESPONSIVE, f"{lost.name} may still run")
+    if pod is None and is_forbidden(status):
+        name = names.pod_name(job, None, entry.attempt)
+        return process_problem(None, Reason.JOB_FORBIDDEN, f"{name} is not created")
+    if pod is not None and pod.ready:
+        return None
+    cause = bucket_problem(status, observed, now)
+    if cause:
+        message = (
+            f"{cause[:300]}; the NetworkPolicy {job.name}-coordinator blocks the store unless a "
+            f"rule allows it: add one to the chart's profiles.{profile_name(job)}.coordinator"
+            ".egress, or create a NetworkPolicy of your own for this pod"
+        )
+        return process_problem(None, Reason.BUCKET_UNAVAILABLE, message)
+    return _why_pending(None, entry, observed, now)
+
+
+def pending_workers(
+    status: Status, job: Job, observed: Observation, now: datetime
+) -> Iterator[JobProblem]:
+    """Yield a problem for each worker that something keeps from running."""
+    for entry, _ in current_workers(status, job, observed):
+        problem = _why_pending(entry.index, entry, observed, now)
+        if problem is not None:
+            yield problem
+
+
+def _why_pending(
+    index: int | None, entry: CoordinatorStatus | WorkerIndex, observed: Observation, now: datetime
+) -> JobProblem | None:
+    """Return why the current pod of a process does not exist, or does not start."""
+    pod = observed.pods.get(index, entry.attempt)
+    if pod is None:
+        for failure in observed.create_failures:
+            if failure.holds_up(index, entry.attempt):
+                return process_problem(index, Reason.POD_CREATE_FAILED, failure.message)
+        if entry.not_before is not None and entry.not_before > now:
+            return process_problem(index, Reason.RESTARTING, time=entry.not_before)
+        return None
+    pending = pod.pending
+    if pending is None or pending.reason in STARTING or pod.terminated:
+        return None
+    # The kubelet alternates between several reasons for the same image.
+    if pending.reason in IMAGE_PULL_ERRORS:
+        return process_problem(index, Reason.IMAGE_PULL_FAILED, pending.message)
+    return process_problem(index, pending.reason, pending.message)
 
 
 def set_coordinator_ready(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status with the ``CoordinatorReady`` condition, and the coordinator's pod and
-    address.
-    """
-    entry = status.coordinator
-    pod = observed.pods.get(None, entry.attempt)
-    reason, message = _coordinator_state(status, job, observed, pod, now)
-    ready = reason is Reason.READY
-    pod_fields = (
-        {
-            "pod_name": names.pod_name(job, None, entry.attempt),
+    """Return the status with ``CoordinatorReady``, and with the coordinator's pod and address."""
+    reason, message = _coordinator_state(status, job, observed, now)
+    is_ready = reason == Reason.READY
+    update: dict[str, Any] = {"ready": is_ready}
+    if is_active(status, job) and not is_queued(status):
+        update |= {
+            "pod_name": names.pod_name(job, None, status.coordinator.attempt),
             "address": names.coordinator_address(job),
             "public_key": job.coordinator_key,
         }
-        if is_active(status, job) and not is_queued(status)
-        else {}
-    )
-    status = status.model_copy(
-        update={"coordinator": entry.model_copy(update={"ready": ready, **pod_fields})}
-    )
-    state: State = "True" if ready else "False"
     return set_condition(
-        status,
+        status.model_copy(update={"coordinator": status.coordinator.model_copy(update=update)}),
         ConditionType.COORDINATOR_READY,
-        state,
+        "True" if is_ready else "False",
         reason,
         message,
         generation=job.generation,
@@ -79,131 +136,30 @@ def set_coordinator_ready(status: Status, job: Job, observed: Observation, now: 
 
 
 def _coordinator_state(
-    status: Status, job: Job, observed: Observation, pod: JobPod | None, now: datetime
-) -> tuple[Reason, str]:
+    status: Status, job: Job, observed: Observation, now: datetime
+) -> tuple[str, str]:
+    """Return the reason and the message of ``CoordinatorReady``."""
     entry = status.coordinator
     name = names.pod_name(job, None, entry.attempt)
-    starting = Reason.STARTING if entry.last_exit is None else Reason.RESTARTING
     if not is_active(status, job):
-        return (
-            Reason.STARTING,
-            "the job is suspended" if job.spec.suspend else "the job has not started",
-        )
+        message = "the job is suspended" if job.spec.suspend else "the job has not started"
+        return Reason.STARTING, message
     if is_queued(status):
         return Reason.QUEUED, f"{name} is created when the job is admitted"
-    if pod is None:
-        if is_forbidden(status):
-            return (
-                Reason.JOB_FORBIDDEN,
-                f"{name} is not created while the operator's settings forbid the job",
-            )
-        failure = next(
-            (
-                failure
-                for failure in observed.create_failures
-                if failure.holds_up(None, entry.attempt)
-            ),
-            None,
+
+    problem = coordinator_problem(status, job, observed, now)
+    if problem is not None:
+        if problem.time is not None:
+            return problem.reason, f"{name} starts at {format_time(problem.time)}"
+        return problem.reason, f"{name}: {problem.message or problem.reason}"
+
+    pod = observed.pods.get(None, entry.attempt)
+    if pod is None or not pod.ready or has_ended(pod, now):
+        reason = Reason.STARTING if entry.last_exit is None else Reason.RESTARTING
+        return reason, f"{name} is starting"
+    if run_has_ended(status, observed, now):
+        return Reason.READY, (
+            f"{name} has finished the run and is waiting up to "
+            f"{job.spec.metrics.linger_seconds} s for its last scrape"
         )
-        if failure is not None:
-            return Reason.POD_CREATE_FAILED, f"{name}: {failure.message}"
-        if entry.not_before is not None and entry.not_before > now:
-            last = (
-                ""
-                if entry.last_exit is None
-                else f"; {describe_exit('the last one', entry.last_exit)}"
-            )
-            return starting, f"{name} starts at {format_time(entry.not_before)}{last}"
-        return starting, f"{name} is being created"
-    if pod.ready and not has_ended(pod, now):
-        if run_has_ended(status, observed, now):
-            return (
-                Reason.READY,
-                (
-                    f"{name} has finished the run and is waiting up to "
-                    f"{job.spec.metrics.linger_seconds} s for its last scrape"
-                ),
-            )
-        return Reason.READY, f"{name} is ready at {names.coordinator_address(job)}"
-    if problem := bucket_problem(status, observed, now):
-        return (
-            Reason.BUCKET_UNAVAILABLE,
-            f"{name}: {problem[:_MESSAGE_CHARS]}; {_bucket_remedy(job)}",
-        )
-    if pod.pending is None:
-        return starting, f"{name} is starting"
-    if pod.pending.reason in _NOT_SCHEDULED:
-        return Reason.UNSCHEDULABLE, f"{name}: {pod.pending.message or pod.pending.reason}"
-    if pod.pending.reason in IMAGE_PULL_ERRORS:
-        return Reason.IMAGE_PULL_FAILED, f"{name}: {pod.pending.message or pod.pending.reason}"
-    return starting, f"{name}: {pod.pending.reason}: {pod.pending.message}".removesuffix(": ")
-
-
-def _bucket_remedy(job: Job) -> str:
-    return (
-        f"the NetworkPolicy {job.name}-coordinator blocks the store unless a rule allows it: add "
-        f"one to the chart's profiles.{profile_name(job)}.coordinator.egress, or create a "
-        "NetworkPolicy of your own for this pod"
-    )
-
-
-def first_refusal(status: Status, job: Job, observed: Observation) -> str | None:
-    """Return the API server's answer about the first worker whose pod it refuses, if any."""
-    answers = list(_refusals(status, job, observed).values())
-    return answers[0][:_MESSAGE_CHARS] if answers else None
-
-
-def _refusals(status: Status, job: Job, observed: Observation) -> dict[int, str]:
-    """Return the API server's answers by the index of each worker that has no pod due to one."""
-    if not observed.create_failures:
-        return {}
-    attempts = worker_attempts(status)
-    by_index = {
-        failure.index: failure.message
-        for failure in observed.create_failures
-        if failure.index is not None
-    }
-    for_all = next(
-        (failure.message for failure in observed.create_failures if failure.attempt is None), None
-    )
-    refusals = {}
-    for index in job.spec.workers.own_slots:
-        pod = observed.pods.get(index, attempts.get(index, status.attempt_base))
-        answer = by_index.get(index, for_all)
-        if pod is None and answer:
-            refusals[index] = answer
-    return refusals
-
-
-def pending_workers(status: Status, job: Job, observed: Observation) -> str:
-    """Return how many workers are pending for a reason that may not go away, and the first one's
-    reason; empty if none are.
-    """
-    attempts = worker_attempts(status)
-    ends = {
-        entry.index: entry.last_exit
-        for entry in status.worker_indexes
-        if entry.last_exit is not None and not entry.gave_up
-    }
-    refusals = _refusals(status, job, observed)
-    reasons: list[str] = []
-    for index in job.spec.workers.own_slots:
-        pod = observed.pods.get(index, attempts.get(index, status.attempt_base))
-        if pod is not None and pod.pending is not None and pod.pending.reason not in STARTING:
-            reasons.append(
-                f"worker-{index}: {pod.pending.reason}: {pod.pending.message}".removesuffix(": ")
-            )
-        elif pod is None and index in ends and index not in refusals:
-            reasons.append(
-                f"worker-{index}: {ends[index].reason}: {ends[index].message}".removesuffix(": ")
-            )
-    refused = [
-        f"worker-{index}: the API server refused it: {answer}" for index, answer in refusals.items()
-    ]
-    reasons = refused + reasons
-    if not reasons:
-        return ""
-    return (
-        f"{len(reasons)} {'worker is' if len(reasons) == 1 else 'workers are'} pending "
-        f"({reasons[0][:_MESSAGE_CHARS]})"
-    )
+    return Reason.READY, f"{name} is ready at {names.coordinator_address(job)}"

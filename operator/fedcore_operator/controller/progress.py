@@ -44,15 +44,11 @@ _MAX_COUNT = 10**9
 
 def poll_address(job: StoredJob, pods: tuple[JobPod, ...]) -> str | None:
     """Return the IP address of the current coordinator; None while it does not run."""
-    attempt = job.status.coordinator.attempt
-    return next(
-        (
-            pod.ip
-            for pod in pods
-            if pod.index is None and pod.attempt == attempt and pod.ip and pod.running_since
-        ),
-        None,
-    )
+    for pod in pods:
+        is_current = pod.index is None and pod.attempt == job.status.coordinator.attempt
+        if is_current and pod.ip and pod.running_since:
+            return pod.ip
+    return None
 
 
 def belongs_to(job: StoredJob, progress: Progress) -> bool:
@@ -64,23 +60,17 @@ def belongs_to(job: StoredJob, progress: Progress) -> bool:
 
 
 def fresh_poll(status: Status, observed: Observation, now: datetime) -> ProgressPoll | None:
-    """Return the last poll if it is current, and comes from the current attempt of the coordinator
-    after that has opened its run.
-    """
+    """Return the last poll if it is recent, and the current coordinator has opened its run."""
     poll = _current_poll(status, observed, now)
     return None if poll is None or poll.progress.reason == BUCKET_UNAVAILABLE else poll
 
 
 def bucket_problem(status: Status, observed: Observation, now: datetime) -> str:
-    """Return why the current coordinator cannot reach its bucket; empty unless it has just
-    said so.
-    """
+    """Return why the current coordinator cannot reach its bucket, if it has just said so."""
     poll = _current_poll(status, observed, now)
-    return (
-        poll.progress.message
-        if poll is not None and poll.progress.reason == BUCKET_UNAVAILABLE
-        else ""
-    )
+    if poll is None or poll.progress.reason != BUCKET_UNAVAILABLE:
+        return ""
+    return poll.progress.message
 
 
 def _current_poll(status: Status, observed: Observation, now: datetime) -> ProgressPoll | None:
@@ -90,6 +80,14 @@ def _current_poll(status: Status, observed: Observation, now: datetime) -> Progr
     return poll
 
 
+def recent_progress(status: Status, now: datetime) -> ProgressStatus | None:
+    """Return the progress in the status if it is as recent as a current poll."""
+    progress = status.progress
+    if progress is None or progress.observed_time is None or now - progress.observed_time > FRESH:
+        return None
+    return progress
+
+
 def registered_sites(
     status: Status, job: Job, observed: Observation, now: datetime
 ) -> frozenset[int]:
@@ -97,17 +95,13 @@ def registered_sites(
 
     Right after an operator restart, they come from the status.
     """
-    poll, known = fresh_poll(status, observed, now), status.progress
+    poll = fresh_poll(status, observed, now)
     if poll is not None:
         return job.spec.workers.site_slots.intersection(poll.progress.sites)
-    is_recent = (
-        known is not None and known.observed_time is not None and now - known.observed_time <= FRESH
-    )
-    return (
-        job.spec.workers.site_slots & parse_indexes(known.sites)
-        if known is not None and is_recent and known.sites
-        else frozenset()
-    )
+    progress = recent_progress(status, now)
+    if progress is None or not progress.sites:
+        return frozenset()
+    return job.spec.workers.site_slots & parse_indexes(progress.sites)
 
 
 def run_has_ended(status: Status, observed: Observation, now: datetime) -> bool:
@@ -120,37 +114,34 @@ def run_has_ended(status: Status, observed: Observation, now: datetime) -> bool:
 
 
 def set_progress(status: Status, _job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status with the last poll, unless the progress in it is less than
-    `_WRITE_INTERVAL` older.
-
-    The first round and a change of the registered workers do not wait, since the conditions show
-    them at once.
-    """
-    poll, old = observed.poll, status.progress
-    is_news = poll is not None and old is not None and _is_news(poll.progress, old)
-    return _set_progress(status, observed, now, timedelta(0) if is_news else _WRITE_INTERVAL)
+    """Return the status with the last poll, at most once in `_WRITE_INTERVAL`."""
+    poll = fresh_poll(status, observed, now)
+    if poll is None or not _is_due(poll, status.progress):
+        return status
+    return set_final_progress(status, observed, now)
 
 
-def _is_news(new: Progress, old: ProgressStatus) -> bool:
-    return old.round == 0 < new.round or old.registered != _limit_count(new.registered)
+def _is_due(poll: ProgressPoll, old: ProgressStatus | None) -> bool:
+    """Return whether a poll is worth a write of the status."""
+    if old is None or old.observed_time is None:
+        return True
+    # The first round and a change of the registered workers do not wait, since the conditions
+    # show them at once.
+    if old.round == 0 < poll.progress.round:
+        return True
+    if old.registered != _limit_count(poll.progress.registered):
+        return True
+    return poll.at >= old.observed_time + _WRITE_INTERVAL
 
 
 def set_final_progress(status: Status, observed: Observation, now: datetime) -> Status:
-    """Return the status of a job that ends with the last poll, even if the progress in it is
-    recent: it will not be updated again.
-    """
-    return _set_progress(status, observed, now, timedelta(0))
-
-
-def _set_progress(
-    status: Status, observed: Observation, now: datetime, min_interval: timedelta
-) -> Status:
-    poll, old = fresh_poll(status, observed, now), status.progress
-    if poll is None or (
-        old is not None
-        and old.observed_time is not None
-        and poll.at < old.observed_time + min_interval
-    ):
+    """Return the status with the last poll, however recent its progress is, as when a job ends."""
+    poll = fresh_poll(status, observed, now)
+    if poll is None:
+        return status
+    # Never go back to an older report.
+    old = status.progress
+    if old is not None and old.observed_time is not None and poll.at < old.observed_time:
         return status
     return status.model_copy(update={"progress": _progress_status(poll)})
 
@@ -161,7 +152,9 @@ def _progress_status(poll: ProgressPoll) -> ProgressStatus:
     Everything is limited to what the CRD's schema allows.
     """
     progress = poll.progress
-    current, total = _limit_count(progress.round), _limit_count(progress.rounds)
+    current = _limit_count(progress.round)
+    total = _limit_count(progress.rounds)
+    version = progress.metrics_version
     return ProgressStatus(
         round=current,
         total_rounds=total,
@@ -170,12 +163,11 @@ def _progress_status(poll: ProgressPoll) -> ProgressStatus:
         registered=_limit_count(progress.registered),
         sites=format_indexes(progress.sites),
         late=_limit_count(progress.late),
+        workers_with_state=_limit_count(progress.workers_with_state),
         **metric_fields(format_metrics(progress.metrics, progress.main_metric)),
         best=format_best(progress.main_metric, progress.best_version, progress.best_value),
         train_metrics=_train_metrics(progress.recent_rounds[-1]) if progress.recent_rounds else (),
-        metrics_version=None
-        if progress.metrics_version is None
-        else _limit_count(progress.metrics_version),
+        metrics_version=None if version is None else _limit_count(version),
         recent_rounds=tuple(
             RecentRound(
                 round=_limit_count(closed.get("round")),
@@ -196,18 +188,18 @@ def _progress_status(poll: ProgressPoll) -> ProgressStatus:
         ),
         missing=tuple(
             MissingWorkers(
-                workers=one_line(one.workers)[:MISSING_CHARS],
-                reason=one_line(one.reason)[:MISSING_CHARS],
+                workers=one_line(group.workers)[:MISSING_CHARS],
+                reason=one_line(group.reason)[:MISSING_CHARS],
             )
-            for one in progress.missing
+            for group in progress.missing
         ),
         site_reports=tuple(
             SiteMessage(
-                site=one_line(one.site)[:45],
-                reason=one_line(one.reason)[:MISSING_CHARS],
-                note=one_line(one.note)[:MISSING_CHARS],
+                site=one_line(report.site)[:45],
+                reason=one_line(report.reason)[:MISSING_CHARS],
+                note=one_line(report.note)[:MISSING_CHARS],
             )
-            for one in progress.site_reports
+            for report in progress.site_reports
         ),
         observed_time=poll.at,
     )
@@ -222,13 +214,11 @@ def format_metrics(metrics: Mapping[str, Any], main: str | None = None) -> tuple
 
 def metric_fields(metrics: tuple[MetricValue, ...]) -> dict[str, Any]:
     """Return the fields of the progress that show the result of `format_metrics`."""
-    return {
-        "metrics": metrics,
-        "metric_display": f"{metrics[0].name} {metrics[0].value}"
-        if metrics and metrics[0].value
-        else "",
-        "accuracy": next((metric.value for metric in metrics if metric.name == "accuracy"), ""),
-    }
+    display = ""
+    if metrics and metrics[0].value:
+        display = f"{metrics[0].name} {metrics[0].value}"
+    accuracy = next((metric.value for metric in metrics if metric.name == "accuracy"), "")
+    return {"metrics": metrics, "metric_display": display, "accuracy": accuracy}
 
 
 def format_best(metric: str | None, version: int | None, value: float | None) -> BestRound | None:
@@ -239,11 +229,12 @@ def format_best(metric: str | None, version: int | None, value: float | None) ->
 
 
 def _train_metrics(closed: Mapping[str, Any]) -> tuple[MetricValue, ...]:
-    others, loss = closed.get("train_metrics"), closed.get("train_loss")
-    return format_metrics(
-        (others if isinstance(others, dict) else {}) | ({} if loss is None else {"loss": loss}),
-        "loss",
-    )
+    """Return the training loss and the other training metrics of a closed round."""
+    reported = closed.get("train_metrics")
+    metrics = dict(reported) if isinstance(reported, dict) else {}
+    if closed.get("train_loss") is not None:
+        metrics["loss"] = closed["train_loss"]
+    return format_metrics(metrics, "loss")
 
 
 def _is_valid_name(name: str) -> bool:

@@ -18,8 +18,7 @@ from fedcore_operator.api.conditions import (
     remove_conditions,
     set_condition,
 )
-from fedcore_operator.controller.pending_pods import pending_workers
-from fedcore_operator.controller.restarts import worker_attempts
+from fedcore_operator.controller.restarts import current_workers
 from fedcore_operator.resources.pod_group import choose_scheduler, gang_size
 
 if TYPE_CHECKING:
@@ -32,9 +31,7 @@ if TYPE_CHECKING:
 
 
 def enqueue(status: Status, job: Job, settings: OperatorSettings, now: datetime) -> Status:
-    """Return the status of a job that starts, resumes or continues now: queued if it gets a gang
-    scheduler.
-    """
+    """Return the status of a job that starts or resumes now: queued if it has a gang scheduler."""
     scheduler = choose_scheduler(job, settings)
     status = dequeue(status).model_copy(update={"gang_scheduler": scheduler})
     if scheduler is None:
@@ -64,13 +61,12 @@ def admit(status: Status, job: Job, observed: Observation, now: datetime) -> Sta
     """
     if not is_queued(status):
         return status
-    attempts, workers = worker_attempts(status), job.spec.workers
-    pods = [
-        observed.pods.get(index, attempts.get(index, status.attempt_base))
-        for index in workers.own_slots
-        if index < workers.trainers
+    has_node = [
+        pod.scheduled
+        for entry, pod in current_workers(status, job, observed)
+        if pod is not None and entry.index < job.spec.workers.trainers
     ]
-    if not any(pod is not None and pod.scheduled for pod in pods):
+    if not any(has_node):
         return status
     message = f"{status.gang_scheduler} has found room for a quorum"
     status = set_condition(
@@ -85,17 +81,12 @@ def admit(status: Status, job: Job, observed: Observation, now: datetime) -> Sta
     return status.model_copy(update={"start_time": now})
 
 
-def describe_queue(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status of a queued job with what its workers wait for; unchanged for any other
-    job.
-    """
+def describe_queue(status: Status, job: Job, _observed: Observation, now: datetime) -> Status:
+    """Return the status of a queued job with the room that it waits for; any other unchanged."""
     if not is_queued(status):
         return status
-    waits = (
-        f"{status.gang_scheduler} has yet to find room for {count(gang_size(job), 'worker')} at "
-        "once"
-    )
-    message = "; ".join(filter(None, (waits, pending_workers(status, job, observed))))
+    workers = count(gang_size(job), "worker")
+    message = f"{status.gang_scheduler} has yet to find room for {workers} at once"
     return set_condition(
         status,
         ConditionType.QUEUED,

@@ -30,6 +30,7 @@ from fedcore_operator.controller.completion import apply_result
 from fedcore_operator.controller.continuation import asks_to_continue
 from fedcore_operator.controller.deadlines import deadlines, fail_overdue_job, request_end
 from fedcore_operator.controller.delivery import next_delivery, plan_delivery, set_delivery
+from fedcore_operator.controller.diagnosis import diagnose
 from fedcore_operator.controller.events import (
     continued_event,
     delivery_events,
@@ -90,9 +91,16 @@ def reconcile(
     """Decide what to do about a job."""
     # Times in the API have whole seconds, and a status should read back as it was written.
     now = now.replace(microsecond=0)
-    before = job.status
     if job.deleting:
-        return Decision(before)
+        return Decision(job.status)
+    decision = _decide(job, observed, settings, now)
+    return replace(decision, status=diagnose(decision.status, job, observed, settings, now))
+
+
+def _decide(
+    job: Job | RejectedJob, observed: Observation, settings: OperatorSettings, now: datetime
+) -> Decision:
+    before = job.status
     if isinstance(job, RejectedJob):
         return _reconcile_rejected(job, observed, now)
     if asks_to_continue(job):
@@ -169,7 +177,7 @@ def _continue(
         status = enqueue(
             reopen(status, job, observed, resolve_images(job, settings), now), job, settings, now
         )
-        decision = reconcile(replace(job, status=status), observed, settings, now)
+        decision = _decide(replace(job, status=status), observed, settings, now)
         return replace(decision, events=(continued_event(job), *decision.events))
     events = rejected_job_events(job.status, status)
     accepted = condition(status, ConditionType.ACCEPTED)

@@ -3,19 +3,26 @@ budget.
 
 `fedcore.supervision.restart_backoff` has the rules; the status keeps the counts of the coordinator
 and of each worker that has ended before. An attempt is a pod with its own name, and attempts only
-ever increase.
+ever increase. Each end is recorded in ``status.endedAttempts``, from which the Kubernetes events
+and ``watch`` report it.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from fedcore._util.text import count
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec import format_indexes, parse_indexes
-from fedcore.spec.status import CoordinatorStatus, LastExit, WorkerIndex
+from fedcore.spec.status import (
+    MAX_ENDED_ATTEMPTS,
+    CoordinatorStatus,
+    EndedAttempt,
+    LastExit,
+    WorkerIndex,
+)
 from fedcore.supervision.restart_backoff import (
     NON_RETRYABLE_EXIT_CODE,
     Cause,
@@ -35,7 +42,7 @@ from fedcore_operator.controller.exit_causes import (
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from fedcore.spec import Status
     from fedcore_operator.api.job import Job
@@ -44,10 +51,13 @@ if TYPE_CHECKING:
 CREATE_RETRY = timedelta(seconds=30)
 """Time until an object that the API server refused is created again."""
 
+_Entry = TypeVar("_Entry", CoordinatorStatus, WorkerIndex)
+
 
 def restart_coordinator(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status with the next attempt of the coordinator if the current one has ended;
-    failed if no restart is left.
+    """Return the status with the next attempt of the coordinator if the current one has ended.
+
+    The job fails if no restart is left.
     """
     entry = status.coordinator
     pod = observed.pods.get(None, entry.attempt)
@@ -56,39 +66,29 @@ def restart_coordinator(status: Status, job: Job, observed: Observation, now: da
         status = status.model_copy(update={"coordinator": entry})
     if status.ending is not None:
         return status  # nothing is restarted anymore, see `deadlines`
-    if pod is None:
-        return (
-            _next_coordinator(status, job, deleted_attempt_end(now), now)
-            if entry.started
-            else status
-        )
-    if has_ended(pod, now, exclusive_volume=has_checkpoint_volume(job)):
+    if pod is None and entry.started:
+        return _next_coordinator(status, job, deleted_attempt_end(now), now)
+    if pod is not None and has_ended(pod, now, exclusive_volume=has_checkpoint_volume(job)):
         return _next_coordinator(status, job, attempt_end(pod, now), now)
     return status
 
 
 def _next_coordinator(status: Status, job: Job, end: AttemptEnd, now: datetime) -> Status:
-    entry = status.coordinator
-    policy = RestartPolicy(
-        job.spec.coordinator.max_restarts, job.spec.failure_policy.restart_backoff_seconds
-    )
-    update = _next_attempt(entry, end, policy)
-    if not isinstance(update, GaveUp):
-        return status.model_copy(
-            update={
-                "coordinator": entry.model_copy(update={**update, "started": False, "ready": False})
-            }
-        )
-    status = status.model_copy(
-        update={"coordinator": entry.model_copy(update={"last_exit": end.exit, "ready": False})}
-    )
+    entry = status.coordinator.model_copy(update={"last_exit": end.exit, "ready": False})
+    max_restarts = job.spec.coordinator.max_restarts
+    policy = RestartPolicy(max_restarts, job.spec.failure_policy.restart_backoff_seconds)
+    successor = _next_attempt(entry, end, policy)
+    if successor is not None:
+        status = _record(status, None, entry, successor, end, policy)
+        successor = successor.model_copy(update={"started": False})
+        return status.model_copy(update={"coordinator": successor})
+
+    status = status.model_copy(update={"coordinator": entry})
     message = describe_exit(names.pod_name(job, None, entry.attempt), end.exit)
     if end.cause is Cause.FATAL:
         return fail(status, job, EndReason.NON_RETRYABLE_EXIT, message, now)
-    used = (
-        f"{message}; {entry.restarts} of {count(job.spec.coordinator.max_restarts, 'restart')} used"
-    )
-    return fail(status, job, EndReason.COORDINATOR_FAILED, used, now)
+    message += f"; {entry.restarts} of {count(max_restarts, 'restart')} used"
+    return fail(status, job, EndReason.COORDINATOR_FAILED, message, now)
 
 
 def restart_workers(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
@@ -103,38 +103,110 @@ def restart_workers(status: Status, job: Job, observed: Observation, now: dateti
         job.spec.workers.max_restarts_per_worker, job.spec.failure_policy.restart_backoff_seconds
     )
     coordinator = observed.pods.get(None, status.coordinator.attempt)
-    for index in job.spec.workers.own_slots:
-        entry = entries.get(index) or WorkerIndex(index=index, attempt=status.attempt_base)
-        pod = observed.pods.get(index, entry.attempt)
+    for entry, pod in current_workers(status, job, observed):
+        index = entry.index
         if pod is not None:
             started.add(index)
         if status.ending is not None:
             continue  # as for the coordinator, nothing is restarted anymore
         if entry.gave_up:
-            revived = _revive(entry, policy)
-            if revived is not None:
-                entries[index] = revived
-                started.discard(index)
-            continue
-        if pod is None:
-            end = deleted_attempt_end(now) if index in started else None
+            end = _retryable_end(entry)
         else:
-            end = attempt_end(pod, now) if has_ended(pod, now) else None
-        if (
-            end is not None
-            and end.cause is Cause.FINISHED
-            and _was_stopped_by_earlier_coordinator(end, coordinator)
-        ):
-            end = replace(end, cause=Cause.DISRUPTED)
-        if end is None or end.cause is Cause.FINISHED:
+            end = _worker_end(pod, coordinator, now, was_started=index in started)
+        if end is None:
             continue
-        update = _next_attempt(entry, end, policy)
-        if not isinstance(update, GaveUp):
-            entries[index] = entry.model_copy(update=update)
+        successor = _next_attempt(entry, end, policy)
+        if successor is not None:
+            entries[index] = successor.model_copy(update={"gave_up": False})
             started.discard(index)
+        elif entry.gave_up:
+            continue  # its restart budget has not been increased
         else:
             entries[index] = entry.model_copy(update={"gave_up": True, "last_exit": end.exit})
+        status = _record(status, index, entry, successor, end, policy)
     return with_workers(status, entries.values(), started)
+
+
+def _worker_end(
+    pod: JobPod | None, coordinator: JobPod | None, now: datetime, *, was_started: bool
+) -> AttemptEnd | None:
+    """Return how a worker's current attempt ended; None if it runs on, or has done its work."""
+    if pod is None:
+        return deleted_attempt_end(now) if was_started else None
+    if not has_ended(pod, now):
+        return None
+    end = attempt_end(pod, now)
+    if end.cause is not Cause.FINISHED:
+        return end
+    # An earlier coordinator has told the worker to stop, but the current one still needs it.
+    coordinator_start = None if coordinator is None else coordinator.running_since
+    if coordinator_start is not None and coordinator_start > end.exit.time:
+        return replace(end, cause=Cause.DISRUPTED)
+    return None
+
+
+def _retryable_end(entry: WorkerIndex) -> AttemptEnd | None:
+    """Return the last end of a worker that was given up, unless its error would only repeat."""
+    if entry.last_exit is None or entry.last_exit.exit_code == NON_RETRYABLE_EXIT_CODE:
+        return None
+    return AttemptEnd(Cause.FAILED, entry.last_exit)
+
+
+def _next_attempt(entry: _Entry, end: AttemptEnd, policy: RestartPolicy) -> _Entry | None:
+    """Return the status entry of a process at its next attempt; None if it gets none."""
+    record = Record(
+        attempt=entry.attempt,
+        restarts=entry.restarts,
+        disruptions=entry.disruptions,
+        streak=entry.streak,
+        not_before=0.0 if entry.not_before is None else entry.not_before.timestamp(),
+    )
+    started_at = None if end.started_at is None else end.started_at.timestamp()
+    following = after_end(record, end.cause, started_at, end.exit.time.timestamp(), policy)
+    if isinstance(following, GaveUp):
+        return None
+    not_before = datetime.fromtimestamp(following.not_before, UTC)
+    return entry.model_copy(
+        update=asdict(following) | {"not_before": not_before, "last_exit": end.exit}
+    )
+
+
+def _record(
+    status: Status,
+    index: int | None,
+    entry: _Entry,
+    successor: _Entry | None,
+    end: AttemptEnd,
+    policy: RestartPolicy,
+) -> Status:
+    """Return the status with a record of the attempt in ``entry``, which has ended."""
+    ended = EndedAttempt(
+        index=index,
+        attempt=entry.attempt,
+        exit=end.exit,
+        outcome="GaveUp",
+        count=entry.restarts,
+        limit=policy.max_restarts,
+    )
+    if successor is not None:
+        assert successor.not_before is not None
+        delay = successor.not_before - end.exit.time
+        update = {"outcome": "Restarted", "count": successor.restarts}
+        if end.cause is Cause.DISRUPTED:
+            update = {"outcome": "Disrupted", "count": successor.disruptions}
+        ended = ended.model_copy(update=update | {"delay_seconds": int(delay.total_seconds())})
+    attempts = (*status.ended_attempts, ended)
+    return status.model_copy(update={"ended_attempts": attempts[-MAX_ENDED_ATTEMPTS:]})
+
+
+def current_workers(
+    status: Status, job: Job, observed: Observation
+) -> Iterator[tuple[WorkerIndex, JobPod | None]]:
+    """Yield the status entry of each worker that runs in the cluster, and its current pod."""
+    entries = {entry.index: entry for entry in status.worker_indexes}
+    for index in job.spec.workers.own_slots:
+        entry = entries.get(index) or WorkerIndex(index=index, attempt=status.attempt_base)
+        yield entry, observed.pods.get(index, entry.attempt)
 
 
 def earliest_start(
@@ -151,14 +223,11 @@ def earliest_start(
     not_before : datetime or None
         End of its backoff, from the status.
     """
-    failures = [failure for failure in observed.create_failures if failure.holds_up(index, attempt)]
-    return max(
-        [
-            now,
-            *(failure.at + CREATE_RETRY for failure in failures),
-            *([] if not_before is None else [not_before]),
-        ]
-    )
+    earliest = max(now, not_before or now)
+    for failure in observed.create_failures:
+        if failure.holds_up(index, attempt):
+            earliest = max(earliest, failure.at + CREATE_RETRY)
+    return earliest
 
 
 def worker_attempts(status: Status) -> dict[int, int]:
@@ -175,11 +244,9 @@ def started_workers(status: Status) -> set[int]:
 
 
 def given_up_workers(status: Status, job: Job) -> tuple[WorkerIndex, ...]:
-    """Return the workers that will not be restarted again, unless the restart budget
-    is increased.
-    """
-    own = set(job.spec.workers.own_slots)
-    return tuple(entry for entry in status.worker_indexes if entry.gave_up and entry.index in own)
+    """Return the workers that are not restarted again, unless the restart budget is increased."""
+    slots = set(job.spec.workers.own_slots)
+    return tuple(entry for entry in status.worker_indexes if entry.gave_up and entry.index in slots)
 
 
 def with_workers(status: Status, entries: Iterable[WorkerIndex], started: Iterable[int]) -> Status:
@@ -193,62 +260,12 @@ def with_workers(status: Status, entries: Iterable[WorkerIndex], started: Iterab
     )
 
 
-def _next_attempt(
-    entry: CoordinatorStatus | WorkerIndex, end: AttemptEnd, policy: RestartPolicy
-) -> dict[str, object] | GaveUp:
-    """Return the fields of a status entry that change with the next attempt, or that there
-    is none.
-    """
-    record = Record(
-        attempt=entry.attempt,
-        restarts=entry.restarts,
-        disruptions=entry.disruptions,
-        streak=entry.streak,
-        not_before=0.0 if entry.not_before is None else entry.not_before.timestamp(),
-    )
-    started_at = None if end.started_at is None else end.started_at.timestamp()
-    following = after_end(record, end.cause, started_at, end.exit.time.timestamp(), policy)
-    if isinstance(following, GaveUp):
-        return following
-    return {
-        "attempt": following.attempt,
-        "restarts": following.restarts,
-        "disruptions": following.disruptions,
-        "streak": following.streak,
-        "not_before": datetime.fromtimestamp(following.not_before, UTC),
-        "last_exit": end.exit,
-    }
-
-
-def _revive(entry: WorkerIndex, policy: RestartPolicy) -> WorkerIndex | None:
-    """Return the next attempt of a worker that was given up, if the job's failure policy allows one
-    now.
-    """
-    if entry.last_exit is None or entry.last_exit.exit_code == NON_RETRYABLE_EXIT_CODE:
-        return None
-    update = _next_attempt(entry, AttemptEnd(Cause.FAILED, entry.last_exit), policy)
-    return (
-        None
-        if isinstance(update, GaveUp)
-        else entry.model_copy(update={**update, "gave_up": False})
-    )
-
-
-def _was_stopped_by_earlier_coordinator(end: AttemptEnd, coordinator: JobPod | None) -> bool:
-    """Return whether the worker exited before the current coordinator started, which still needs
-    workers.
-    """
-    return (
-        coordinator is not None
-        and coordinator.running_since is not None
-        and coordinator.running_since > end.exit.time
-    )
-
-
 def describe_exit(name: str, last_exit: LastExit) -> str:
     """Return how a process ended, as a clause."""
-    code = "" if last_exit.exit_code is None else f" with exit code {last_exit.exit_code}"
-    return (
-        f"{name} ended{code} "
-        f"({last_exit.reason}){f': {last_exit.message}' if last_exit.message else ''}"
-    )
+    clause = f"{name} ended"
+    if last_exit.exit_code is not None:
+        clause += f" with exit code {last_exit.exit_code}"
+    clause += f" ({last_exit.reason})"
+    if last_exit.message:
+        clause += f": {last_exit.message}"
+    return clause

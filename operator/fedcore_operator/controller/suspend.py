@@ -137,8 +137,9 @@ def _reset_attempts(status: Status, observed: Observation) -> Status:
             "not_before": None,
         }
     )
+    # A worker that was given up gets one more attempt, because its cause may be removed meanwhile.
     entries = tuple(
-        entry.model_copy(update={"attempt": base, "not_before": None})
+        entry.model_copy(update={"attempt": base, "not_before": None, "gave_up": False})
         for entry in status.worker_indexes
     )
     return status.model_copy(

@@ -225,6 +225,10 @@ def _reduce_pod(raw: Mapping[str, Any]) -> RawObject:
     """Return the fields of a pod that decisions need, about a tenth of it."""
     metadata, status = raw["metadata"], raw.get("status") or {}
     annotations = metadata.get("annotations") or {}
+    containers = [
+        {"name": container["name"], "resources": container.get("resources", {})}
+        for container in raw.get("spec", {}).get("containers", [])
+    ]
     return {
         "metadata": {
             **{name: metadata[name] for name in _POD_METADATA if name in metadata},
@@ -232,6 +236,7 @@ def _reduce_pod(raw: Mapping[str, Any]) -> RawObject:
                 name: annotations[name] for name in _POD_ANNOTATIONS if name in annotations
             },
         },
+        "spec": {"containers": containers},
         "status": {name: status[name] for name in _POD_STATUS if status.get(name) is not None},
     }
 

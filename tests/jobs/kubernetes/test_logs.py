@@ -180,7 +180,7 @@ def test_logs_are_read_pod_by_pod(api):
     ]
     assert api.notes == [
         'mnist-worker-0-1: the API server returned 404: pods "mnist-worker-0-1" not found',
-        "mnist-worker-1-1 has no log yet: ImagePullFailed: no such image",
+        "mnist-worker-1-1 has no log yet; `kubectl fedjob why mnist -n ns` says what it waits for",
     ]
     assert (
         f"{PODS}/mnist-coordinator-1/log",

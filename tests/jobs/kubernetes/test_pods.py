@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fedcore.jobs.kubernetes.pods import summarize_pods
-from support.fedjob_objects import UID, ended, pod, state, unschedulable, up, waiting
+from support.fedjob_objects import UID, ended, pod, state, up
 
 
 @pytest.mark.parametrize(
@@ -17,41 +17,9 @@ from support.fedjob_objects import UID, ended, pod, state, unschedulable, up, wa
             id="ready",
         ),
         pytest.param(up(), {"index": None, "role": "coordinator"}, id="the coordinator"),
-        pytest.param(pod(0), {"started": False, "waits_for": "", "over": False}, id="on its way"),
-        pytest.param(
-            waiting(0, reason="ContainerCreating"), {"waits_for": ""}, id="no trouble yet"
-        ),
-        pytest.param(
-            waiting(0, reason="ImagePullBackOff", message="x"),
-            {"waits_for": "ImagePullFailed", "message": "x"},
-            id="image",
-        ),
-        pytest.param(
-            waiting(0, reason="CreateContainerConfigError"),
-            {"waits_for": "CreateContainerConfigError"},
-            id="another trouble",
-        ),
-        pytest.param(
-            unschedulable(0, message="full"),
-            {"waits_for": "Unschedulable", "message": "full"},
-            id="no node",
-        ),
+        pytest.param(pod(0), {"started": False, "over": False}, id="on its way"),
         pytest.param(ended(0), {"over": True, "started": True}, id="ended"),
-        pytest.param(
-            pod(0, phase="Failed", reason="Evicted", message="low\non \x1bdisk"),
-            {"over": True, "message": "low on \\x1bdisk"},
-            id="evicted",
-        ),
-        pytest.param(
-            pod(
-                0,
-                initContainerStatuses=[
-                    {"name": "fetch", "state": {"waiting": {"reason": "CrashLoopBackOff"}}}
-                ],
-            ),
-            {"waits_for": "CrashLoopBackOff"},
-            id="init",
-        ),
+        pytest.param(pod(0, phase="Failed", reason="Evicted"), {"over": True}, id="evicted"),
         pytest.param(
             state(0, running={"startedAt": "x"}),
             {"started": True, "ready": False},

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 import pytest
 
-from fedcore.jobs.kubernetes.status_events import current_reason, events_between
+from fedcore.jobs.kubernetes.status_events import events_between
 from fedcore.protocol.events import QuorumLost
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.reporting.views.live_state import LiveState
@@ -17,13 +17,12 @@ from support.fedjob_objects import (
     NOW,
     VALID,
     ago,
-    event,
+    ended_attempt,
     job,
     last_exit,
-    later,
+    problem,
     running,
     snapshot,
-    unschedulable,
     up,
     waiting,
     why,
@@ -59,10 +58,9 @@ def names(before, after):
 
 def test_the_first_look_tells_what_is_and_not_how_it_came():
     entries = [{"index": 1, "attempt": 2, "restarts": 1, "lastExit": last_exit("OOMKilled", 137)}]
-    raw = running(workerIndexes=entries, progress=progress(5, 2))
-    told = names(
-        None, snapshot(raw, [up(), up(0), up(1, 2)], [event("PodCreateFailed", "of yesterday")])
-    )
+    ended = [ended_attempt(1, "Restarted", entries[0]["lastExit"])]
+    raw = running(workerIndexes=entries, endedAttempts=ended, progress=progress(5, 2))
+    told = names(None, snapshot(raw, [up(), up(0), up(1, 2)]))
     assert told[0] == "run_started"
     assert "worker_exited" not in told
     assert "job_event" not in told
@@ -109,7 +107,10 @@ def test_a_restarted_coordinator_opens_its_round_anew_when_it_speaks():
         "notBefore": ago(10),
         "lastExit": last_exit("Error", 1, at=20),
     }
-    between = snapshot(running(coordinator=gone, progress=progress(5, 2, at=30)))
+    ended = [ended_attempt(None, "Restarted", gone["lastExit"], delaySeconds=10)]
+    between = snapshot(
+        running(coordinator=gone, endedAttempts=ended, progress=progress(5, 2, at=30))
+    )
     back = snapshot(running(coordinator=gone | {"ready": True}, progress=progress(5, 0, at=1)))
     told = story(before, between)
     assert told[0] == {
@@ -128,24 +129,16 @@ def test_a_restarted_coordinator_opens_its_round_anew_when_it_speaks():
 
 def test_ends_of_workers_are_told_with_their_count():
     before = snapshot(running())
-    entries = [
-        {
-            "index": 0,
-            "attempt": 2,
-            "restarts": 1,
-            "notBefore": later(8),
-            "lastExit": last_exit("OOMKilled", 137, at=2),
-        },
-        {"index": 1, "attempt": 2, "disruptions": 1, "lastExit": last_exit("Deleted")},
-        {
-            "index": 2,
-            "attempt": 4,
-            "restarts": 3,
-            "gaveUp": True,
-            "lastExit": last_exit("Error", 1),
-        },
+    ended = [
+        ended_attempt(0, "Restarted", last_exit("OOMKilled", 137), delaySeconds=10),
+        ended_attempt(1, "Disrupted", last_exit("Deleted")),
+        ended_attempt(2, "GaveUp", last_exit("Error", 1), attempt=4, count=3),
+        ended_attempt(0, "Restarted", last_exit("Error", 1), attempt=2, count=2),
     ]
-    told = story(before, snapshot(running(workerIndexes=entries)))
+    after = snapshot(running(endedAttempts=ended))
+    assert story(after, after) == []
+    told = story(before, after)
+    assert (told[3]["attempt"], told[3]["restart"]) == (2, 2), "also two between two looks"
     assert [(one["event"], one["worker"]) for one in told[:2]] == [
         ("worker_exited", "worker-0"),
         ("worker_exited", "worker-1"),
@@ -158,51 +151,32 @@ def test_ends_of_workers_are_told_with_their_count():
         "attempt": 4,
         "exit_code": 1,
         "reason": "Error",
+        "message": None,
     }
 
 
 def test_workers_that_wait_are_told_once_and_together():
-    before = snapshot(running(), [up()])
-    pods = [
-        up(),
-        *(waiting(index, reason="ErrImagePull", message="no such image") for index in range(3)),
-        unschedulable(3),
-    ]
-    told = [
-        one for one in story(before, snapshot(running(), pods)) if one["event"] == "workers_waiting"
-    ]
-    assert [(one["count"], one["reason"]) for one in told] == [
+    def waiting_for(message):
+        problems = [problem("ImagePullFailed", "0-2", message), problem("Unschedulable", "3")]
+        return snapshot(running(problems=problems))
+
+    told = story(snapshot(running()), waiting_for("no such image"))
+    groups = [one for one in told if one["event"] == "workers_waiting"]
+    assert [(group["count"], group["reason"]) for group in groups] == [
         (3, "ImagePullFailed"),
         (1, "Unschedulable"),
     ]
-    assert told[0]["workers"] == "worker-0, worker-1, worker-2"
-    later_pods = [
-        up(),
-        *(waiting(index, reason="ImagePullBackOff", message="again") for index in range(3)),
-        unschedulable(3, message="still"),
-    ]
-    assert names(snapshot(running(), pods), snapshot(running(), later_pods)) == []
+    assert groups[0]["workers"] == "worker-0, worker-1, worker-2"
+    assert names(waiting_for("no such image"), waiting_for("again")) == []
 
 
 @pytest.mark.parametrize(
     ("raw", "reason"),
-    [
-        (job(), "NotSeen"),
-        (job(("Accepted", "False", "InvalidPodTemplate", "no")), "InvalidPodTemplate"),
-        (job(VALID, ("Suspended", "True", "Suspended", "")), "Suspended"),
-        (running(("CoordinatorReady", "False", "ImagePullFailed", "")), "ImagePullFailed"),
-        (
-            running(ending={"reason": "DeadlineExceeded", "message": "15 s", "since": ago(1)}),
-            "DeadlineExceeded",
-        ),
-        (running(("QuorumMet", "False", "BelowQuorum", "2 of 4")), "BelowQuorum"),
-        (running(), "Enough"),
-        (job(VALID, ("Complete", "True", "Completed", "")), "Completed"),
-    ],
+    [(job(), "NotSeen"), (running(reason="Unschedulable"), "Unschedulable"), (running(), "Enough")],
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_what_a_job_is_at(raw, reason):
-    assert current_reason(snapshot(raw))[0] == reason
+    assert story(None, snapshot(raw))[-1]["reason"] == reason
 
 
 def test_a_new_matter_is_a_line_and_new_words_for_it_are_not():
@@ -232,17 +206,12 @@ def test_quorum_is_lost_since_the_time_in_the_status_until_it_is_back():
     assert "quorum_regained" in names(lost, snapshot(running()))
 
 
-def test_events_that_the_status_does_not_tell_are_told():
-    before = snapshot(running())
-    events = [
-        event("PodCreateFailed", "quota", at=1),
-        event("BelowQuorum", "2 of 4", at=2),
-        event("FailedMount", about="Pod/mnist-worker-0-1"),
+def test_a_problem_that_the_state_omits_is_told_once():
+    after = snapshot(running(problems=[problem("RestartedFromRoundOne", None, "m")]))
+    assert story(snapshot(running()), after) == [
+        {"event": "job_event", "type": "Warning", "reason": "RestartedFromRoundOne", "message": "m"}
     ]
-    told = story(before, snapshot(running(), [up(0)], events))
-    assert [one for one in told if one["event"] == "job_event"] == [
-        {"event": "job_event", "type": "Warning", "reason": "PodCreateFailed", "message": "quota"}
-    ]
+    assert story(after, after) == []
 
 
 def test_the_end_comes_last_with_the_metrics_of_the_final_model():
@@ -291,7 +260,10 @@ def test_the_board_of_a_job_on_a_cluster():
     )
     slow = [{"worker": "worker-1", "round": 4, "seconds": "2.5"}]
     first = snapshot(
-        running(progress=progress(5, 2, slowestWorkers=slow)),
+        running(
+            progress=progress(5, 2, slowestWorkers=slow),
+            problems=[problem("ImagePullFailed", "2", "no")],
+        ),
         [up(), up(0), up(1), waiting(2, reason="ErrImagePull", message="no")],
     )
     for one in events_between(None, first, NOW):
@@ -306,7 +278,8 @@ def test_the_board_of_a_job_on_a_cluster():
     assert board.workers["worker-1"].round_trip_s == 2.5
     second = snapshot(
         running(
-            ("CoordinatorReady", "False", "Restarting", "it starts"),
+            reason="Restarting",
+            message="it starts",
             coordinator={"ready": False},
             spec={"workers": {"replicas": 2}},
         )

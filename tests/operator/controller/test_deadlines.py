@@ -4,7 +4,6 @@ import pytest
 
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.deadlines import deadlines, fail_overdue_job, request_end
-from fedcore_operator.controller.observation import PendingReason
 from support.operator_objects import (
     NOW,
     ago,
@@ -81,26 +80,6 @@ def test_request_end(changes, fields, reason):
     job = make_job(changes, running_status(**fields))
     ending = request_end(job.status, job, observe(), NOW).ending
     assert (ending and (ending.reason, ending.since)) == (reason and (reason, NOW))
-
-
-def test_a_startup_deadline_says_why_pods_are_pending():
-    image = PendingReason("ImagePullBackOff", 'Back-off pulling image "x:typo"')
-    pods = [make_pod(index, ready=False, running_since=None, pending=image) for index in (0, 1)]
-    status = running_status(
-        ("CoordinatorReady", "False", "Unschedulable"),
-        quorumFirstMetTime=None,
-        quorum={"required": 3},
-    )
-    conditions = [
-        one.model_copy(update={"message": "no node has room"}) for one in status.conditions
-    ]
-    job = make_job(
-        {"startupDeadlineSeconds": 60}, status.model_copy(update={"conditions": tuple(conditions)})
-    )
-    assert request_end(job.status, job, observe(*pods), NOW).ending.message == (
-        "only 0 of 3 required workers were ready within 60 s; no node has room; "
-        '2 workers are pending (worker-0: ImagePullBackOff: Back-off pulling image "x:typo")'
-    )
 
 
 def test_the_first_reason_to_end_stays():

@@ -15,8 +15,9 @@ FIRST, SECOND = (
 )
 
 
-def worker(**fields):
-    return running_status(workerIndexes=[{"index": 2, "attempt": 2, "lastExit": EXIT, **fields}])
+def ended(outcome, **fields):
+    record = {"attempt": 1, "exit": EXIT, "outcome": outcome, "count": 1, "limit": 3, **fields}
+    return running_status(endedAttempts=[record])
 
 
 def rounds(*closed, at):
@@ -44,12 +45,20 @@ def events(before, after, changes=None):
             id="resumed",
         ),
         pytest.param(
-            running_status(), worker(restarts=1), ["WorkerRestarted"], id="worker restarted"
+            running_status(),
+            ended("Restarted", index=2),
+            ["WorkerRestarted"],
+            id="worker restarted",
         ),
         pytest.param(
-            running_status(), worker(disruptions=1), ["WorkerDisrupted"], id="worker disrupted"
+            running_status(),
+            ended("Disrupted", index=2),
+            ["WorkerDisrupted"],
+            id="worker disrupted",
         ),
-        pytest.param(running_status(), worker(gaveUp=True), ["WorkerGaveUp"], id="worker given up"),
+        pytest.param(
+            running_status(), ended("GaveUp", index=2), ["WorkerGaveUp"], id="worker given up"
+        ),
         pytest.param(
             running_status(ENOUGH, phase="Running"),
             running_status(BELOW_QUORUM),
@@ -102,16 +111,6 @@ def test_reasons(before, after, reasons):
     assert events(after, after) == []
 
 
-def test_many_workers_are_counted():
-    entries = [
-        {"index": index, "attempt": 2, "restarts": 1, "lastExit": EXIT} for index in range(7)
-    ]
-    workers = ", ".join(f"worker-{index} (OOMKilled)" for index in range(5))
-    assert events(running_status(), running_status(workerIndexes=entries)) == [
-        ("Warning", "WorkerRestarted", f"{workers} and 2 more; each worker has 3 restarts")
-    ]
-
-
 @pytest.mark.parametrize(
     ("changes", "reason", "outcome"),
     [
@@ -136,12 +135,8 @@ def test_many_workers_are_counted():
     ],
 )
 def test_a_restarted_coordinator(changes, reason, outcome):
-    before = running_status(progress={"round": 7})
-    after = running_status(
-        progress={"round": 7}, coordinator={"attempt": 2, "restarts": 1, "lastExit": EXIT}
-    )
-    message = f"attempt 1 ended in round 7 or later (OOMKilled), restart 1 of 3; {outcome}"
-    assert events(before, after, changes) == [("Warning", reason, message)]
+    message = f"mnist-coordinator-1 ended with exit code 137 (OOMKilled); restart 1 of 3; {outcome}"
+    assert events(running_status(), ended("Restarted"), changes) == [("Warning", reason, message)]
 
 
 def test_a_refused_pod():

@@ -5,7 +5,6 @@ import pytest
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.observation import CreateFailure, PendingReason
 from fedcore_operator.controller.pending_pods import (
-    first_refusal,
     pending_workers,
     set_coordinator_ready,
 )
@@ -49,7 +48,7 @@ def pending(reason, message=""):
             "is ready at",
             id="run ended, but poll too old",
         ),
-        pytest.param(None, {}, {}, "Starting", "is being created", id="not created yet"),
+        pytest.param(None, {}, {}, "Starting", "is starting", id="not created yet"),
         pytest.param(
             None,
             {},
@@ -103,11 +102,16 @@ def pending(reason, message=""):
             {},
             {},
             "Starting",
-            "ContainerCreating",
+            "is starting",
             id="being created",
         ),
         pytest.param(
-            make_pod(deletion_deadline=ago(31)), {}, {}, "Starting", "is starting", id="node lost"
+            make_pod(deletion_deadline=ago(31)),
+            {},
+            {},
+            "NodeUnresponsive",
+            "may still run",
+            id="node lost",
         ),
     ],
 )
@@ -126,63 +130,36 @@ def test_coordinator_ready(pod, observed, entry, reason, message):
 @pytest.mark.parametrize(
     ("pods", "failures", "expected"),
     [
-        pytest.param(all_pods(), (), "", id="none"),
+        pytest.param(all_pods(), (), [], id="none"),
         pytest.param(
             all_pods(
-                w1=make_pod(
-                    1,
-                    ready=False,
-                    pending=PendingReason("Unschedulable", "0/3 nodes are available"),
-                ),
+                w1=make_pod(1, ready=False, pending=PendingReason("Unschedulable", "0/3 nodes")),
                 w2=make_pod(2, ready=False, pending=PendingReason("ImagePullBackOff")),
                 w3=make_pod(3, ready=False, pending=PendingReason("ContainerCreating")),
             ),
             (),
-            "2 workers are pending (worker-1: Unschedulable: 0/3 nodes are available)",
+            [("Unschedulable", "worker-1: 0/3 nodes"), ("ImagePullFailed", "worker-2")],
             id="node and image",
         ),
         pytest.param(
             all_pods(w1=None),
             (CreateFailure(1, 1, "exceeded quota", NOW),),
-            "1 worker is pending (worker-1: the API server refused it: exceeded quota)",
+            [("PodCreateFailed", "worker-1: exceeded quota")],
             id="quota",
         ),
+        pytest.param(all_pods(w1=None), (), [("Restarting", "worker-1")], id="restart"),
         pytest.param(
-            all_pods(w1=None),
-            (),
-            "1 worker is pending (worker-1: UnexpectedAdmissionError: no GPU)",
-            id="restart",
-        ),
-        pytest.param(
-            all_pods(
-                w1=None,
-                w2=None,
-                w0=make_pod(0, ready=False, pending=PendingReason("ImagePullBackOff")),
-            ),
-            (CreateFailure(None, None, "Service mnist: exceeded quota", NOW),),
-            (
-                "3 workers are pending (worker-1: the API server refused it: Service mnist: "
-                "exceeded quota)"
-            ),
+            all_pods(w1=None, w2=None),
+            (CreateFailure(None, None, "no Service", NOW),),
+            [
+                ("PodCreateFailed", "worker-1: no Service"),
+                ("PodCreateFailed", "worker-2: no Service"),
+            ],
             id="an object that all pods need",
         ),
     ],
 )
 def test_pending_workers(pods, failures, expected):
-    refused = {
-        "reason": "UnexpectedAdmissionError",
-        "message": "no GPU",
-        "time": "2026-11-25T11:59:00Z",
-    }
-    job = make_job(
-        status=running_status(
-            workerIndexes=[{"index": 1, "attempt": 1, "disruptions": 1, "lastExit": refused}]
-        )
-    )
-    observed = observe(*pods, create_failures=failures)
-    assert pending_workers(job.status, job, observed) == expected
-    refusal = first_refusal(job.status, job, observed)
-    if refusal is None:
-        assert "refused it" not in expected
-    else:
-        assert expected.endswith(f"refused it: {refusal})")
+    job = make_job(status=running_status(workerIndexes=[{"index": 1, "notBefore": later(9)}]))
+    problems = pending_workers(job.status, job, observe(*pods, create_failures=failures), NOW)
+    assert [(problem.reason, problem.detail) for problem in problems] == expected

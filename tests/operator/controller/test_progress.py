@@ -30,6 +30,7 @@ def test_all_fields():
         "registered": 4,
         "sites": "2",
         "late": 3,
+        "workersWithState": 0,
         "accuracy": "0.9623",
         "metrics": [{"name": "accuracy", "value": "0.9623"}, {"name": "loss", "value": "1e-07"}],
         "metricDisplay": "accuracy 0.9623",

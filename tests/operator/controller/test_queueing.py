@@ -8,10 +8,12 @@ from datetime import timedelta
 
 import pytest
 
+from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.api.names import POD_GROUP_LABEL
 from fedcore_operator.resources.pod_group import RETRY_SECONDS
 from support.cluster_model import Cluster, Operator
+from support.fedjob_objects import why
 from support.operator_objects import GANG_SETTINGS, SETTINGS, make_spec
 
 WORKERS = [f"worker-{index}-1" for index in range(4)]
@@ -73,15 +75,23 @@ def test_a_gang_that_gets_only_some_of_its_nodes_does_not_hold_them_for_ever():
     assert (status.ending or condition(status, "Failed")).reason == "StartupDeadlineExceeded"
 
 
-def test_the_condition_quotes_the_scheduler():
+def test_the_status_quotes_the_scheduler():
     job = Queue()
     job.pod("worker-1-1")["status"]["conditions"] = [
         {"type": "PodScheduled", "status": "False", "message": "Insufficient nvidia.com/gpu"}
     ]
-    assert condition(job.settle(), "Queued").message == (
-        "gang has yet to find room for 3 workers at once; 1 worker is pending (worker-1: "
-        "Unschedulable: Insufficient nvidia.com/gpu)"
-    )
+    assert [(problem.reason, problem.detail) for problem in job.settle().problems] == [
+        ("Queued", "gang has yet to find room for 3 workers at once"),
+        ("Unschedulable", "worker-1: Insufficient nvidia.com/gpu"),
+    ]
+
+
+def test_a_queued_job_has_no_deadline_and_may_lack_its_scheduler():
+    job = Queue()
+    assert (job.settle().reason, job.settle().deadline) == ("Queued", None)
+    assert job.settle(after_seconds=90).reason == "NoScheduler"
+    text = why(take_snapshot(job.cluster.job), job.cluster.now)
+    assert text.startswith("Job mnist has been queued for 90 s. No scheduler has looked at")
 
 
 @pytest.mark.parametrize(

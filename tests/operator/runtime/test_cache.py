@@ -77,7 +77,7 @@ def test_pods_are_reduced(cache):
         raw("p", annotations={"fedcore.dev/job-input": "{}", "other": "x"}, managedFields=[1]),
     )
     (pod,) = cache.pods(KEY)
-    assert "spec" not in pod
+    assert pod["spec"] == {"containers": []}
     assert pod["metadata"]["annotations"] == {"fedcore.dev/job-input": "{}"}
     assert "managedFields" not in pod["metadata"]
 

@@ -232,10 +232,7 @@ def test_a_worker_whose_claim_is_refused_does_not_hold_up_the_others(api):
     reconcile(api, times=3)
     assert api.pods() == ["mnist-coordinator-1", "mnist-worker-1-1"]
     assert api.names("create").count("mnist-worker-0-state") == 1
-    assert (
-        "worker-0: the API server refused it: exceeded quota: claims"
-        in condition(parse_job(api.job).status, ConditionType.QUORUM_MET).message
-    )
+    assert "worker-0: exceeded quota: claims" in parse_job(api.job).status.message
 
 
 def test_a_claim_of_someone_else_is_a_conflict(api):
@@ -264,7 +261,7 @@ def test_no_pod_mounts_a_claim_that_is_being_deleted(api):
     assert api.pods() == ["mnist-coordinator-1", "mnist-worker-1-1"]
     assert (
         "PersistentVolumeClaim mnist-worker-0-state is being deleted"
-        in condition(parse_job(api.job).status, ConditionType.QUORUM_MET).message
+        in parse_job(api.job).status.message
     )
     del api.objects["PersistentVolumeClaim", "mnist-worker-0-state"]
     reconcile(api)

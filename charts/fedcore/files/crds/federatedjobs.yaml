@@ -38,6 +38,9 @@ spec:
     - name: Restarts
       type: integer
       jsonPath: .status.restarts
+    - name: Reason
+      type: string
+      jsonPath: .status.reason
     - name: Age
       type: date
       jsonPath: .metadata.creationTimestamp
@@ -52,10 +55,6 @@ spec:
     - name: Coordinator
       type: string
       jsonPath: .status.coordinator.podName
-      priority: 1
-    - name: Reason
-      type: string
-      jsonPath: .status.conditions[?(@.type=="Failed")].reason
       priority: 1
     subresources:
       status: {}
@@ -991,9 +990,84 @@ spec:
                 type: integer
                 minimum: 0
               phase:
-                description: Summary of the state. The conditions give the reasons.
+                description: Summary of the state.
                 type: string
                 enum: ['', Pending, Suspended, Queued, Starting, Running, Degraded, Succeeded, Failed]
+              reason:
+                description: Why the job has ended, or what holds it up most, as one word. Empty while all is well.
+                type: string
+                maxLength: 128
+              message:
+                description: Details of the reason.
+                type: string
+                maxLength: 1024
+              problems:
+                description: What holds up the job, followed by how its processes have ended since it was last started or resumed. A job that has failed keeps those that it had then.
+                type: array
+                maxItems: 16
+                items:
+                  description: Something that holds up the job or some of its processes, or has made them end.
+                  type: object
+                  properties:
+                    reason:
+                      description: The cause as one word, for example Unschedulable or OOMKilled.
+                      type: string
+                      maxLength: 128
+                    role:
+                      description: Role of the affected processes. Unset if the problem is one of the whole job.
+                      type: string
+                      enum: [coordinator, worker]
+                    indexes:
+                      description: Indexes of the affected workers.
+                      type: string
+                      maxLength: 4096
+                    message:
+                      description: Details, from one of the processes or from Kubernetes.
+                      type: string
+                      maxLength: 1024
+                    exitCode:
+                      description: Exit code of the processes, if they have ended with one.
+                      type: integer
+                    time:
+                      description: Time at which the last of them has ended, or will be restarted.
+                      type: string
+                      format: date-time
+                    fix:
+                      description: Changes to the spec that remove the cause, each as PATH=VALUE.
+                      type: array
+                      maxItems: 2
+                      items:
+                        type: string
+                        maxLength: 1024
+                      x-kubernetes-list-type: atomic
+                  required: [reason]
+                x-kubernetes-list-type: atomic
+              deadline:
+                description: The next time limit of the job.
+                type: object
+                properties:
+                  reason:
+                    description: Reason with which it fails.
+                    type: string
+                    maxLength: 128
+                  time:
+                    description: Time at which it fails.
+                    type: string
+                    format: date-time
+                required: [reason, time]
+              resumption:
+                description: Whether and how the job can be continued once it is suspended or has ended.
+                type: object
+                properties:
+                  reason:
+                    description: The answer as one word. A continuation that is Impossible is refused.
+                    type: string
+                    enum: [Possible, NeedsMoreRounds, NeedsChange, NotAdvised, Impossible]
+                  message:
+                    description: Human-readable explanation.
+                    type: string
+                    maxLength: 1024
+                required: [reason]
               lastHeartbeatTime:
                 description: The operator's last heartbeat, renewed at least every 30 s. Unset if the job is suspended, has ended, or has an invalid spec.
                 type: string
@@ -1125,6 +1199,10 @@ spec:
                         description: Time at which it ended.
                         type: string
                         format: date-time
+                      memoryLimit:
+                        description: Memory limit of the container, if it ran out of memory and had one.
+                        type: string
+                        maxLength: 32
                     required: [reason, time]
               workers:
                 description: Totals over all workers.
@@ -1159,7 +1237,7 @@ spec:
                     type: integer
                     minimum: 0
                   display:
-                    description: Ready and desired workers, for the column of ``kubectl get``.
+                    description: Ready and desired workers, for the column of ``kubectl get``; a dash after the end.
                     type: string
                     maxLength: 32
                   selector:
@@ -1225,8 +1303,70 @@ spec:
                           description: Time at which it ended.
                           type: string
                           format: date-time
+                        memoryLimit:
+                          description: Memory limit of the container, if it ran out of memory and had one.
+                          type: string
+                          maxLength: 32
                       required: [reason, time]
                   required: [index]
+                x-kubernetes-list-type: atomic
+              endedAttempts:
+                description: The last 25 attempts that have failed or were disrupted, the newest last.
+                type: array
+                maxItems: 25
+                items:
+                  description: An attempt of a process that has ended, and what the operator did about it.
+                  type: object
+                  properties:
+                    index:
+                      description: Index of the worker. Unset for the coordinator.
+                      type: integer
+                      minimum: 0
+                    attempt:
+                      description: Number of the attempt.
+                      type: integer
+                      minimum: 1
+                    exit:
+                      description: How it ended.
+                      type: object
+                      properties:
+                        reason:
+                          description: Why it ended, for example OOMKilled, Evicted or Deleted.
+                          type: string
+                          maxLength: 128
+                        exitCode:
+                          description: Exit code of the container. Unset if the pod disappeared without one.
+                          type: integer
+                        message:
+                          description: Message of the process or of Kubernetes.
+                          type: string
+                          maxLength: 512
+                        time:
+                          description: Time at which it ended.
+                          type: string
+                          format: date-time
+                        memoryLimit:
+                          description: Memory limit of the container, if it ran out of memory and had one.
+                          type: string
+                          maxLength: 32
+                      required: [reason, time]
+                    outcome:
+                      description: Whether the process is restarted after a failure, is restarted after a disruption, or is not restarted.
+                      type: string
+                      enum: [Restarted, Disrupted, GaveUp]
+                    count:
+                      description: Number of the process's restarts so far, or after a disruption of its disruptions.
+                      type: integer
+                      minimum: 0
+                    limit:
+                      description: Number of restarts that the process may have.
+                      type: integer
+                      minimum: 0
+                    delaySeconds:
+                      description: Time until the next attempt.
+                      type: integer
+                      minimum: 0
+                  required: [attempt, exit, outcome, count, limit]
                 x-kubernetes-list-type: atomic
               quorum:
                 description: Whether there are enough workers.
@@ -1244,10 +1384,6 @@ spec:
                     description: Time since which there have been too few workers.
                     type: string
                     format: date-time
-                  podRefusal:
-                    description: Answer of the API server, while it refuses to create the pod of a worker.
-                    type: string
-                    maxLength: 1024
               progress:
                 description: Progress that the coordinator last reported.
                 type: object
@@ -1278,6 +1414,10 @@ spec:
                     maxLength: 4096
                   late:
                     description: Number of late updates since the coordinator's last start.
+                    type: integer
+                    minimum: 0
+                  workersWithState:
+                    description: Number of workers that have saved a client state.
                     type: integer
                     minimum: 0
                   accuracy:

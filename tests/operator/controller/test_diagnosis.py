@@ -1,0 +1,280 @@
+"""What the status says about a job's problems and its continuation, and what `why` advises then."""
+
+import json
+from datetime import timedelta
+
+import pytest
+
+from fedcore.jobs.kubernetes.snapshot import take_snapshot
+from fedcore.reporting.views.explanations import AdvisedCommand
+from fedcore.spec.loading.draft import Draft
+from fedcore.spec.loading.overrides import apply
+from fedcore_operator.api.conditions import condition
+from support.advice import advised
+from support.cluster_model import Cluster, Operator
+from support.fedjob_objects import why
+
+EPHEMERAL = {"coordinator": {"checkpoint": {"ephemeral": True}}}
+PRIVATE = {"privacy": {"epsilon": 3, "unit": "client"}}
+LIMITED = {"resources": {"limits": {"memory": "256Mi"}}}
+
+
+class Run:
+    """A job of three workers, all of which are required, in its first round."""
+
+    def __init__(self, workers=None, **spec):
+        self.cluster = Cluster(
+            {
+                "rounds": 5,
+                "task": {"entrypoint": "a:b"},
+                "workers": {"replicas": 3, **(workers or {})},
+                **spec,
+            }
+        )
+        self.operator = Operator(self.cluster)
+        self.settle()
+
+    def settle(self, seconds=1):
+        self.cluster.now += timedelta(seconds=seconds)
+        self.operator.settle()
+        return self.cluster.status
+
+    def train(self, **progress):
+        self.cluster.start_all()
+        self.operator.receive(self.cluster.progress(round=1, registered=3, **progress))
+        assert self.settle().phase == "Running"
+        return self
+
+    def pod(self, name):
+        return self.cluster.pods[f"mnist-{name}"]
+
+    def leave_without_node(self, name):
+        refusal = {"type": "PodScheduled", "status": "False", "message": "0/3 nodes"}
+        self.pod(name)["status"]["conditions"] = [refusal]
+
+    def kill_for_memory(self, name):
+        pod = self.pod(name)
+        # As a LimitRange does for a job that sets no limit.
+        resources = pod["spec"]["containers"][0]["resources"]
+        resources.setdefault("limits", {}).setdefault("memory", "256Mi")
+        self.cluster.exit_pod(pod, 137)
+        pod["status"]["containerStatuses"][0]["state"]["terminated"]["reason"] = "OOMKilled"
+        return self.settle()
+
+    def end(self, reason, **fields):
+        result = {"schema": 1, "final": True, "reason": reason, "message": "m", "rounds": 5}
+        self.cluster.exit_pod(
+            self.cluster.pods_of("coordinator")[-1], 0, json.dumps(result | fields)
+        )
+        return self.settle()
+
+    def change(self, **fields):
+        self.cluster.edit(lambda spec: spec.update(fields))
+        return self.settle()
+
+    def why(self):
+        return why(take_snapshot(self.cluster.job), self.cluster.now)
+
+
+def problems(status):
+    return [(problem.reason, *problem.processes) for problem in status.problems]
+
+
+def test_a_healthy_job_has_no_reason_and_no_advice():
+    run = Run().train()
+    assert (run.cluster.status.reason, run.cluster.status.problems) == ("", ())
+    assert "What to do" not in run.why()
+
+
+def test_the_workers_are_not_blamed_for_a_coordinator_whose_node_is_cut_off():
+    run = Run().train(missing=[{"workers": "worker-0", "reason": "it is training"}])
+    for pod in run.cluster.pods_of("worker"):
+        pod["status"]["containerStatuses"][0]["ready"] = False
+    assert problems(run.settle(40)) == [("CoordinatorUnreachable", "the coordinator")]
+    assert "worker" not in run.why()
+
+    # Kubernetes gives up on the node, and the workers on the coordinator.
+    run.cluster.lose_node(run.pod("coordinator-1"))
+    for pod in run.cluster.pods_of("worker"):
+        run.cluster.exit_pod(pod, 4, json.dumps({"schema": 1, "reason": "unreachable"}))
+    assert problems(run.settle(300)) == [("NodeUnresponsive", "the coordinator")]
+    assert "worker" not in run.why()
+
+    assert run.settle(900).reason == "CoordinatorFailed"
+    assert "delete its Node object" in run.why()
+    assert "worker" not in run.why()
+
+
+def test_a_job_whose_coordinator_cannot_be_scheduled_is_not_running():
+    run = Run().train()
+    run.cluster.evict_pod(run.pod("coordinator-1"))
+    assert run.settle().phase == "Running", "a replacement usually takes seconds"
+    run.leave_without_node("coordinator-2")
+    status = run.settle()
+    assert (status.phase, status.reason, status.message) == (
+        "Degraded",
+        "Unschedulable",
+        "the coordinator: 0/3 nodes",
+    )
+
+
+def test_a_job_that_has_succeeded_shows_its_reason_and_no_leftover_workers():
+    run = Run().train()
+    run.kill_for_memory("worker-1-1")
+    status = run.end("Completed")
+    assert (status.reason, status.workers.display, status.problems) == ("Completed", "-", ())
+    assert "1 worker restart" in run.why()
+    assert "What to do" not in run.why()
+
+
+def test_a_job_that_has_failed_keeps_what_its_pods_were_waiting_for():
+    run = Run(startupDeadlineSeconds=60)
+    run.cluster.start_pod(run.pod("worker-0-1"))
+    run.leave_without_node("worker-1-1")
+    run.leave_without_node("worker-2-1")
+    waiting = ("Unschedulable", "worker-1", "worker-2")
+    assert problems(run.settle()) == [waiting, ("NoRoomForQuorum",)]
+    assert "It holds the resources of 1 worker" in run.why()
+    assert "within 59 s, it fails with StartupDeadlineExceeded" in run.why()
+    assert run.settle(60).reason == "StartupDeadlineExceeded"
+    assert problems(run.settle(60)) == [waiting]
+    assert run.cluster.pods_of("worker")[1:] == []
+
+
+def test_each_end_of_an_attempt_is_recorded_and_posted_once():
+    run = Run({"maxRestartsPerWorker": 1}, quorum={"percent": 50}).train()
+    run.cluster.evict_pod(run.pod("worker-0-1"))
+    for attempt in (2, 3):
+        run.settle(60)
+        run.cluster.exit_pod(run.pod(f"worker-0-{attempt}"), 1)
+    status = run.settle()
+    assert [(ended.attempt, ended.outcome, ended.count) for ended in status.ended_attempts] == [
+        (1, "Disrupted", 1),
+        (2, "Restarted", 1),
+        (3, "GaveUp", 1),
+    ]
+    reasons = [event.reason for event in run.operator.events if event.reason.startswith("Worker")]
+    assert reasons == ["WorkerDisrupted", "WorkerRestarted", "WorkerGaveUp"]
+
+
+@pytest.mark.parametrize(
+    ("workers", "process"),
+    [
+        pytest.param({}, "worker-1", id="no template"),
+        pytest.param({}, "coordinator", id="the coordinator"),
+        pytest.param(
+            {
+                "template": {
+                    "spec": {
+                        "containers": [
+                            {"name": "proxy", "image": "p"},
+                            {"name": "worker", **LIMITED},
+                        ]
+                    }
+                }
+            },
+            "worker-1",
+            id="after a sidecar",
+        ),
+        pytest.param({"data": [{"indexes": "1", **LIMITED}]}, "worker-1", id="a data entry"),
+    ],
+)
+def test_the_advised_changes_double_the_memory_of_a_process(workers, process):
+    run = Run(json.loads(json.dumps(workers))).train()
+    run.kill_for_memory(f"{process}-1")
+    assert "`kubectl fedjob stop mnist -n ns`" in run.why()
+    run.change(suspend=True)
+    assert "fedjob stop" not in run.why()
+
+    words = advised(run.why(), AdvisedCommand.RESUME_WITH_MEMORY)
+    draft = Draft("job", data=run.cluster.job)
+    apply(draft, [tuple(word.split("=")) for word in words if "=" in word])
+    for pod in list(run.cluster.pods.values()):
+        run.cluster.remove_pod(pod)
+    run.change(suspend=False)
+    (pod,) = (pod for name, pod in run.cluster.pods.items() if process in name)
+    assert pod["spec"]["containers"][0]["resources"]["limits"]["memory"] == "512Mi"
+    assert "OOMKilled" not in run.why()
+
+
+def test_a_worker_that_was_given_up_returns_when_the_job_is_resumed():
+    run = Run({"maxRestartsPerWorker": 0}, quorum={"percent": 50}).train()
+    assert run.kill_for_memory("worker-1-1").reason == "GaveUp"
+    assert "fedjob stop" in run.why()
+    run.change(suspend=True)
+    assert run.change(suspend=False).workers.failed == 0
+    assert "mnist-worker-1-2" in run.cluster.pods
+
+
+def test_a_job_that_has_failed_for_its_memory_is_only_resumed_with_more():
+    run = Run({"maxRestartsPerWorker": 0}).train()
+    run.kill_for_memory("worker-1-1")
+    assert "`" not in run.why(), "it is about to end"
+    run.end("QuorumUnreachable")
+    assert run.why().count("`") == 2
+    assert "limits.memory=512Mi" in run.why()
+
+
+def test_memory_is_not_advised_where_jobs_may_not_set_it():
+    run = Run().train()
+    run.cluster.settings = run.cluster.settings.model_copy(update={"templates": "none"})
+    run.kill_for_memory("worker-1-1")
+    assert "ran out of memory" in run.why()
+    assert "`" not in run.why()
+
+
+@pytest.mark.parametrize(
+    ("spec", "progress", "words"),
+    [
+        pytest.param(EPHEMERAL, {}, "no checkpoint volume", id="ephemeral"),
+        pytest.param({}, {"workers_with_state": 3}, "would reset that state", id="client state"),
+    ],
+)
+def test_a_job_is_not_stopped_if_that_loses_something(spec, progress, words):
+    run = Run(**spec).train(**progress)
+    run.kill_for_memory("worker-1-1")
+    assert words in run.why()
+    assert "`" not in run.why()
+
+
+@pytest.mark.parametrize("end", ["Completed", "TargetReached", "QuorumLost"])
+@pytest.mark.parametrize("spec", [{}, EPHEMERAL, PRIVATE], ids=["plain", "ephemeral", "private"])
+def test_the_status_foretells_whether_a_continuation_is_accepted(spec, end):
+    if spec is PRIVATE:
+        spec = {**PRIVATE, "workers": {"stateClaimName": "state-{index}"}}
+    run = Run(**spec).train()
+    foretold = run.end(end).resumption
+    is_advised = "fedjob resume" in run.why()
+    status = run.change(rounds=10, resumeCount=1)
+    if foretold.reason == "Impossible":
+        assert condition(status, "Accepted").message == foretold.message
+        assert not is_advised
+    else:
+        assert status.continuation is not None
+        assert is_advised == (end != "TargetReached")
+
+
+@pytest.mark.parametrize(
+    ("workers", "with_state", "is_advised"),
+    [
+        pytest.param({}, 3, False, id="state in the pods"),
+        pytest.param({}, 0, True, id="no state"),
+        pytest.param({"stateClaimTemplate": {"spec": {}}}, 3, True, id="new claims"),
+        pytest.param({"stateClaimName": "state-{index}"}, 3, True, id="existing claims"),
+    ],
+)
+@pytest.mark.parametrize("end", ["TaskFailed", "Completed"])
+def test_resuming_is_not_advised_if_it_loses_the_client_state(end, workers, with_state, is_advised):
+    run = Run(workers).train()
+    run.end(end, workers_with_state=with_state)
+    assert ("fedjob resume" in run.why()) is is_advised
+    assert ("workers.stateClaimTemplate" in run.why()) is not is_advised
+
+
+def test_a_job_whose_prefix_is_in_use_is_not_resumed():
+    run = Run(coordinator={"checkpoint": {"url": "s3://bucket/run"}}).train()
+    report = json.dumps({"schema": 1, "reason": "PrefixInUse"})
+    run.cluster.exit_pod(run.pod("coordinator-1"), 2, report)
+    assert run.settle().reason == "NonRetryableExit"
+    assert run.why().endswith("What to do: Choose another prefix for a new job.")
+    assert condition(run.change(resumeCount=1), "Accepted").reason == "CannotContinue"
