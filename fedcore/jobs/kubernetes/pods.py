@@ -8,9 +8,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-COORDINATOR = "coordinator"
-WORKER = "worker"
-
 
 @dataclass(frozen=True, slots=True)
 class ContainerSummary:
@@ -40,7 +37,7 @@ class PodSummary:
     @property
     def role(self) -> str:
         """Role of the pod, which is also the name of its main container."""
-        return COORDINATOR if self.index is None else WORKER
+        return "coordinator" if self.index is None else "worker"
 
 
 def summarize_pods(raws: Iterable[Mapping[str, Any]], uid: str) -> tuple[PodSummary, ...]:
@@ -58,7 +55,7 @@ def _summarize(raw: Mapping[str, Any], uid: str) -> PodSummary | None:
     role = labels.get("fedcore.dev/role")
     attempt = _number(labels.get("fedcore.dev/attempt"))
     index = _number(labels.get("fedcore.dev/index"))
-    if attempt is None or (role != COORDINATOR and index is None):
+    if attempt is None or (role != "coordinator" and index is None):
         return None
 
     status = raw.get("status") or {}
@@ -67,7 +64,7 @@ def _summarize(raw: Mapping[str, Any], uid: str) -> PodSummary | None:
     state = main_container.get("state") or {}
     return PodSummary(
         name=metadata["name"],
-        index=None if role == COORDINATOR else index,
+        index=None if role == "coordinator" else index,
         attempt=attempt,
         ready=bool(main_container.get("ready")),
         started="running" in state or "terminated" in state,

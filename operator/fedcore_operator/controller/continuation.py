@@ -58,9 +58,9 @@ def _has_more_rounds(job: Job) -> bool:
 
 def obstacle(job: Job) -> str:
     """Return why a job that has ended cannot continue as its spec asks; empty if it can."""
-    answer = resumption(job)
-    if answer.reason == "Impossible":
-        return answer.message
+    lasting_obstacle = _lasting_obstacle(job)
+    if lasting_obstacle:
+        return lasting_obstacle
     # After an early stop, only the coordinator knows whether the rule for stopping has changed.
     if end_reason(job.status) == EndReason.COMPLETED and not _has_more_rounds(job):
         return _NEEDS_MORE_ROUNDS
@@ -70,12 +70,13 @@ def obstacle(job: Job) -> str:
 def resumption(job: Job) -> Resumption:
     """Return whether and how a job can be continued once it is suspended or has ended.
 
-    The status shows the answer, and `obstacle` refuses a continuation by it.
+    The status shows the answer. It is Impossible by the rules that refuse a continuation:
+    `obstacle`, and the dry run that looks for the claim with the checkpoints.
     """
     # A job that has not started has nothing to lose.
     if job.status.start_time is None:
         return Resumption(reason="Possible")
-    lasting_obstacle = _lasting_obstacle(job)
+    lasting_obstacle = _lasting_obstacle(job) or _storage_obstacle(job)
     if lasting_obstacle:
         return Resumption(reason="Impossible", message=lasting_obstacle)
     if _has_client_state(job) and not keeps_client_state(job):
@@ -98,13 +99,13 @@ def resumption(job: Job) -> Resumption:
     return Resumption(reason="NeedsMoreRounds", message=_NEEDS_MORE_ROUNDS)
 
 
-def storage_obstacle(job: Job) -> str:
+def _storage_obstacle(job: Job) -> str:
     """Return why the dry run of a continuation has found no checkpoints; empty if it has not."""
     accepted = condition(job.status, ConditionType.ACCEPTED)
-    # Any other refusal with this reason comes from `obstacle`.
-    if accepted is None or accepted.reason != Reason.CANNOT_CONTINUE or obstacle(job):
+    if accepted is None or accepted.reason != Reason.CANNOT_CONTINUE:
         return ""
-    return accepted.message
+    # A request without further rounds is refused with the same reason, but can be corrected.
+    return "" if accepted.message == _NEEDS_MORE_ROUNDS else accepted.message
 
 
 def _lasting_obstacle(job: Job) -> str:

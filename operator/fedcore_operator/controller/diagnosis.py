@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import count
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec import format_indexes, parse_indexes
-from fedcore.spec.status import MAX_PROBLEMS, MESSAGE_CHARS, JobProblem, Resumption
+from fedcore.spec.status import MAX_PROBLEMS, MESSAGE_CHARS, JobProblem
 from fedcore_operator.api.conditions import (
     ConditionType,
     Reason,
@@ -27,7 +27,7 @@ from fedcore_operator.api.conditions import (
     reason_of,
 )
 from fedcore_operator.api.job import Job
-from fedcore_operator.controller.continuation import resumption, storage_obstacle
+from fedcore_operator.controller.continuation import resumption
 from fedcore_operator.controller.deadlines import next_deadline
 from fedcore_operator.controller.pending_pods import (
     coordinator_problem,
@@ -71,13 +71,15 @@ def diagnose(
             blockers += _blockers(job, observed, now)
         past += _past_problems(job, settings)
 
+    # Nothing is restarted once a job is asked to end.
+    is_over = status.ending is not None or is_finished(status)
+    if is_over:
+        blockers = [problem for problem in blockers if problem.reason != Reason.RESTARTING]
+
     deadline = None
-    if is_active(status, job) and status.ending is None and not is_finished(status):
+    if is_active(status, job) and not is_over:
         deadline = next_deadline(status, job)
-    answer = resumption(job)
-    if storage_obstacle(job):
-        answer = Resumption(reason="Impossible", message=storage_obstacle(job))
-    status = status.model_copy(update={"deadline": deadline, "resumption": answer})
+    status = status.model_copy(update={"deadline": deadline, "resumption": resumption(job)})
     return _with_problems(status, blockers, past)
 
 
@@ -85,7 +87,7 @@ def _with_problems(status: Status, blockers: list[JobProblem], past: list[JobPro
     """Return the status with these problems, and with the reason that describes the job best."""
     blockers = _merge(blockers)
     reason, message = _main_reason(status, blockers)
-    problems = tuple(blockers + _merge(past))
+    problems = (*blockers, *_merge(past))
     return status.model_copy(
         update={
             "reason": reason,

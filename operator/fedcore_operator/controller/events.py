@@ -205,9 +205,9 @@ def _quorum(before: Status, after: Status) -> Iterator[KubeEvent]:
     new = condition(after, ConditionType.QUORUM_MET)
     if new is None or new.reason == old_reason or is_finished(after) or not has_trained(before):
         return
-    if new.reason in {Reason.BELOW_QUORUM, Reason.COORDINATOR_UNREACHABLE}:
+    if new.reason == Reason.BELOW_QUORUM:
         yield KubeEvent("Warning", new.reason, new.message)
-    elif new.reason == Reason.ENOUGH:
+    elif new.reason == Reason.ENOUGH and old_reason == Reason.BELOW_QUORUM:
         yield KubeEvent("Normal", "QuorumRegained", new.message)
 
 

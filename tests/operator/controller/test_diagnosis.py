@@ -9,10 +9,14 @@ from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.reporting.views.explanations import AdvisedCommand
 from fedcore.spec.loading.draft import Draft
 from fedcore.spec.loading.overrides import apply
-from fedcore_operator.api.conditions import condition
+from fedcore_operator.api.conditions import Reason, condition
+from fedcore_operator.api.job import parse_job
+from fedcore_operator.controller.observation import DryRunResult
+from fedcore_operator.controller.reconcile import reconcile
 from support.advice import advised
 from support.cluster_model import Cluster, Operator
 from support.fedjob_objects import why
+from support.operator_objects import SETTINGS, observe
 
 EPHEMERAL = {"coordinator": {"checkpoint": {"ephemeral": True}}}
 PRIVATE = {"privacy": {"epsilon": 3, "unit": "client"}}
@@ -139,6 +143,13 @@ def test_a_job_that_has_failed_keeps_what_its_pods_were_waiting_for():
     assert run.settle(60).reason == "StartupDeadlineExceeded"
     assert problems(run.settle(60)) == [waiting]
     assert run.cluster.pods_of("worker")[1:] == []
+
+
+def test_a_job_that_has_failed_announces_no_restart():
+    run = Run().train()
+    run.cluster.exit_pod(run.pod("worker-0-1"), 1)
+    assert problems(run.settle()) == [("Restarting", "worker-0"), ("Error", "worker-0")]
+    assert problems(run.end("CheckpointFailed")) == [("Error", "worker-0")]
 
 
 def test_each_end_of_an_attempt_is_recorded_and_posted_once():
@@ -269,6 +280,17 @@ def test_resuming_is_not_advised_if_it_loses_the_client_state(end, workers, with
     run.end(end, workers_with_state=with_state)
     assert ("fedjob resume" in run.why()) is is_advised
     assert ("workers.stateClaimTemplate" in run.why()) is not is_advised
+
+
+def test_a_job_whose_claim_is_found_missing_is_not_resumed_again():
+    run = Run().train()
+    run.end("Completed")
+    assert run.change(resumeCount=1).resumption.reason == "NeedsMoreRounds"
+    run.cluster.edit(lambda spec: spec.update(rounds=10))
+    refusal = DryRunResult(Reason.CANNOT_CONTINUE, "the claim no longer exists")
+    job = parse_job(run.cluster.job)
+    status = reconcile(job, observe(dry_run=refusal), SETTINGS, run.cluster.now).status
+    assert (status.resumption.reason, status.resumption.message) == ("Impossible", refusal.message)
 
 
 def test_a_job_whose_prefix_is_in_use_is_not_resumed():
