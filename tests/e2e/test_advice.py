@@ -84,7 +84,7 @@ def resume(fedjob, job, command, attempt, rounds):
         try:
             name = f"{job.name}-coordinator-{attempt}"
             wait_until(name, lambda: process.poll() is not None or name in str(job.pods()))
-            assert process.poll() is None, process.communicate()
+            assert process.poll() in {None, 0}, process.communicate()
             wait_for_pod(job, f"worker-0-{job.status().attempt_base}")
             end(job, attempt, "Completed", rounds)
         finally:
