@@ -43,15 +43,15 @@ _IMMUTABLE = (
     "spec.security",
     *FIXED_EVALUATION,
 )
-_FIXED_WHILE_RUNNING = (
+POD_FIELDS = (
     "spec.profile",
     "spec.project",
     "spec.coordinator",
     "spec.workers.image",
     "spec.workers.template",
 )
-"""They may change between the end of a job and its continuation, because they may hold the cause of
-a failure."""
+"""They decide what the pods look like, and may hold the cause of a failure. They can change while a
+job has no pods: when it is suspended, and between its end and its continuation."""
 _ALWAYS_SET = {
     f"spec.{part}"
     for part in ("seed", "workload", "aggregation", "transport", "coordinator", "security")
@@ -59,12 +59,16 @@ _ALWAYS_SET = {
 """They are required, or the API server fills in their defaults."""
 _NOT_STARTED = "!has(oldSelf.?status.startTime)"
 """A job that has not started may still be corrected."""
-_HAS_ENDED = "has(oldSelf.status.completionTime)"
-_NOT_ACCEPTED = (
+_HAS_CONDITION = (
     "has(oldSelf.status.conditions)"
-    " && oldSelf.status.conditions.exists(one, one.type == 'Accepted' && one.status == 'False')"
+    " && oldSelf.status.conditions.exists(one, one.type == '{}' && one.status == '{}')"
 )
-"""An entry that made a running job invalid may be removed again."""
+_IS_STOPPED = "has(oldSelf.status.completionTime) || " + _HAS_CONDITION.format("Suspended", "True")
+"""The condition, and not ``spec.suspend``: the operator must have seen the suspension, or it would
+leave the old pods running."""
+_NOT_ACCEPTED = _HAS_CONDITION.format("Accepted", "False")
+"""Lifts the rules that allow a change in one direction only, so that an edit which the operator has
+refused can be undone. The operator then compares the next edit with the spec that it accepted."""
 
 
 def change_rules() -> Iterator[dict[str, str]]:
@@ -73,11 +77,11 @@ def change_rules() -> Iterator[dict[str, str]]:
         yield _once_started(
             path, f"({_unchanged(path)})", f"{path} is immutable once the job has started"
         )
-    for path in _FIXED_WHILE_RUNNING:
+    for path in POD_FIELDS:
         yield _once_started(
             path,
-            f"{_HAS_ENDED} || ({_unchanged(path)})",
-            f"{path} is immutable once the job has started, until it ends",
+            f"{_IS_STOPPED} || ({_unchanged(path)})",
+            f"{path} is immutable once the job has started, unless it is suspended or has ended",
         )
 
     # Each condition below says when a change is allowed, and its message says what is refused
@@ -109,10 +113,15 @@ def change_rules() -> Iterator[dict[str, str]]:
     )
     yield _once_started(
         "spec.workers.data",
-        f"({_NOT_ACCEPTED})"
+        f"{_IS_STOPPED} || {_NOT_ACCEPTED}"
         " || oldSelf.spec.workers.data.all(entry, entry in self.spec.workers.data)",
-        "entries can only be added to spec.workers.data once the job has started, "
-        "unless the job is not accepted",
+        "entries can only be added to spec.workers.data while the job runs; suspend it first",
+    )
+    yield _once_started(
+        "spec.rounds",
+        f"{_NOT_ACCEPTED} || !has(self.spec.rounds) || !has(oldSelf.spec.rounds)"
+        " || self.spec.rounds >= oldSelf.spec.rounds",
+        "rounds can only be increased once the job has started",
     )
 
 

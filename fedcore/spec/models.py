@@ -162,13 +162,7 @@ class Spec(Model):
     project: ProjectSpec | None = None
     """A project's files and packages, for pods whose image lacks them (Kubernetes only).
     ``kubectl fedjob submit`` sets it."""
-    rounds: int = Field(
-        0,
-        ge=1,
-        le=_MAX_ROUNDS,
-        json_schema_extra=DEPENDENT_DEFAULT
-        | rules(rule("self >= oldSelf", "rounds can only be increased")),
-    )
+    rounds: int = Field(0, ge=1, le=_MAX_ROUNDS, json_schema_extra=DEPENDENT_DEFAULT)
     """Number of rounds to train. Can be increased while the job runs, or after it has succeeded,
     which continues it.
     If unset, the limit of ``task.analysis``, or none in a job that only evaluates. Other jobs must
@@ -200,7 +194,8 @@ class Spec(Model):
     seed: int = Field(0, ge=0, le=2**31 - 1)
     """Seed of all random choices in the job."""
     suspend: bool = False
-    """Stop the job and delete its pods; keep its state so that it can be resumed."""
+    """Stop the job and delete its pods; keep its state so that it can be resumed. The images,
+    templates, data and profile of a suspended job can be changed."""
     resume_count: int | None = Field(None, ge=0, le=100_000)
     """Increase it to continue a job that has failed or stopped early (Kubernetes only).
     ``kubectl fedjob resume`` does so."""

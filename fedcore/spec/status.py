@@ -439,6 +439,9 @@ class Status(StatusModel):
 
     observed_generation: Count = 0
     """Generation of the job that the status is based on."""
+    accepted_spec: Annotated[str, Field(max_length=2**20)] | None = None
+    """The spec that the operator last accepted, as JSON. While a later edit is refused, the job
+    goes on with this one, and only suspensions of the job or of sites take effect."""
     phase: Literal[
         "",
         "Pending",

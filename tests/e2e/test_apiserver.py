@@ -15,7 +15,7 @@ from fedcore_operator.resources.disruption_budget import worker_budget
 from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.network_policy import network_policies
 from fedcore_operator.resources.pods import coordinator_pod, dry_run_manifests, resolve_images
-from fedcore_operator.resources.secrets import join_secret, key_secret, tls_secret
+from fedcore_operator.resources.secrets import pod_secret
 from fedcore_operator.resources.service import service
 from support.operator_objects import SETTINGS
 
@@ -282,19 +282,31 @@ def test_what_is_immutable_may_change_until_the_job_starts(fresh, path, value):
     assert "<nil>" not in refusal
 
 
-def test_pods_may_be_corrected_after_the_end(fresh):
-    fresh.done("create", "-f", "-", given=job())
+SUSPENDED = {
+    "type": "Suspended",
+    "status": "True",
+    "reason": "Suspended",
+    "lastTransitionTime": "2026-11-25T12:00:00Z",
+}
+
+
+@pytest.mark.parametrize(
+    "status",
+    [{"completionTime": "2026-11-25T12:00:00Z"}, {"conditions": [SUSPENDED]}],
+    ids=["ended", "suspended"],
+)
+def test_pods_may_be_corrected_while_the_job_has_none(fresh, status):
+    data = [{"indexes": "0", "nodeSelector": {"pool": "retired"}}]
+    fresh.done("create", "-f", "-", given=job({"workers.data": data, "suspend": True}))
     begun(fresh)
-    fresh.done(
-        "patch",
-        "fj",
-        "mnist",
-        "--subresource=status",
-        "--type=merge",
-        "-p",
-        '{"status": {"completionTime": "2026-11-25T12:00:00Z"}}',
+    early = job({"workers.data": data, "suspend": True, "workers.image": "other:1"})
+    assert "unless it is suspended" in fresh.refused("replace", "-f", "-", given=early), (
+        "the operator has not stopped the pods yet"
     )
+    patch = json.dumps({"status": status})
+    fresh.done("patch", "fj", "mnist", "--subresource=status", "--type=merge", "-p", patch)
     corrected = {
+        "profile": "large",
         "workers.image": "other:1",
         "coordinator.template": {"spec": {"nodeSelector": {"a": "b"}}},
         "coordinator.maxRestarts": 9,
@@ -376,7 +388,7 @@ def test_what_may_change_while_the_job_runs(fresh):
     }
     patch = json.dumps({"status": {"conditions": [refused]}})
     fresh.done("patch", "fj", "mnist", "--subresource=status", "--type=merge", "-p", patch)
-    fresh.done("replace", "-f", "-", given=job({**allowed, "workers.data": [two]}))
+    fresh.done("replace", "-f", "-", given=job({**allowed, "workers.data": [two], "rounds": 8}))
 
 
 def test_scale_keeps_the_quorum_in_reach(fresh):
@@ -452,9 +464,7 @@ def test_all_objects_of_a_job_are_taken(fresh):
         service(stored, 1),
         *network_policies(stored, SETTINGS),
         worker_budget(stored),
-        key_secret(stored, "key"),
-        join_secret(stored, "key", 0, 1),
-        tls_secret(stored, 1, b"key"),
+        pod_secret(stored, 0, 1, stored.uid, {"token": "t"}),
         coordinator_pod(
             stored, SETTINGS, resolve_images(stored, SETTINGS), 2, job_input(stored, (1,), None)
         ),

@@ -10,7 +10,6 @@ import pytest
 from fedcore.protocol.messages import FaultCode
 from fedcore_operator.api.names import OPERATOR_LABELS
 from tests.cluster.commands import wait_until
-from tests.cluster.errors import ClusterError
 from tests.e2e.jobs import ENDLESS_ROUNDS, apply_slow_job
 from tests.e2e.pods import Pod, ended, wait_ready
 
@@ -114,7 +113,7 @@ def test_only_who_may_reaches_a_coordinator_and_only_with_the_token(
     targets = {"TARGETS": f"{rpc} {metrics} {elsewhere} {api}"}
     uid = job.get("fj", "closed")["metadata"]["uid"]
     token = base64.b64decode(
-        job.get("secret", f"closed-{uid[:8]}-join-0-1")["data"]["worker-0"]
+        job.get("secret", f"closed-worker-0-1-{uid[:8]}")["data"]["token"]
     ).decode()
     worker_labels = {"fedcore.dev/job": "closed", "fedcore.dev/role": "worker"}
 
@@ -196,50 +195,39 @@ def _log(cluster, name, namespace):
 
 
 @pytest.mark.long
-def test_a_secret_that_is_lost_comes_back_the_same(operator, cluster, guarded):
-    job = apply_slow_job(
-        cluster, guarded, "keys", {"workers": {"replicas": 2}, "rounds": 5}, hold=2
-    )
+def test_a_secret_goes_with_its_pod_and_one_that_is_lost_comes_back(operator, cluster, guarded):
+    data = [{"indexes": "2", "nodeSelector": {"example.com/keys": guarded}}]
+    spec = {"workers": {"replicas": 3, "data": data}, "quorum": {"percent": 50}, "rounds": 5}
+    job = apply_slow_job(cluster, guarded, "keys", spec, hold=2)
     job.wait_quorum()
-    name = f"keys-{job.get('fj', 'keys')['metadata']['uid'][:8]}-join-0-1"
-    before = job.get("secret", name)
+    suffix = job.get("fj", "keys")["metadata"]["uid"][:8]
+
+    def secrets():
+        return {item["metadata"]["name"]: item["data"] for item in job.get("secrets")["items"]}
+
+    job.kubectl("delete", "pod", "keys-worker-0-1")
+    wait_until("the Secret gone", lambda: f"keys-worker-0-1-{suffix}" not in secrets())
+
+    # The third worker gets a node only after it has lost its Secret.
+    name = f"keys-worker-2-1-{suffix}"
+    before = secrets()[name]
     job.kubectl("delete", "secret", name)
-    job.kubectl("scale", "fj", "keys", "--replicas=3")
-
-    def is_back():
-        try:
-            return job.get("secret", name)["metadata"]["uid"] != before["metadata"]["uid"]
-        except ClusterError:
-            return False
-
-    wait_until("the Secret", is_back)
-    assert job.get("secret", name)["data"] == before["data"]
+    cluster.kubectl("label", "nodes", "--all", "--overwrite", f"example.com/keys={guarded}")
+    wait_until("the Secret", lambda: secrets().get(name) == before)
     job.wait("the third worker", lambda status: status.workers.ready == 3)
     job.release()
     assert job.wait_end() == "Completed", operator.log()
     status = job.status()
-    assert (status.workers.disruptions, status.restarts) == (0, 0)
+    assert (status.workers.disruptions, status.restarts) == (1, 0)
 
 
 @pytest.mark.long
 def test_a_worker_with_a_wrong_token_ends_the_job_in_words(operator, cluster, namespace):
-    """On a node of its own: a kubelet keeps a Secret for as long as a pod there mounts it."""
-    here, there = [
-        {"kubernetes.io/hostname": node["metadata"]["labels"]["kubernetes.io/hostname"]}
-        for node in cluster.get("nodes")["items"][:2]
-    ]
-    data = [{"indexes": "0", "nodeSelector": here}, {"indexes": "1", "nodeSelector": there}]
-    spec = {
-        "coordinator": {"template": {"spec": {"nodeSelector": here}}},
-        "workers": {"replicas": 1, "data": data},
-        "quorum": {"percent": 100},
-        "rounds": 500,
-    }
+    spec = {"workers": {"replicas": 1}, "quorum": {"percent": 100}, "rounds": 500}
     job = apply_slow_job(cluster, namespace, "wrong", spec)
     job.wait_quorum()
-    name = f"wrong-{job.get('fj', 'wrong')['metadata']['uid'][:8]}-join-0-1"
-    job.kubectl("delete", "secret", name)
-    wrong = {"worker-1": base64.b64encode(b"wrong").decode()}
+    name = f"wrong-worker-1-1-{job.get('fj', 'wrong')['metadata']['uid'][:8]}"
+    wrong = {"token": base64.b64encode(b"wrong").decode()}
     cluster.apply(
         {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": wrong},
         namespace=namespace,

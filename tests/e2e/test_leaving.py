@@ -21,11 +21,13 @@ ENDLESS = {"rounds": ENDLESS_ROUNDS, "workers": {"replicas": 2}}
 
 def children(job, uid):
     """What is there of a job, by its uid: one of the same name may be there already."""
-    owned = [
-        item
-        for item in job.get(OWNED)["items"]
-        if uid in {one["uid"] for one in item["metadata"].get("ownerReferences", [])}
-    ]
+    owned = []
+    for item in job.get(OWNED)["items"]:
+        metadata = item["metadata"]
+        owners = {owner["uid"] for owner in metadata.get("ownerReferences", [])}
+        # A Secret belongs to its pod.
+        if uid in owners or (item["kind"] == "Secret" and metadata["name"].endswith(uid[:8])):
+            owned.append(item)
     return [f"{item['kind']} {item['metadata']['name']}" for item in owned]
 
 

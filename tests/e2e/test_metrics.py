@@ -143,9 +143,9 @@ def seen(local_cluster, operator, scraped):
         job.wait(
             "a worker given up", lambda status: any(one.gave_up for one in status.worker_indexes)
         )
-        key = job.get("secret", f"faulty-{job.get('fj', 'faulty')['metadata']['uid'][:8]}-key")[
-            "data"
-        ]["token.key"]
+        suffix = job.get("fj", "faulty")["metadata"]["uid"][:8]
+        secret = job.get("secret", f"{job.status().coordinator.pod_name}-{suffix}")
+        key = secret["data"]["token.key"]
         token = make_token(base64.b64decode(key).decode(), 1, 3)
         job.release()
         assert local_cluster.kubectl(*inside, LATE, token).strip() == "stale"

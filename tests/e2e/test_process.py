@@ -18,6 +18,7 @@ from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
 from support.ipv6 import has_ipv6
 from support.kubelet_volume import write_volume
 from support.programs import program
+from tests.cluster.commands import wait_until
 from tests.cluster.errors import ClusterError
 from tests.e2e.figures import record_figure
 from tests.e2e.jobs import NO_VOLUME, Job, apply_job
@@ -209,10 +210,8 @@ async def _wrong_data(cluster, job: Job):
         await nodes.wait("pods", lambda: nodes.running == 3, 60)
         added = {"spec": {"workers": {"replicas": 3, "data": [SITE, AGAIN]}}}
         job.kubectl("patch", "fj", job.name, "--type=merge", f"--patch={json.dumps(added)}")
-        await nodes.wait(
-            "the third worker",
-            lambda: nodes.jobs[key].pods.get("wrong-worker-2-1") == "Running",
-            60,
+        await asyncio.to_thread(
+            job.wait, "the refusal", lambda _: job.condition("Accepted")[0] == "False"
         )
         job.kubectl("delete", "pod", "wrong-worker-0-1")
         await nodes.wait(
@@ -227,6 +226,7 @@ async def _wrong_data(cluster, job: Job):
             if "persistentVolumeClaim" in volume
         ]
         assert claims == ["site-0"], "what it had, and nothing of what is wrong"
+        assert "wrong-worker-2-1" not in nodes.jobs[key].pods, "no part of the edit takes effect"
         assert job.condition("Accepted")[:2] == ("False", "InvalidJob")
         assert "both match index 0" in job.condition("Accepted")[2]
         repaired = {"spec": {"workers": {"data": [SITE]}}}
@@ -234,8 +234,35 @@ async def _wrong_data(cluster, job: Job):
         await asyncio.to_thread(
             job.wait, "acceptance", lambda _: job.condition("Accepted")[:2] == ("True", "Valid")
         )
+        await nodes.wait("the third worker", lambda: nodes.running == 4, 60)
+        await asyncio.to_thread(_tamper_with_children, job)
         await nodes.end(key)
         await asyncio.to_thread(job.wait_end)
+        await asyncio.to_thread(wait_until, "no budget", lambda: not job.get("pdb")["items"])
+
+
+def _tamper_with_children(job: Job):
+    """Delete and alter the children of a job, and wait until the operator has corrected them."""
+
+    def children():
+        items = job.get("services,networkpolicies,pdb", "--selector=fedcore.dev/job")["items"]
+        return {(item["kind"], item["metadata"]["name"]): item["spec"] for item in items}
+
+    wait_until(
+        "the budget",
+        lambda: children()["PodDisruptionBudget", "wrong-workers"]["minAvailable"] == 2,
+    )
+    original = children()
+    for kind, name, spec in (
+        ("service", "wrong", {"selector": {"added": "label"}}),
+        ("networkpolicy", "wrong-workers", {"ingress": [{}]}),
+        ("pdb", "wrong-workers", {"minAvailable": None, "maxUnavailable": 0}),
+    ):
+        job.kubectl("patch", kind, name, "--type=merge", f"--patch={json.dumps({'spec': spec})}")
+    job.kubectl("delete", "networkpolicy", "wrong-coordinator", "--wait=false")
+    wait_until("the original children", lambda: children() == original)
+    job.kubectl("label", "service", "wrong", "fedcore.dev/job-")
+    wait_until("the label", lambda: children() == original)
 
 
 def test_a_wrong_change_does_not_harm_a_job_that_runs(place, namespace):

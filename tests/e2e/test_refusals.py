@@ -111,7 +111,11 @@ def policy(resource, expression):
 
 ACCOUNT = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "trainer"}}
 CASES = {
-    "secrets": (lambda _: [quota("secrets")], "exceeded quota: full", "check the quotas"),
+    "secrets": (
+        lambda _: [quota("secrets")],
+        "exceeded quota: full",
+        "ask the owner of the namespace",
+    ),
     "services": (lambda _: [quota("services")], "Service mnist: ", "check the quotas"),
     "webhook": (
         webhook_that_is_down,

@@ -31,10 +31,6 @@ def play(cluster, reconcile):
         cluster.edit(change)
         reconcile()
 
-    def complete_deletions():
-        for one in [one for one in cluster.pods.values() if "deletionTimestamp" in one["metadata"]]:
-            cluster.remove_pod(one)
-
     reconcile()
     start_pods()
     cluster.exit_pod(pod("worker-0-1"), 1, "Traceback")
@@ -49,14 +45,14 @@ def play(cluster, reconcile):
     edit(lambda spec: spec["workers"].update(replicas=4))
     start_pods()
     edit(lambda spec: spec["workers"].update(replicas=2))
-    complete_deletions()
+    cluster.complete_deletions()
     wait(5)
     cluster.lose_node(pod("worker-0-2"))
     reconcile()
     wait(61)
     start_pods()
     edit(lambda spec: spec.update(suspend=True))
-    complete_deletions()
+    cluster.complete_deletions()
     reconcile()
     edit(lambda spec: spec.update(suspend=False))
     start_pods()
@@ -129,7 +125,9 @@ def test_counts(undisturbed):
         (2, 0, 0),
         (3, 0, 0),
     ]
-    assert undisturbed.pods == {}, "the job was deleted after its time to live"
+    assert (undisturbed.pods, undisturbed.secrets) == ({}, {}), (
+        "the job was deleted after its time to live"
+    )
 
 
 @pytest.mark.slow

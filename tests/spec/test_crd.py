@@ -184,7 +184,7 @@ def test_every_rule_of_a_model_is_in_the_crd():
         for rule in SCHEMA["x-kubernetes-validations"]
         if "oldSelf.?status.startTime" in rule["rule"]
     ]
-    assert len(guarded) == 33
+    assert len(guarded) == 34
     for rule in guarded:
         for path in re.findall(r"\bself\.([\w.]+)", rule["rule"].replace(".?", ".")):
             assert f"job.{path}" in dict(FIELDS)

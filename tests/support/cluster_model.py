@@ -13,31 +13,26 @@ from dataclasses import dataclass, field
 from dataclasses import replace as with_fields
 from datetime import UTC, datetime, timedelta
 
-from fedcore.spec import API_VERSION, Status
+from fedcore.spec import API_VERSION, KIND, Status
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
-from fedcore_operator.api.conditions import is_finished, is_queued
-from fedcore_operator.api.job import Job, RejectedJob, parse_job, with_sites
+from fedcore_operator.api.conditions import is_finished, is_queued, is_true
+from fedcore_operator.api.job import Job, last_accepted, parse_job, with_sites
 from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.controller import actions
 from fedcore_operator.controller.admission import needs_dry_run
-from fedcore_operator.controller.api_responses import (
-    ApiStatus,
-    CreateResult,
-    create_result,
-    dry_run_result,
-)
+from fedcore_operator.controller.api_responses import ApiStatus, dry_run_result
 from fedcore_operator.controller.observation import (
     CreateFailure,
     JobPods,
     Observation,
     ProgressPoll,
-    parse_pod,
 )
 from fedcore_operator.controller.progress import belongs_to
 from fedcore_operator.controller.reconcile import reconcile
+from fedcore_operator.controller.signatures import parse_signed_pod
 from fedcore_operator.resources.pods import dry_run_manifests
-from fedcore_operator.resources.secrets import join_secret, key_secret, tls_secret
+from fedcore_operator.resources.secrets import pod_secret
 from support.operator_objects import SETTINGS, make_progress
 from support.status_invariants import check_status
 
@@ -79,6 +74,10 @@ class Cluster:
         """Whether the operator has deleted the job. The model keeps it."""
         self.pods = {}
         self.objects = {}
+        """All but pods and Secrets, by kind and name."""
+        self.secrets = {}
+        self.authority = "first"
+        """Stands for the operator's token key."""
         self.statuses = []
         """Every status that was written."""
         self._last_version = 0
@@ -176,8 +175,15 @@ class Cluster:
             "uid": f"uid-{self._next_version()}",
             "creationTimestamp": format_time(self.now),
         }
+        pod["metadata"]["annotations"][names.SIGNATURE_ANNOTATION] = self.authority
         pod["status"] = {"phase": "Pending", "conditions": []}
         self.pods[name] = pod
+        return ApiStatus(201)
+
+    def dry_run(self, manifests):
+        """Return the answer to a dry run, which refuses a pod with the unknown field ``typo``."""
+        if any("typo" in manifest["spec"] for manifest in manifests):
+            return ApiStatus(400, 'strict decoding error: unknown field "spec.typo"')
         return ApiStatus(201)
 
     def assert_active(self):
@@ -202,12 +208,23 @@ class Cluster:
     def delete_job(self, uid):
         assert uid == self.job["metadata"]["uid"]
         self.has_expired = True
-        self.pods.clear()  # as garbage collection does
+        # As garbage collection does.
+        self.pods.clear()
+        self.secrets.clear()
 
     def remove_pod(self, pod):
         """Complete the deletion of a pod."""
         self.truth.running.discard(pod["metadata"]["uid"])
         self.pods.pop(pod["metadata"]["name"], None)
+        # As garbage collection does.
+        for name, secret in list(self.secrets.items()):
+            if secret["metadata"]["ownerReferences"][0]["uid"] == pod["metadata"]["uid"]:
+                del self.secrets[name]
+
+    def complete_deletions(self):
+        for pod in list(self.pods.values()):
+            if "deletionTimestamp" in pod["metadata"]:
+                self.remove_pod(pod)
 
     def _mark_deleted(self, pod):
         grace = timedelta(seconds=pod["spec"]["terminationGracePeriodSeconds"])
@@ -216,6 +233,9 @@ class Cluster:
     # -- kubelets ----------------------------------------------------------------------------------
 
     def start_pod(self, pod):
+        """Start a pod, unless it has to wait for its Secret."""
+        if secret_of(pod) not in self.secrets:
+            return
         pod["status"] |= {"phase": "Running", "podIP": "10.0.0.1"}
         self._set_container(pod, {"running": {"startedAt": format_time(self.now)}})
         self.truth.running.add(pod["metadata"]["uid"])
@@ -311,6 +331,12 @@ class Cluster:
         return make_progress(**{**defaults, "recent_rounds": [], "slowest_workers": [], **fields})
 
 
+def secret_of(pod):
+    """Return the name of the Secret with a pod's token or keys."""
+    volumes = {volume["name"]: volume for volume in pod["spec"]["volumes"]}
+    return (volumes.get("fedcore-key") or volumes["fedcore-join"])["secret"]["secretName"]
+
+
 def _has_claim(manifest):
     return any(
         volume["name"] == "fedcore-run" and "persistentVolumeClaim" in volume
@@ -327,6 +353,7 @@ class Operator:
     def __init__(self, cluster):
         self.cluster = cluster
         self.create_failures = {}
+        self.pods_with_secret = set()
         self.poll = None
         self.requeue_at = None
         self.events = []
@@ -360,33 +387,15 @@ class Operator:
             Called between reading the job and writing its status.
         """
         cluster, settings = self.cluster, self.cluster.settings
-        raw = copy.deepcopy(cluster.job)
-        raw_pods = cluster.pods if self._stale_pods is None else self._stale_pods
-        pods = [
-            pod
-            for raw_pod in raw_pods.values()
-            if (pod := parse_pod(raw_pod, raw["metadata"]["uid"]))
-        ]
-        job = parse_job(raw)
-        if isinstance(job, Job):
-            job = with_bucket(job, settings.profiles)
-        if isinstance(job, Job) and job.spec.workers.sites:
-            job = with_sites(job, {}, "ed25519:coordinator", cluster.now)
-        dry_run = (
-            dry_run_result(ApiStatus(201))
-            if needs_dry_run(job, settings) and dry_run_manifests(job, settings)
-            else None
-        )
-        observed = Observation(
-            JobPods.of(pods),
-            self.poll,
-            dry_run,
-            tuple(self.create_failures.values()),
-            cluster.absent_sites,
-        )
+        job = self._resolve(parse_job(copy.deepcopy(cluster.job)))
+        observed = self._observe(job)
         decision = reconcile(job, observed, settings, cluster.now)
-        again = reconcile(with_fields(job, status=decision.status), observed, settings, cluster.now)
-        if decision.requeue_at != cluster.now:
+        if decision.status != job.status and decision.requeue_at != cluster.now:
+            written = with_fields(job, status=decision.status)
+            accepted = self._resolve(last_accepted(written))
+            again = reconcile(
+                written, with_fields(observed, last_accepted=accepted), settings, cluster.now
+            )
             assert again.status == decision.status, "a second reconcile changes nothing"
             assert again.events == (), "and posts no event again"
         self.requeue_at = decision.requeue_at
@@ -396,24 +405,51 @@ class Operator:
         if decision.status != job.status:
             cluster.write_status(decision.status, job.resource_version)
             writes = self._count_write(writes, kill_after)
-        if isinstance(job, Job):  # nothing is recorded of a rejected job
-            cluster.truth.observed |= {pod.name for pod in pods}
+        cluster.truth.observed |= {pod.name for pod in observed.pods.all}
         for action in decision.actions:
-            claim = action.claim if isinstance(action, actions.CreatePod) else None
-            if claim is not None and self._create_or_replace(claim, replace=False):
-                writes = self._count_write(writes, kill_after)
-            if self._execute(action, job):
+            for _ in self._execute(action, job):
                 writes = self._count_write(writes, kill_after)
         self.events += decision.events
         only_changes_matter = (
             is_finished(decision.status)
-            or cluster.job["spec"].get("suspend")
-            or isinstance(job, RejectedJob)
+            or is_true(decision.status, "Suspended")
+            or not (isinstance(job, Job) or observed.last_accepted)
         )
         assert only_changes_matter or (
             decision.requeue_at is not None and decision.requeue_at > cluster.now
         )
         return writes
+
+    def _resolve(self, job):
+        if not isinstance(job, Job):
+            return job
+        job = with_bucket(job, self.cluster.settings.profiles)
+        if job.spec.workers.sites:
+            return with_sites(job, {}, "ed25519:coordinator", self.cluster.now)
+        return job
+
+    def _observe(self, job):
+        cluster = self.cluster
+        raw_pods = cluster.pods if self._stale_pods is None else self._stale_pods
+        pods = [parse_signed_pod(raw, job.uid, cluster.authority) for raw in raw_pods.values()]
+        dry_run = None
+        if needs_dry_run(job, cluster.settings):
+            dry_run = dry_run_result(cluster.dry_run(dry_run_manifests(job, cluster.settings)))
+        objects = [
+            {**manifest, "metadata": {**manifest["metadata"], "uid": f"uid-{kind}-{name}"}}
+            for (kind, name), manifest in cluster.objects.items()
+            if kind != "PersistentVolumeClaim"
+        ]
+        return Observation(
+            JobPods.of(filter(None, pods)),
+            self.poll,
+            dry_run,
+            tuple(self.create_failures.values()),
+            cluster.absent_sites,
+            objects=tuple(objects),
+            pods_with_secret=frozenset(self.pods_with_secret),
+            last_accepted=self._resolve(last_accepted(job)),
+        )
 
     def settle(self):
         """Receive all watch events and reconcile until nothing changes."""
@@ -430,58 +466,74 @@ class Operator:
         return writes + 1
 
     def _execute(self, action, job):
-        """Carry out an action; return whether it changed anything."""
+        """Carry out an action, and yield after each write that has changed something."""
         cluster = self.cluster
         match action:
-            case actions.CreateKeySecret():
-                return self._create_or_replace(key_secret(job, "key"), replace=False)
-            case actions.CreateJoinSecret(block, attempt):
-                return self._create_or_replace(
-                    join_secret(job, "key", block, attempt), replace=False
-                )
-            case actions.CreateTlsKey(attempt):
-                return self._create_or_replace(tls_secret(job, attempt, b"key"), replace=False)
             case actions.Apply(manifest):
-                return self._create_or_replace(manifest, replace=True)
-            case actions.UpdateJobInput(name, uid, text):
-                pod = cluster.pods.get(name)
-                if pod is None or pod["metadata"]["uid"] != uid:
-                    return False
-                pod["metadata"]["annotations"][names.JOB_INPUT_ANNOTATION] = text
-                return True
-            case actions.DeletePod(name, uid):
+                self._write(manifest)
+                yield
+            case actions.UpdateJobInput(observed, text):
+                pod = cluster.pods.get(observed.name)
+                if pod is not None and pod["metadata"]["uid"] == observed.uid:
+                    pod["metadata"]["annotations"][names.JOB_INPUT_ANNOTATION] = text
+                    yield
+            case actions.Delete("Pod", name, uid):
                 before = copy.deepcopy(cluster.pods.get(name))
                 cluster.delete_pod(name, uid)
                 self._store(name)
-                return before != cluster.pods.get(name)
-            case actions.CreatePod(index, attempt, manifest):
-                status = cluster.create_pod(manifest)
-                self._store(manifest["metadata"]["name"])
-                result = create_result(
-                    status, owner_uid=job.uid, owner_is_job=True, job_uid=job.uid
-                )
-                self.create_failures.pop(index, None)
-                if result is CreateResult.REFUSED:
-                    self.create_failures[index] = CreateFailure(
-                        index, attempt, status.message, cluster.now
-                    )
-                # A refusal changes the next status.
-                return result in {CreateResult.CREATED, CreateResult.REFUSED}
-            case actions.DeleteJob(uid):
+                if before != cluster.pods.get(name):
+                    yield
+            case actions.Delete(kind, name, uid) if kind == KIND:
                 had_pods = bool(cluster.pods)
                 cluster.delete_job(uid)
-                return had_pods
-        raise AssertionError(action)
+                if had_pods:
+                    yield
+            case actions.Delete(kind, name):
+                del cluster.objects[kind, name]
+                yield
+            case actions.CreatePod():
+                yield from self._create_pod(action, job)
+            case actions.CreateSecret(pod):
+                yield from self._create_secret(job, pod, pod.name, pod.uid)
+            case _:
+                raise AssertionError(action)
 
-    def _create_or_replace(self, manifest, *, replace):
-        key = manifest["kind"], manifest["metadata"]["name"]
-        existing = self.cluster.objects.get(key)
-        if existing == manifest or (existing is not None and not replace):
-            return False
-        self.cluster.assert_active()
-        if not key[1].endswith("-checkpoint"):
-            assert [owner["uid"] for owner in manifest["metadata"]["ownerReferences"]] == [
-                self.cluster.job["metadata"]["uid"]
-            ]
-        self.cluster.objects[key] = copy.deepcopy(manifest)
-        return True
+    def _create_pod(self, action, job):
+        cluster = self.cluster
+        claim = action.claim
+        if claim is not None and (claim["kind"], claim["metadata"]["name"]) not in cluster.objects:
+            cluster.assert_active()
+            self._write(claim)
+            yield
+        name = action.manifest["metadata"]["name"]
+        status = cluster.create_pod(action.manifest)
+        self._store(name)
+        self.create_failures.pop(action.index, None)
+        if status.code == 403:
+            self.create_failures[action.index] = CreateFailure(
+                action.index, action.attempt, status.message, cluster.now
+            )
+            yield  # a refusal changes the next status
+        elif status.code == 201:
+            yield
+            yield from self._create_secret(job, action, name, cluster.pods[name]["metadata"]["uid"])
+
+    def _create_secret(self, job, pod, pod_name, pod_uid):
+        cluster = self.cluster
+        self.pods_with_secret.add(pod_uid)
+        secret = pod_secret(job, pod.index, pod.attempt, pod_uid, {"key": cluster.authority})
+        name = secret["metadata"]["name"]
+        # The Secret of a pod that no longer exists is collected at once.
+        has_owner = (
+            pod_name in cluster.pods and cluster.pods[pod_name]["metadata"]["uid"] == pod_uid
+        )
+        if has_owner and name not in cluster.secrets:
+            cluster.secrets[name] = secret
+            yield
+
+    def _write(self, manifest):
+        name = manifest["metadata"]["name"]
+        if not name.endswith("-checkpoint"):
+            owners = [owner["uid"] for owner in manifest["metadata"]["ownerReferences"]]
+            assert owners == [self.cluster.job["metadata"]["uid"]]
+        self.cluster.objects[manifest["kind"], name] = copy.deepcopy(manifest)

@@ -55,6 +55,10 @@ def later(seconds):
 
 def make_spec(changes=None):
     """Return a spec with 4 workers; ``changes`` by dotted path."""
+    return Spec.model_validate(_raw_spec(changes))
+
+
+def _raw_spec(changes):
     data = {"rounds": 20, "task": {"entrypoint": "my.task:make"}, "workers": {"replicas": 4}}
     for path, value in (changes or {}).items():
         *parents, name = path.split(".")
@@ -62,7 +66,7 @@ def make_spec(changes=None):
         for parent in parents:
             target = target.setdefault(parent, {})
         target[name] = value
-    return Spec.model_validate(data)
+    return data
 
 
 def make_job(changes=None, status=None, **fields):
@@ -81,6 +85,7 @@ def make_job(changes=None, status=None, **fields):
     return Job(
         **{**defaults, **fields},
         status=make_status() if status is None else status,
+        raw_spec=_raw_spec(changes),
         spec=make_spec(changes),
     )
 

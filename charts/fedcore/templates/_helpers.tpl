@@ -94,12 +94,12 @@ Argument: a list of the path of the role's values, the name of its container, an
 - {apiGroups: [fedcore.dev], resources: [federatedjobs/finalizers], verbs: [update]}
 - {apiGroups: [fedcore.dev], resources: [federatedsites], verbs: [list, watch]}
 - {apiGroups: [""], resources: [pods], verbs: [get, list, watch, create, patch, delete]}
-- {apiGroups: [""], resources: [services], verbs: [get, create, patch]}
+- {apiGroups: [""], resources: [services], verbs: [get, list, watch, create, update, delete]}
 - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, create]}
 - {apiGroups: [""], resources: [secrets], verbs: [create]}
-- {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [get, create, patch]}
-- {apiGroups: [scheduling.x-k8s.io], resources: [podgroups], verbs: [get, create, patch]}
-- {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [get, create, patch]}
+- {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [get, list, watch, create, update, delete]}
+- {apiGroups: [scheduling.x-k8s.io], resources: [podgroups], verbs: [get, list, watch, create, update, delete]}
+- {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [get, list, watch, create, update, delete]}
 - {apiGroups: [events.k8s.io], resources: [events], verbs: [list, create]}
 {{- end }}
 

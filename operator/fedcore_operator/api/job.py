@@ -1,12 +1,14 @@
 """A FederatedJob as the operator sees it, parsed from the API server's object.
 
-The CRD's schema rejects most mistakes. Those that only our own validators find end up in the
-``Accepted`` condition; they stop neither the operator nor a job that has started.
+The CRD's schema rejects most mistakes. Those that only the operator finds end up in the
+``Accepted`` condition. They stop neither the operator nor a job that has started: such a job goes
+on with the spec in ``status.acceptedSpec``, see `last_accepted`.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+import json
+from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
@@ -15,6 +17,7 @@ from fedcore._util.text import validation_message
 from fedcore.spec import Spec, Status
 from fedcore.spec.federated_site import SiteSpec, admitted
 from fedcore.spec.times import parse_time
+from fedcore_operator.api.conditions import ConditionType, is_finished, is_true
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -43,6 +46,8 @@ class StoredJob:
     queue: str | None
     """Kueue queue that the job asks for. Such a job is refused."""
     status: Status
+    raw_spec: Mapping[str, Any]
+    """The spec as the API server stores it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,9 +55,6 @@ class Job(StoredJob):
     """A job with a valid spec."""
 
     spec: Spec
-    problem: str = ""
-    """Why entries that were added to ``workers.data`` of a running job are ignored; empty if none
-    are."""
     in_profile_bucket: bool = False
     """Whether ``coordinator.checkpoint.url`` comes from a profile, and not from the user."""
     coordinator_key: str = ""
@@ -71,58 +73,71 @@ class RejectedJob(StoredJob):
 
 def parse_job(raw: Mapping[str, Any]) -> Job | RejectedJob:
     """Parse a job from the API server's object. A status that cannot be parsed counts as empty."""
-    metadata, spec = raw["metadata"], raw.get("spec") or {}
+    metadata = raw["metadata"]
     labels = metadata.get("labels") or {}
-    fields: dict[str, Any] = {
-        "name": metadata["name"],
-        "namespace": metadata["namespace"],
-        "uid": metadata["uid"],
-        "generation": metadata.get("generation", 0),
-        "resource_version": metadata.get("resourceVersion", ""),
-        "created_at": parse_time(metadata["creationTimestamp"]),
-        "deleting": "deletionTimestamp" in metadata,
-        "labels": {name: value for name, value in labels.items() if "/" not in name},
-        "queue": labels.get(QUEUE_LABEL),
-        "status": _parse_status(raw.get("status")),
-    }
-    try:
-        return Job(**fields, spec=Spec.model_validate(spec))
-    except ValidationError as error:
-        problem = _describe(error)
-    # Once a job has started, `workers.data` is the only field of the pods that may change, by
-    # adding entries. A wrong entry must neither stop the job nor take away the data that its
-    # workers already have.
-    valid = None if fields["status"].start_time is None else _without_invalid_data(spec)
-    return (
-        RejectedJob(**fields, problem=problem)
-        if valid is None
-        else Job(**fields, spec=valid, problem=problem)
+    stored = StoredJob(
+        name=metadata["name"],
+        namespace=metadata["namespace"],
+        uid=metadata["uid"],
+        generation=metadata.get("generation", 0),
+        resource_version=metadata.get("resourceVersion", ""),
+        created_at=parse_time(metadata["creationTimestamp"]),
+        deleting="deletionTimestamp" in metadata,
+        labels={name: value for name, value in labels.items() if "/" not in name},
+        queue=labels.get(QUEUE_LABEL),
+        status=_parse_status(raw.get("status")),
+        raw_spec=raw.get("spec") or {},
     )
+    return _parse_spec(stored)
 
 
-def with_sites(job: Job, known: Mapping[str, SiteSpec], coordinator_key: str, now: datetime) -> Job:
+def last_accepted(job: StoredJob) -> Job | None:
+    """Return the job with the spec that the operator last accepted; None if there is none.
+
+    Of a later edit, only suspensions count, because stopping the job or excluding a site must not
+    depend on the rest of the spec.
+    """
+    if job.status.accepted_spec is None:
+        return None
+    spec = json.loads(job.status.accepted_spec)
+
+    # A suspended job stays so until an edit is accepted. Its pods can only be changed while it has
+    # none, so this keeps pods of two specs from running side by side.
+    is_suspended = is_true(job.status, ConditionType.SUSPENDED) and not is_finished(job.status)
+    spec["suspend"] = is_suspended or job.raw_spec.get("suspend", False)
+
+    edited_sites = job.raw_spec.get("workers", {}).get("sites", ())
+    suspended_sites = {site["name"] for site in edited_sites if site.get("suspended")}
+    for site in spec["workers"].get("sites", ()):
+        if site["name"] in suspended_sites:
+            site["suspended"] = True
+
+    # A newer operator may refuse what an earlier one has accepted.
+    accepted = _parse_spec(replace(job, raw_spec=spec))
+    return accepted if isinstance(accepted, Job) else None
+
+
+def with_sites(
+    job: Job, registered: Mapping[str, SiteSpec], coordinator_key: str, now: datetime
+) -> Job:
     """Return the job with its sites' keys, and without sites that may not participate now.
 
-    ``known`` holds the namespace's sites.
+    ``registered`` holds the namespace's FederatedSites.
     """
-    workers = job.spec.workers
-    workers = workers.model_copy(
-        update={"sites": tuple(admitted(site, known, now) for site in workers.sites)}
-    )
-    ends = (known[site.name].ends for site in workers.sites if site.name in known)
-    until = min((end for end in ends if end is not None and end > now), default=None)
+    sites = tuple(admitted(site, registered, now) for site in job.spec.workers.sites)
+    workers = job.spec.workers.model_copy(update={"sites": sites})
+    expiries = [registered[site.name].ends for site in sites if site.name in registered]
+    future_expiries = [time for time in expiries if time is not None and time > now]
     return replace(
         job,
         spec=job.spec.model_copy(update={"workers": workers}),
         coordinator_key=coordinator_key,
-        sites_until=until,
+        sites_until=min(future_expiries, default=None),
     )
 
 
 def parse_site(raw: Mapping[str, Any]) -> SiteSpec | None:
-    """Parse a FederatedSite from the API server's object; None if it is invalid, which its schema
-    prevents.
-    """
+    """Parse a FederatedSite; None if it is invalid, which its schema prevents."""
     try:
         return SiteSpec.model_validate(raw.get("spec"))
     except ValidationError:
@@ -136,34 +151,19 @@ def _parse_status(raw: Any) -> Status:
         return Status()
 
 
-def _without_invalid_data(spec: Mapping[str, Any]) -> Spec | None:
-    """Return the spec without the entries of ``workers.data`` that conflict with earlier ones; None
-    if it is still invalid then.
-    """
-    workers = spec.get("workers")
-    if not isinstance(workers, dict):
-        return None
-    kept: list[Any] = []
-    valid = _parse_spec({**spec, "workers": {**workers, "data": []}})
-    for entry in workers.get("data") or () if valid is not None else ():
-        extended = _parse_spec({**spec, "workers": {**workers, "data": [*kept, entry]}})
-        if extended is not None:
-            kept.append(entry)
-            valid = extended
-    return valid
-
-
-def _parse_spec(spec: Mapping[str, Any]) -> Spec | None:
+def _parse_spec(job: StoredJob) -> Job | RejectedJob:
+    """Return the job with its ``raw_spec`` parsed, or with what is wrong with it."""
+    common = {field.name: getattr(job, field.name) for field in fields(StoredJob)}
     try:
-        return Spec.model_validate(spec)
-    except ValidationError:
-        return None
+        return Job(**common, spec=Spec.model_validate(job.raw_spec))
+    except ValidationError as error:
+        return RejectedJob(**common, problem=_describe(error))
 
 
 def _describe(error: ValidationError) -> str:
     problems = []
     for detail in error.errors(include_url=False):
-        path = ".".join(["spec", *(str(step) for step in detail["loc"])])
+        path = ".".join(map(str, ("spec", *detail["loc"])))
         if detail["type"] == "broken_rule":
             problems += [f"{path}.{field}: {text}" for field, text in detail["ctx"]["problems"]]
         else:

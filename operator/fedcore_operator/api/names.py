@@ -66,28 +66,13 @@ def pod_name(job: StoredJob, index: int | None, attempt: int) -> str:
 
 
 def run_name(job: StoredJob) -> str:
-    """Return a name for the run directory and Secrets that is unique even among jobs of the same
-    name.
-    """
+    """Return a name for the job's run that is unique even among jobs of the same name."""
     return f"{job.name}-{job.uid[:8]}"
 
 
-def key_secret_name(job: StoredJob) -> str:
-    """Return the name of the Secret with the key for the workers' tokens.
-
-    Only the coordinator mounts it.
-    """
-    return f"{run_name(job)}-key"
-
-
-def join_secret_name(job: StoredJob, block: int, attempt: int) -> str:
-    """Return the name of the Secret with the tokens of a block of workers for one attempt."""
-    return f"{run_name(job)}-join-{block}-{attempt}"
-
-
-def tls_secret_name(job: StoredJob, attempt: int) -> str:
-    """Return the name of the Secret with the TLS key of one attempt of the coordinator."""
-    return f"{run_name(job)}-tls-{attempt}"
+def secret_name(job: StoredJob, index: int | None, attempt: int) -> str:
+    """Return the name of a pod's Secret, which a later job of the same name does not need."""
+    return f"{pod_name(job, index, attempt)}-{job.uid[:8]}"
 
 
 def claim_name(job: StoredJob) -> str:

@@ -66,7 +66,7 @@ class EventRecorder:
             _log_lost(job, self._pending.pop(0), "too many events are pending")
         while self._pending:
             status = (await self._kube.create(self._pending[0])).status
-            result = create_result(status, owner_uid=job.uid, owner_is_job=True, job_uid=job.uid)
+            result = create_result(status)
             if result is CreateResult.UNAVAILABLE:
                 return False
             manifest = self._pending.pop(0)
@@ -77,12 +77,11 @@ class EventRecorder:
         return True
 
     def _manifest(self, job: StoredJob, event: KubeEvent) -> Manifest:
-        identity = f"{job.uid}/{event.reason}{event.key}"
-        suffix = (
-            hashlib.sha256(identity.encode()).hexdigest()[:16]
-            if event.key is not None
-            else secrets.token_hex(8)
-        )
+        suffix = secrets.token_hex(8)
+        if event.key is not None:
+            # A fixed name, so that the API server stores the event only once.
+            identity = f"{job.uid}/{event.reason}{event.key}"
+            suffix = hashlib.sha256(identity.encode()).hexdigest()[:16]
         return {
             "apiVersion": "events.k8s.io/v1",
             "kind": "Event",

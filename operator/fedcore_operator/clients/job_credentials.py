@@ -1,5 +1,4 @@
-"""The operator's certificate authority and token key, and the certificates and tokens that it
-issues with them for jobs.
+"""The operator's certificate authority and token key, and what it issues with them for jobs.
 
 Both are in one Secret, which the operator creates at its first start and reads through a volume,
 since it has no permission to read Secrets. The keys of jobs and of certificates are derived from
@@ -32,13 +31,15 @@ from fedcore.protocol.auth.certificates import (
     only_certificates,
 )
 from fedcore.protocol.auth.keys import coordinator_key, public_text
+from fedcore.protocol.auth.tokens import make_token
 from fedcore_operator.errors import CredentialsError
 from fedcore_operator.resources.secrets import certificate_names
 
 if TYPE_CHECKING:
-    from fedcore_operator.api.job import Job, StoredJob
+    from fedcore_operator.api.job import StoredJob
     from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.clients.kubernetes_api import KubernetesApi
+    from fedcore_operator.resources.metadata import Manifest
 
 _AUTHORITY_VALID = timedelta(days=3650)
 _CERTIFICATE_VALID = timedelta(days=7)
@@ -58,11 +59,11 @@ class OperatorCredentials:
     signer: Pair
     token_key: bytes
 
-    def job_key(self, job: Job) -> str:
+    def job_key(self, job: StoredJob) -> str:
         """Return the key for a job's worker tokens. It is deterministic."""
         return hmac.new(self.token_key, job.uid.encode(), hashlib.sha256).hexdigest()
 
-    def coordinator_key(self, job: Job) -> str:
+    def coordinator_key(self, job: StoredJob) -> str:
         """Return the public key of the job's coordinator, by which sites identify it."""
         return public_text(coordinator_key(self.job_key(job)))
 
@@ -72,6 +73,15 @@ class OperatorCredentials:
         Labels and owner references can be forged.
         """
         return hmac.new(self.token_key, f"{job_uid}/{pod}".encode(), hashlib.sha256).hexdigest()
+
+    def secret_files(self, job: StoredJob, index: int | None, attempt: int) -> dict[str, str]:
+        """Return the files of a pod's Secret: a worker's token, or the coordinator's keys."""
+        key = self.job_key(job)
+        if index is not None:
+            return {"token": make_token(key, index, attempt)}
+        # The certificate for this key is renewed, so it is an annotation of the pod.
+        tls_key = self.certificate(job, attempt, datetime.now(UTC)).key
+        return {"token.key": key, "tls.key": tls_key.decode("ascii")}
 
     def certificate(self, job: StoredJob, attempt: int, now: datetime) -> Pair:
         """Issue a certificate for an attempt of the job's coordinator, always with the same key."""
@@ -116,18 +126,12 @@ async def open_credentials(kube: KubernetesApi, settings: OperatorSettings) -> O
     if mounted is not None:
         return mounted
     created = await asyncio.to_thread(_create)
-    manifest = {
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": {"name": settings.ca_secret, "namespace": settings.operator_namespace},
-        "type": "Opaque",
-        "stringData": {
-            "ca.crt": created.signer.certificate.decode("ascii"),
-            "ca.key": created.signer.key.decode("ascii"),
-            "token.key": created.token_key.hex(),
-        },
+    files = {
+        "ca.crt": created.signer.certificate.decode("ascii"),
+        "ca.key": created.signer.key.decode("ascii"),
+        "token.key": created.token_key.hex(),
     }
-    response = await kube.create(manifest)
+    response = await kube.create(_secret(settings.ca_secret, files, settings))
     if response.ok:
         log_event(
             "authority_made", secret=settings.ca_secret, namespace=settings.operator_namespace
@@ -160,14 +164,8 @@ async def create_hub_key(
         The API server refuses it.
     """
     key = hmac.new(credentials.token_key, b"hub", hashlib.sha256).hexdigest()
-    manifest = {
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": {"name": settings.hub_secret, "namespace": settings.operator_namespace},
-        "type": "Opaque",
-        "stringData": {"key": key, "public": public_text(coordinator_key(key))},
-    }
-    response = await kube.create(manifest)
+    files = {"key": key, "public": public_text(coordinator_key(key))}
+    response = await kube.create(_secret(settings.hub_secret, files, settings))
     if not response.ok and response.status.code != 409:
         raise CredentialsError(
             f"cannot create Secret {settings.hub_secret}: {response.status.message}"
@@ -175,22 +173,26 @@ async def create_hub_key(
 
 
 def reload_credentials(
-    settings: OperatorSettings, known: OperatorCredentials
+    settings: OperatorSettings, current: OperatorCredentials
 ) -> OperatorCredentials:
-    """Return the credentials of the mounted Secret, or the known ones if it has none that can be
-    used.
-    """
+    """Return the credentials of the mounted Secret, or the current ones if it has none to use."""
     try:
         mounted = _read(Path(settings.ca_dir))
     except CredentialsError as error:
         log_event(
             "authority_ignored", at="warning", error=str(error), message="keeping the one in use"
         )
-        return known
-    if mounted is None or mounted == known:
-        return known
+        return current
+    if mounted is None or mounted == current:
+        return current
     log_event("authority_loaded", folder=settings.ca_dir)
     return mounted
+
+
+def _secret(name: str, files: dict[str, str], settings: OperatorSettings) -> Manifest:
+    """Return a Secret in the operator's own namespace."""
+    metadata = {"name": name, "namespace": settings.operator_namespace}
+    return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "stringData": files}
 
 
 def _create() -> OperatorCredentials:

@@ -50,7 +50,7 @@ _METHODS = {
     "delete": "DELETE",
 }
 """HTTP method of each Kubernetes verb."""
-_RESOURCES = {
+RESOURCES = {
     KIND: (f"/apis/{GROUP}/{VERSION}", PLURAL),
     SITE_KIND: (f"/apis/{GROUP}/{VERSION}", SITES),
     "Pod": ("/api/v1", "pods"),
@@ -98,17 +98,17 @@ class ApiResponse:
     """A response of the API server: its outcome, and the object in its body."""
 
     def __init__(self, code: int, body: Mapping[str, Any]) -> None:
-        details = body.get("details") or {}
-        causes = details.get("causes") or () if isinstance(details, dict) else ()
-        message = (
-            str(body.get("message") or "")
-            if body.get("kind") == "Status" or not 200 <= code < 400
-            else ""
-        )
         self.body = body
-        self.status = ApiStatus(
-            code, message, tuple(str(cause.get("reason", "")) for cause in causes)
-        )
+        # Other objects may have a field of that name too.
+        message = ""
+        if body.get("kind") == "Status" or not 200 <= code < 400:
+            message = str(body.get("message") or "")
+        match body.get("details"):
+            case {"causes": list(causes)}:
+                reasons = tuple(str(cause.get("reason", "")) for cause in causes)
+            case _:
+                reasons = ()
+        self.status = ApiStatus(code, message, reasons)
 
     @property
     def ok(self) -> bool:
@@ -140,24 +140,21 @@ class KubernetesApi:
         """Read a job."""
         return await self._request("get", _path(KIND, namespace, name))
 
-    async def list_pods(self, namespace: str, job: str) -> ApiResponse:
-        """Read the pods of a job."""
-        return await self._request(
-            "list", _path("Pod", namespace), {"labelSelector": f"{JOB_LABEL}={job}"}
-        )
+    async def list_children(self, kind: str, namespace: str, job: str) -> ApiResponse:
+        """Read the objects of a kind that have a job's label."""
+        query = {"labelSelector": f"{JOB_LABEL}={job}"}
+        return await self._request("list", _path(kind, namespace), query)
 
     async def list_all(
         self, kind: str, namespace: str | None, limit: int | None = None, continue_token: str = ""
     ) -> ApiResponse:
-        """Read all objects of a kind in one namespace, or in all if it is None; with a ``limit``, a
-        page of them.
-        """
-        query = {} if limit is None else {"limit": str(limit)}
-        return await self._request(
-            "list",
-            _path(kind, namespace),
-            query | ({"continue": continue_token} if continue_token else {}),
-        )
+        """Read the objects of a kind in a namespace, or in all; with a ``limit``, one page."""
+        query = {}
+        if limit is not None:
+            query["limit"] = str(limit)
+        if continue_token:
+            query["continue"] = continue_token
+        return await self._request("list", _path(kind, namespace), query)
 
     async def watch(
         self, kind: str, namespace: str | None, version: str
@@ -191,22 +188,11 @@ class KubernetesApi:
 
     async def create(self, manifest: Manifest, *, dry_run: bool = False) -> ApiResponse:
         """Create an object, or only find out whether the API server would."""
-        query = {"fieldManager": FIELD_MANAGER, "fieldValidation": "Strict"} | (
-            {"dryRun": "All"} if dry_run else {}
-        )
-        return await self._request(
-            "create",
-            _path(manifest["kind"], manifest["metadata"]["namespace"]),
-            query,
-            body=manifest,
-        )
-
-    async def apply(self, manifest: Manifest) -> ApiResponse:
-        """Apply a manifest server-side, reclaiming fields that other managers have changed."""
-        query = {"fieldManager": FIELD_MANAGER, "force": "true"}
-        return await self._request(
-            "patch", _object_path(manifest), query, body=manifest, content_type=_APPLY_PATCH
-        )
+        query = {"fieldManager": FIELD_MANAGER, "fieldValidation": "Strict"}
+        if dry_run:
+            query["dryRun"] = "All"
+        path = _path(manifest["kind"], manifest["metadata"]["namespace"])
+        return await self._request("create", path, query, body=manifest)
 
     async def update(self, manifest: Manifest) -> ApiResponse:
         """Replace an object; 409 if its ``resourceVersion`` is not the current one."""
@@ -290,9 +276,8 @@ class KubernetesApi:
         content_type: str = "application/json",
     ) -> ApiResponse:
         started = time.monotonic()
-        response = await self._send(
-            _METHODS[verb], f"{path}?{urlencode(query)}" if query else path, body, content_type
-        )
+        target = f"{path}?{urlencode(query)}" if query else path
+        response = await self._send(_METHODS[verb], target, body, content_type)
         self._on_request(verb, response.status.code, time.monotonic() - started)
         return response
 
@@ -302,14 +287,8 @@ class KubernetesApi:
             data = await response.read()
             return ApiResponse(int(response.status), _parse_body(data))
         except (aiohttp.ClientError, asyncio.TimeoutError, OSError) as error:  # noqa: UP041 - aiohttp's are subclasses of this name
-            return ApiResponse(
-                0,
-                {
-                    "message": (
-                        f"the API server does not answer: {str(error) or type(error).__name__}"
-                    )
-                },
-            )
+            cause = str(error) or type(error).__name__
+            return ApiResponse(0, {"message": f"the API server does not answer: {cause}"})
 
     async def _open(
         self,
@@ -331,13 +310,13 @@ class KubernetesApi:
 
 
 def _path(kind: str, namespace: str | None, name: str | None = None) -> str:
-    base, plural = _RESOURCES[kind]
-    return (
-        base
-        + (f"/namespaces/{quote(namespace)}" if namespace else "")
-        + f"/{plural}"
-        + (f"/{quote(name)}" if name else "")
-    )
+    path, plural = RESOURCES[kind]
+    if namespace:
+        path += f"/namespaces/{quote(namespace)}"
+    path += f"/{plural}"
+    if name:
+        path += f"/{quote(name)}"
+    return path
 
 
 def _object_path(manifest: Manifest) -> str:

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from itertools import product
 from typing import TYPE_CHECKING
 
 from fedcore.spec import KIND
 from fedcore.spec.federated_site import SITE_KIND
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
-
     from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.clients.kubernetes_api import ApiResponse, KubernetesApi
 
@@ -35,6 +34,8 @@ class Permission:
     names: tuple[str, ...] = ()
 
 
+_MANAGE = ("get", "list", "watch", "create", "update", "delete")
+
 JOB_PERMISSIONS = (
     # create: for `helm test`
     Permission("fedcore.dev", "federatedjobs", ("get", "list", "watch", "create", "delete")),
@@ -43,13 +44,13 @@ JOB_PERMISSIONS = (
     Permission("fedcore.dev", "federatedjobs/finalizers", ("update",)),
     Permission("fedcore.dev", "federatedsites", ("list", "watch")),
     Permission("", "pods", ("get", "list", "watch", "create", "patch", "delete")),
-    Permission("", "services", ("get", "create", "patch")),
+    Permission("", "services", _MANAGE),
     Permission("", "persistentvolumeclaims", ("get", "create")),
-    # Neither get nor patch: the response to an empty patch contains the whole Secret.
+    # Nothing else: even the response to an empty patch or to a deletion can contain a whole Secret.
     Permission("", "secrets", ("create",)),
-    Permission("policy", "poddisruptionbudgets", ("get", "create", "patch")),
-    Permission("scheduling.x-k8s.io", "podgroups", ("get", "create", "patch")),
-    Permission("networking.k8s.io", "networkpolicies", ("get", "create", "patch")),
+    Permission("policy", "poddisruptionbudgets", _MANAGE),
+    Permission("scheduling.x-k8s.io", "podgroups", _MANAGE),
+    Permission("networking.k8s.io", "networkpolicies", _MANAGE),
     Permission("events.k8s.io", "events", ("list", "create")),
 )
 """In every namespace with jobs."""
@@ -81,20 +82,12 @@ async def missing_requirements(kube: KubernetesApi, settings: OperatorSettings) 
                     ]
                 case code:
                     missing.append(f"cannot list jobs and sites: {code} {response.status.message}")
-    for attributes in _attributes(settings):
-        if not await kube.is_allowed(attributes):
-            where = (
-                f"namespace {attributes['namespace']}"
-                if "namespace" in attributes
-                else "all namespaces"
-            )
-            subresource = f"/{attributes['subresource']}" if "subresource" in attributes else ""
-            group = f".{attributes['group']}" if attributes["group"] else ""
-            resource = f"{attributes['resource']}{subresource}{group}"
-            missing.append(
-                f"not allowed to {attributes['verb']} {resource} in {where}; see "
-                "charts/fedcore/templates/rbac.yaml"
-            )
+
+    for namespace in settings.namespaces or (None,):
+        for permission in JOB_PERMISSIONS:
+            missing += await _missing_verbs(kube, permission, namespace)
+    for permission in OPERATOR_PERMISSIONS:
+        missing += await _missing_verbs(kube, permission, settings.operator_namespace)
     return missing
 
 
@@ -111,26 +104,27 @@ async def _list(kube: KubernetesApi, kind: str, namespace: str | None) -> ApiRes
     return response
 
 
-def _attributes(settings: OperatorSettings) -> Iterator[dict[str, str]]:
-    """Yield the attributes of an access review for each permission."""
-    for namespace in settings.namespaces or (None,):
-        for permission in JOB_PERMISSIONS:
-            resource, _, subresource = permission.resource.partition("/")
-            for verb in permission.verbs:
-                yield {
-                    "group": permission.group,
-                    "resource": resource,
-                    "verb": verb,
-                    **({"subresource": subresource} if subresource else {}),
-                    **({"namespace": namespace} if namespace else {}),
-                }
-    for permission in OPERATOR_PERMISSIONS:
-        for verb in permission.verbs:
-            for name in permission.names or ("",):
-                yield {
-                    "group": permission.group,
-                    "resource": permission.resource,
-                    "verb": verb,
-                    "namespace": settings.operator_namespace,
-                    **({"name": name} if name else {}),
-                }
+async def _missing_verbs(
+    kube: KubernetesApi, permission: Permission, namespace: str | None
+) -> list[str]:
+    """Return a line for each verb of a permission that the operator lacks in a namespace."""
+    resource, _, subresource = permission.resource.partition("/")
+    full_name = f"{permission.resource}.{permission.group}".removesuffix(".")
+    where = f"namespace {namespace}" if namespace else "all namespaces"
+    missing = []
+    for verb, name in product(permission.verbs, permission.names or ("",)):
+        # An empty namespace or name stands for all of them.
+        attributes = {
+            "group": permission.group,
+            "resource": resource,
+            "subresource": subresource,
+            "verb": verb,
+            "namespace": namespace or "",
+            "name": name,
+        }
+        if not await kube.is_allowed(attributes):
+            missing.append(
+                f"not allowed to {verb} {full_name} in {where}; see "
+                "charts/fedcore/templates/rbac.yaml"
+            )
+    return missing

@@ -1,4 +1,4 @@
-"""What has to be created, changed or deleted in the cluster so that it matches the status.
+"""What has to be created, changed or deleted so that a job has the children that it should have.
 
 Every action is idempotent, and a reconcile can be interrupted between any two of them.
 `fedcore_operator.runtime.executor` carries them out.
@@ -7,25 +7,22 @@ Every action is idempotent, and a reconcile can be interrupted between any two o
 from __future__ import annotations
 
 from dataclasses import dataclass
+from itertools import islice
 from typing import TYPE_CHECKING, TypeAlias
 
-from fedcore_operator.api.conditions import is_queued
-from fedcore_operator.controller.job_policy import forbidden_fields
-from fedcore_operator.controller.restarts import (
-    CREATE_RETRY,
-    earliest_start,
-    given_up_workers,
-    worker_attempts,
-)
+from fedcore_operator.api import names
+from fedcore_operator.api.conditions import is_finished
+from fedcore_operator.controller.admission import pod_refusal
+from fedcore_operator.controller.children import desired_children
+from fedcore_operator.controller.cleanup import is_due_for_cleanup
+from fedcore_operator.controller.delivery import delivery_pod, is_volume_in_use
+from fedcore_operator.controller.exit_causes import has_ended
+from fedcore_operator.controller.restarts import CREATE_RETRY, earliest_start, worker_attempts
 from fedcore_operator.controller.suspend import is_active
-from fedcore_operator.resources.checkpoint_volume import checkpoint_claim, has_checkpoint_volume
-from fedcore_operator.resources.disruption_budget import worker_budget
-from fedcore_operator.resources.job_input import job_input
-from fedcore_operator.resources.network_policy import network_policies
-from fedcore_operator.resources.pod_group import add_gang_scheduler, pod_group, with_retry
+from fedcore_operator.resources.checkpoint_volume import checkpoint_claim
+from fedcore_operator.resources.metadata import is_up_to_date, kind_and_name
+from fedcore_operator.resources.pod_group import add_gang_scheduler
 from fedcore_operator.resources.pods import coordinator_pod, resolve_images, worker_pod
-from fedcore_operator.resources.secrets import TOKENS_PER_SECRET
-from fedcore_operator.resources.service import service
 from fedcore_operator.resources.worker_state import state_claim
 
 if TYPE_CHECKING:
@@ -35,66 +32,45 @@ if TYPE_CHECKING:
     from fedcore.spec import Status
     from fedcore_operator.api.job import Job
     from fedcore_operator.api.settings import OperatorSettings
+    from fedcore_operator.controller.children import Children, DesiredPod
     from fedcore_operator.controller.observation import JobPod, Observation
     from fedcore_operator.resources.metadata import Manifest
 
 
 MAX_NEW_PODS = 64
-"""Pods created in one reconcile. The next one creates more: a job with a thousand workers must not
-hold up small ones."""
-
-
-@dataclass(frozen=True, slots=True)
-class CreateKeySecret:
-    """Create the Secret with the key for the workers' tokens, unless it exists."""
-
-
-@dataclass(frozen=True, slots=True)
-class CreateJoinSecret:
-    """Create the Secret that a block of workers needs to join, unless it exists."""
-
-    block: int
-    attempt: int
-
-
-@dataclass(frozen=True, slots=True)
-class CreateTlsKey:
-    """Create the Secret with the coordinator's TLS key, unless it exists."""
-
-    attempt: int
+"""Pods created in one reconcile. Their watch events cause the next one, which creates more: a job
+with a thousand workers must not hold up small ones."""
 
 
 @dataclass(frozen=True, slots=True)
 class Apply:
-    """Create an object, or update it if it differs from the manifest."""
+    """Create an object other than a pod, or correct it."""
 
     manifest: Manifest
-    again: bool = True
-    """Create the object again if somebody has deleted it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Delete:
+    """Delete an object and, through garbage collection, everything that it owns."""
+
+    kind: str
+    name: str
+    uid: str
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateJobInput:
     """Change the job input of the coordinator's pod."""
 
-    pod: str
-    uid: str
+    pod: JobPod
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class DeletePod:
-    """Delete a pod with its own grace period."""
-
-    pod: str
-    uid: str
-
-
-@dataclass(frozen=True, slots=True)
 class CreatePod:
-    """Create the pod of an attempt, and before it the claim that it mounts.
+    """Create the claim that a pod mounts, the pod, and its Secret.
 
-    If the API server refuses either, the next observation has a `CreateFailure`.
+    If the API server refuses any of them, the next observation has a `CreateFailure`.
     """
 
     index: int | None
@@ -102,186 +78,171 @@ class CreatePod:
     manifest: Manifest
     claim: Manifest | None
     """For the checkpoint volume or the worker's state. It may exist already."""
+    tls: bool
+    """Whether the pod needs certificates."""
 
 
 @dataclass(frozen=True, slots=True)
-class DeleteJob:
-    """Delete the FederatedJob and, through garbage collection, everything that it owns."""
+class CreateSecret:
+    """Create the Secret of a pod that exists, unless it has one."""
 
-    uid: str
+    pod: JobPod
 
 
-Action: TypeAlias = (
-    CreateKeySecret
-    | CreateJoinSecret
-    | CreateTlsKey
-    | Apply
-    | UpdateJobInput
-    | DeletePod
-    | CreatePod
-    | DeleteJob
-)
+Action: TypeAlias = Apply | Delete | UpdateJobInput | CreatePod | CreateSecret
 
 
 def plan_actions(
     status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime
 ) -> tuple[Action, ...]:
-    """Return the actions for a job that has not ended, in order: what pods mount comes before them,
-    and deletions before creations.
-    """
-    if not is_active(status, job):
-        return tuple(
-            _delete(pod)
-            for pod in observed.pods.all
-            if not pod.terminated and pod.deletion_deadline is None
-        )
-    input_json = job_input(
-        job,
-        (entry.index for entry in given_up_workers(status, job)),
-        status.ending,
-        status.worker_indexes,
-    )
-    # A job may have become forbidden since it started. Its pods keep running then, but no new ones
-    # are created.
-    new_pods = (
-        ()
-        if forbidden_fields(job, settings)
-        else (
-            *_create_coordinator(status, job, observed, settings, input_json, now),
-            *_create_workers(status, job, observed, settings, now),
-        )
-    )
-    # One of these objects may just have been refused. Then all of them wait, and so do the pods.
-    is_refused = any(
-        failure.attempt is None and now < failure.at + CREATE_RETRY
-        for failure in observed.create_failures
-    )
-    return (
-        *_create_secrets(status, job, new_pods),
-        *(() if is_refused else _apply_shared(status, job, observed, settings, now)),
-        *_update_job_input(status, observed, input_json),
-        *(_delete(pod) for pod in _leftover_pods(status, observed)),
-        *new_pods,
-    )
+    """Return the actions that give a job its children, in the order in which to carry them out."""
+    # A job that has never started has no children, except those that `helm test` gives it.
+    if status.start_time is None:
+        return ()
+    children = desired_children(status, job, observed, settings, now)
+    # The operator's settings may have changed since the spec was accepted. Pods keep running then,
+    # but no new ones are created.
+    is_forbidden = pod_refusal(job, settings) is not None
+
+    # Deletions come first, because they free quota, and so that no refused object keeps a
+    # suspended job from stopping. Pods come after the objects that they need.
+    actions: list[Action] = [
+        Delete("Pod", pod.name, pod.uid)
+        for pod in _surplus_pods(status, job, observed, now)
+        if pod.deletion_deadline is None
+    ]
+    actions += _update_job_input(status, children, observed)
+    actions += _correct_objects(children, observed, now, keep_policies=is_forbidden)
+    actions += islice(_missing_secrets(job, observed, actions, now), MAX_NEW_PODS)
+    if not is_forbidden:
+        for pod in islice(_missing_pods(status, job, children, observed, now), MAX_NEW_PODS):
+            actions.append(_create_pod(status, job, pod, children.job_input, settings))
+    return tuple(actions)
 
 
-def _apply_shared(
-    status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime
-) -> Iterator[Apply]:
-    """Yield the objects that all pods need."""
-    yield Apply(service(job, status.coordinator.attempt))
-    yield from map(Apply, network_policies(job, settings))
-    if status.gang_scheduler is not None:
-        group = pod_group(job, status)
-        is_waiting = any(
-            pod.index is not None and not (pod.scheduled or pod.terminated)
-            for pod in observed.pods.all
-        )
-        yield Apply(with_retry(group, now) if is_waiting else group)
-    if settings.disruption_budget:
-        # Two budgets on one pod block every drain, so users who have their own budget delete ours.
-        is_new = status.coordinator.attempt == 1 and not status.coordinator.started
-        yield Apply(worker_budget(job), again=is_new)
+def _surplus_pods(
+    status: Status, job: Job, observed: Observation, now: datetime
+) -> Iterator[JobPod]:
+    """Yield the pods that should not exist."""
+    attempts = worker_attempts(status)
+    for index, pods in observed.pods.by_index.items():
+        current_attempt = status.coordinator.attempt
+        if index is not None:
+            current_attempt = attempts.get(index, status.attempt_base)
+        # The log of a process's last terminated pod is kept until the next one ends.
+        ended_before = [pod for pod in pods if pod.terminated and pod.attempt < current_attempt]
 
-
-def _create_coordinator(
-    status: Status,
-    job: Job,
-    observed: Observation,
-    settings: OperatorSettings,
-    input_json: str,
-    now: datetime,
-) -> Iterator[CreatePod]:
-    entry = status.coordinator
-    if (
-        status.ending is not None
-        or is_queued(status)
-        or entry.started
-        or observed.pods.get(None, entry.attempt) is not None
-    ):
-        return
-    if earliest_start(None, entry.attempt, entry.not_before, observed, now) > now:
-        return
-    if has_checkpoint_volume(job) and any(
-        pod.exit is None and not pod.terminated for pod in observed.pods.attempts(None)
-    ):
-        return  # two coordinators must never write to the same volume
-    pod = coordinator_pod(job, settings, resolve_images(job, settings), entry.attempt, input_json)
-    yield CreatePod(None, entry.attempt, pod, checkpoint_claim(job, settings, pod))
-
-
-def _create_workers(
-    status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime
-) -> Iterator[CreatePod]:
-    if status.ending is not None:
-        return
-    entries = {entry.index: entry for entry in status.worker_indexes}
-    images = resolve_images(job, settings)
-    for index in job.spec.workers.own_slots:
-        entry = entries.get(index)
-        attempt = status.attempt_base if entry is None else entry.attempt
-        if (entry is not None and entry.gave_up) or observed.pods.get(index, attempt) is not None:
-            continue
-        if is_queued(status) and index >= job.spec.workers.trainers:
-            continue
-        if (
-            earliest_start(
-                index, attempt, None if entry is None else entry.not_before, observed, now
-            )
-            <= now
-        ):
-            pod = add_gang_scheduler(
-                worker_pod(job, settings, images, index, attempt), job, status, index
-            )
-            yield CreatePod(index, attempt, pod, state_claim(job, index))
-
-
-def _create_secrets(status: Status, job: Job, new_pods: tuple[CreatePod, ...]) -> Iterator[Action]:
-    """Yield the creation of the Secrets that new pods mount.
-
-    The operator cannot read them, so it creates them with every pod.
-    """
-    if new_pods and new_pods[0].index is None:
-        yield CreateKeySecret()
-        if job.spec.security.tls:
-            yield CreateTlsKey(status.coordinator.attempt)
-    next_pods = new_pods[:MAX_NEW_PODS]
-    yield from dict.fromkeys(
-        CreateJoinSecret(pod.index // TOKENS_PER_SECRET, pod.attempt)
-        for pod in next_pods
-        if pod.index is not None
-    )
+        for pod in pods:
+            if pod.has_old_authority and not pod.terminated:
+                is_surplus = True
+            elif is_finished(status):
+                is_surplus = is_due_for_cleanup(status, job, pod, now)
+            elif not is_active(status, job):
+                is_surplus = not pod.terminated
+            else:
+                is_surplus = pod.attempt < current_attempt and pod not in ended_before[-1:]
+            if is_surplus:
+                yield pod
 
 
 def _update_job_input(
-    status: Status, observed: Observation, input_json: str
+    status: Status, children: Children, observed: Observation
 ) -> Iterator[UpdateJobInput]:
     pod = observed.pods.get(None, status.coordinator.attempt)
-    if (
-        pod is not None
-        and pod.job_input != input_json
-        and pod.exit is None
-        and not pod.terminated
-        and pod.deletion_deadline is None
-    ):
-        yield UpdateJobInput(pod.name, pod.uid, input_json)
+    if pod is None or pod.exit is not None or not _is_live(pod):
+        return
+    if children.job_input and children.job_input != pod.job_input:
+        yield UpdateJobInput(pod, children.job_input)
 
 
-def _leftover_pods(status: Status, observed: Observation) -> Iterator[JobPod]:
-    """Yield the pods of earlier attempts, except the latest terminated one of each process: its log
-    is kept until the next one ends.
+def _correct_objects(
+    children: Children, observed: Observation, now: datetime, *, keep_policies: bool
+) -> Iterator[Apply | Delete]:
+    """Yield the actions for all children but pods.
+
+    With ``keep_policies``, network policies are left as they are: those of a forbidden job cannot
+    be derived from its profile, and its pods must not lose them.
     """
-    attempts = worker_attempts(status)
-    for index, pods in observed.pods.by_index.items():
-        current = (
-            status.coordinator.attempt
-            if index is None
-            else attempts.get(index, status.attempt_base)
-        )
-        earlier = [pod for pod in pods if pod.attempt < current]
-        kept = next((pod for pod in reversed(earlier) if pod.terminated), None)
-        yield from (pod for pod in earlier if pod is not kept and pod.deletion_deadline is None)
+    desired = {kind_and_name(manifest): manifest for manifest in children.objects}
+    existing = {kind_and_name(live): live for live in observed.objects}
+
+    def is_managed(manifest: Manifest) -> bool:
+        return not (keep_policies and manifest["kind"] == "NetworkPolicy")
+
+    for key, live in existing.items():
+        metadata = live["metadata"]
+        if key not in desired and is_managed(live) and "deletionTimestamp" not in metadata:
+            yield Delete(live["kind"], metadata["name"], metadata["uid"])
+
+    # If one of these objects has just been refused, all of them wait, and so do the pods.
+    for failure in observed.create_failures:
+        if failure.attempt is None and now < failure.at + CREATE_RETRY:
+            return
+    for key, manifest in desired.items():
+        is_correct = key in existing and is_up_to_date(existing[key], manifest)
+        if not is_correct and is_managed(manifest):
+            yield Apply(manifest)
 
 
-def _delete(pod: JobPod) -> DeletePod:
-    return DeletePod(pod.name, pod.uid)
+def _missing_secrets(
+    job: Job, observed: Observation, planned: list[Action], now: datetime
+) -> Iterator[CreateSecret]:
+    """Yield the creation of a Secret for each pod that may be waiting for one.
+
+    The operator may have stopped between creating a pod and its Secret, and cannot read Secrets to
+    find out.
+    """
+    deleted_uids = {action.uid for action in planned if isinstance(action, Delete)}
+    for pod in observed.pods.all:
+        has_mounted = pod.running_since is not None or pod.exit is not None
+        if has_mounted or not _is_live(pod) or pod.uid in deleted_uids:
+            continue
+        # The kubelet's warning names a Secret that it cannot find.
+        secret = names.secret_name(job, pod.index, pod.attempt)
+        is_reported_missing = pod.pending is not None and secret in pod.pending.message
+        may_be_missing = is_reported_missing or pod.uid not in observed.pods_with_secret
+        if may_be_missing and earliest_start(pod.index, pod.attempt, None, observed, now) <= now:
+            yield CreateSecret(pod)
+
+
+def _missing_pods(
+    status: Status, job: Job, children: Children, observed: Observation, now: datetime
+) -> Iterator[DesiredPod]:
+    """Yield the pods that should exist, do not, and may be created now."""
+    # Pods from before a suspension or an end may have another spec, and pods of another authority
+    # have other keys. New pods must not meet them.
+    for pod in observed.pods.all:
+        first_attempt = status.coordinator.attempt if pod.index is None else status.attempt_base
+        is_from_earlier_start = pod.attempt < first_attempt
+        if (is_from_earlier_start or pod.has_old_authority) and not has_ended(pod, now):
+            return
+
+    for desired in children.pods:
+        if observed.pods.get(desired.index, desired.attempt) is not None:
+            continue
+        if desired.index is None and is_volume_in_use(job, observed):
+            continue
+        if earliest_start(desired.index, desired.attempt, desired.not_before, observed, now) <= now:
+            yield desired
+
+
+def _create_pod(
+    status: Status, job: Job, pod: DesiredPod, input_json: str, settings: OperatorSettings
+) -> CreatePod:
+    images = resolve_images(job, settings)
+    if pod.index is not None:
+        manifest = worker_pod(job, settings, images, pod.index, pod.attempt)
+        manifest = add_gang_scheduler(manifest, job, status, pod.index)
+        claim = state_claim(job, pod.index)
+    else:
+        manifest = coordinator_pod(job, settings, images, pod.attempt, input_json)
+        claim = checkpoint_claim(job, settings, manifest)
+    if is_finished(status):
+        manifest = delivery_pod(manifest)
+        claim = None  # a new volume would have no model to deliver
+    return CreatePod(pod.index, pod.attempt, manifest, claim, job.spec.security.tls)
+
+
+def _is_live(pod: JobPod) -> bool:
+    """Return whether a pod has not terminated and is not being deleted."""
+    return not pod.terminated and pod.deletion_deadline is None

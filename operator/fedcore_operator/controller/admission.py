@@ -1,17 +1,22 @@
-"""Whether the API server admits a job's pods: invalid templates, exceeded quotas, forbidden
-settings, names that are taken.
+"""Whether the operator accepts a job's spec, and the ``Accepted`` condition that says so.
 
-Before a job starts, a dry run of its pods decides about the ``Accepted`` condition. Later a
-creation may still be refused, by a quota for example; it is then retried every
-`restarts.CREATE_RETRY`.
+A spec is refused if it is invalid, if the operator's settings forbid it, or if the API server
+refuses its pods in a dry run. An accepted spec is recorded in ``status.acceptedSpec``, and the job
+falls back on it while a later edit is refused. The record is in the status because it is then
+written together with the verdict, and because those who may edit a job cannot change it.
+
+The API server may still refuse to create a pod of an accepted spec, because of a quota for example.
+That is retried every `restarts.CREATE_RETRY`.
 """
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any, TypeGuard
 
 from fedcore._util.text import first_names
 from fedcore.protocol.reasons import EndReason
+from fedcore.spec.immutability import POD_FIELDS
 from fedcore.spec.retained_claim import UID_LABEL
 from fedcore_operator.api.conditions import (
     ConditionType,
@@ -19,6 +24,7 @@ from fedcore_operator.api.conditions import (
     condition,
     end_reason,
     is_finished,
+    is_true,
     remove_conditions,
     set_condition,
 )
@@ -40,158 +46,215 @@ if TYPE_CHECKING:
     from fedcore_operator.controller.observation import Observation
 
 
+def judge_spec(
+    job: Job | RejectedJob, observed: Observation, settings: OperatorSettings
+) -> DryRunResult | None:
+    """Return the verdict on the job's current spec; None if there is nothing new to say."""
+    is_over = is_finished(job.status) and not asks_to_continue(job)
+    if is_over and job.status.observed_generation == job.generation:
+        return None
+    if isinstance(job, RejectedJob):
+        return DryRunResult(Reason.INVALID_JOB, job.problem)
+    if is_over:
+        # Such a job gets no more workers, so its pods are only judged when it continues.
+        return _forbidden_change(job) or _too_late(job)
+    if refusal := _refusal(job, settings):
+        # JobForbidden means that a job gets no pods. One that may go on as before does get them.
+        if refusal.reason is Reason.JOB_FORBIDDEN and _may_go_on(observed.last_accepted, settings):
+            return DryRunResult(Reason.CHANGE_REFUSED, refusal.message)
+        return refusal
+    if _has_untried_pods(job):
+        return observed.dry_run
+
+    # Keep what an earlier dry run of this spec has said.
+    accepted = condition(job.status, ConditionType.ACCEPTED)
+    if accepted is not None and is_accepted(job.status, job):
+        return DryRunResult(Reason(accepted.reason), accepted.message)
+    return DryRunResult(Reason.VALID)
+
+
+def takes_effect(verdict: DryRunResult | None) -> bool:
+    """Return whether a spec with this verdict replaces the one that was last accepted."""
+    return verdict is not None and (verdict.accepted or verdict.reason is Reason.FINISHED)
+
+
 def needs_dry_run(job: Job | RejectedJob, settings: OperatorSettings) -> TypeGuard[Job]:
-    """Return whether to dry-run the job's pods: once for each spec, and again while the namespace
-    or the settings do not admit them.
-    """
+    """Return whether the verdict on the job's spec depends on a dry run of its pods."""
     if isinstance(job, RejectedJob) or job.deleting:
         return False
-    if job.problem or template_problems(job.spec) or forbidden_fields(job, settings):
+    return _has_untried_pods(job) and _refusal(job, settings) is None
+
+
+def pod_refusal(job: Job, settings: OperatorSettings) -> DryRunResult | None:
+    """Return why the operator must not create pods for a spec; None if it may."""
+    if problems := template_problems(job.spec):
+        return DryRunResult(Reason.INVALID_POD_TEMPLATE, "; ".join(problems))
+    if problems := forbidden_fields(job, settings):
+        return DryRunResult(Reason.JOB_FORBIDDEN, "; ".join(problems))
+    return None
+
+
+def _refusal(job: Job, settings: OperatorSettings) -> DryRunResult | None:
+    """Return why a valid spec is refused without asking the API server; None if it is not."""
+    if is_finished(job.status) and obstacle(job):
+        return DryRunResult(Reason.CANNOT_CONTINUE, obstacle(job))
+    return _forbidden_change(job) or pod_refusal(job, settings)
+
+
+def _may_go_on(accepted: Job | None, settings: OperatorSettings) -> bool:
+    """Return whether a job is under way, and may have pods of its last accepted spec."""
+    if accepted is None or accepted.status.start_time is None or is_finished(accepted.status):
         return False
-    if is_finished(job.status):
-        return asks_to_continue(job) and not obstacle(job)
-    accepted = condition(job.status, ConditionType.ACCEPTED)
-    if accepted is None or accepted.observed_generation != job.generation:
+    return pod_refusal(accepted, settings) is None
+
+
+def _forbidden_change(job: Job) -> DryRunResult | None:
+    """Refuse a spec that has lost rounds or data since it was last accepted.
+
+    The CRD has the same rules, but lifts them while a spec is refused, so that any edit can be
+    undone.
+    """
+    status = job.status
+    if status.start_time is None or status.accepted_spec is None:
+        return None
+    accepted = json.loads(status.accepted_spec)
+
+    min_rounds = accepted.get("rounds", 0)
+    if status.result is not None and is_true(status, ConditionType.COMPLETE):
+        # Rounds that were raised too late for the coordinator can be taken back.
+        min_rounds = min(min_rounds, status.result.rounds)
+    if job.spec.rounds < min_rounds:
+        return DryRunResult(Reason.INVALID_JOB, f"spec.rounds: must be at least {min_rounds}")
+
+    is_stopped = is_finished(status) or is_true(status, ConditionType.SUSPENDED)
+    entries = job.raw_spec["workers"].get("data", ())
+    has_lost_data = any(entry not in entries for entry in accepted["workers"].get("data", ()))
+    if has_lost_data and not is_stopped:
+        return DryRunResult(
+            Reason.INVALID_JOB, "spec.workers.data: entries can only be added while the job runs"
+        )
+    return None
+
+
+def _too_late(job: Job) -> DryRunResult:
+    """Return the verdict on an edit of a job that has ended and does not ask for more."""
+    field = "rounds" if end_reason(job.status) == EndReason.COMPLETED else "resumeCount"
+    return DryRunResult(
+        Reason.FINISHED,
+        "the job has ended, so a change has an immediate effect only on cleanPodPolicy and "
+        f"ttlSecondsAfterFinished; to continue the job, increase spec.{field}",
+    )
+
+
+def _has_untried_pods(job: Job) -> bool:
+    """Return whether the spec asks for pods that have not passed a dry run."""
+    status = job.status
+    if is_finished(status):
+        return asks_to_continue(job)
+    if is_accepted(status, job):
+        return False
+    if status.start_time is None or status.accepted_spec is None:
         return True
-    # What the API server calls an invalid pod may be one that a LimitRange has changed.
-    temporary = {
-        Reason.JOB_FORBIDDEN,
-        Reason.POD_FORBIDDEN,
-        Reason.NAME_CONFLICT,
-        Reason.INVALID_POD_TEMPLATE,
-        Reason.NO_STORAGE_CLASS,
-    }
-    return accepted.reason in temporary | {Reason.NO_GANG_SCHEDULER}
+    # Other edits are not tried: a job whose own pods fill its quota could not even be scaled down.
+    return _pod_fields(job.raw_spec) != _pod_fields(json.loads(status.accepted_spec))
+
+
+def _pod_fields(raw_spec: Mapping[str, Any]) -> list[Any]:
+    """Return the values of the fields that decide what the pods of a job look like."""
+    values = []
+    for path in (*POD_FIELDS, "spec.workers.data"):
+        value: Any = {"spec": raw_spec}
+        for name in path.split("."):
+            value = value.get(name, {})
+        values.append(value)
+    return values
 
 
 def storage_problem(job: Job, created: Mapping[str, Any]) -> DryRunResult | None:
-    """Return why a job cannot use its checkpoint volume, given an object that a dry run has
-    created; None for other objects.
+    """Return why a job cannot use the checkpoint volume that a dry run has created.
 
-    The API server fills in the default StorageClass, so the operator needs no permission to list
-    the classes.
+    Return None for all other objects. The API server fills in the default StorageClass, so the
+    operator needs no permission to list the classes.
     """
     if UID_LABEL not in (created["metadata"].get("labels") or {}):
         return None
+
+    # The dry run could only create the claim because it does not exist.
     status = job.status
-    if is_finished(status) and (status.progress is not None or status.result is not None):
-        gone = (
+    has_checkpoints = status.progress is not None or status.result is not None
+    if is_finished(status) and has_checkpoints:
+        return DryRunResult(
+            Reason.CANNOT_CONTINUE,
             f"the claim {created['metadata']['name']} with its checkpoints no longer exists; "
-            f"{START_OVER}"
+            f"{START_OVER}",
         )
-        return DryRunResult(Reason.CANNOT_CONTINUE, gone)
+
     # A template without a class may be meant for a volume that an administrator has created.
-    if (
-        created["spec"].get("storageClassName") is None
-        and job.spec.coordinator.checkpoint.volume_claim_template is None
-    ):
+    has_template = job.spec.coordinator.checkpoint.volume_claim_template is not None
+    if created["spec"].get("storageClassName") is None and not has_template:
         return DryRunResult(
             Reason.NO_STORAGE_CLASS,
-            (
-                "the cluster has no default StorageClass for the volume that keeps the model; "
-                "name one in "
-                "spec.coordinator.checkpoint.volumeClaimTemplate.spec.storageClassName or in the "
-                f"chart's profiles.{profile_name(job)}.checkpointVolume.storageClass, or do "
-                "without the model with spec.coordinator.checkpoint.ephemeral: true"
-            ),
+            "the cluster has no default StorageClass for the volume that keeps the model; name one "
+            "in spec.coordinator.checkpoint.volumeClaimTemplate.spec.storageClassName or in the "
+            f"chart's profiles.{profile_name(job)}.checkpointVolume.storageClass, or do without "
+            "the model with spec.coordinator.checkpoint.ephemeral: true",
         )
     return None
 
 
 def set_accepted(
-    status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime
+    job: Job | RejectedJob, verdict: DryRunResult | None, observed: Observation, now: datetime
 ) -> Status:
-    """Return the status with the ``Accepted`` condition; unchanged if there is nothing new."""
-    result = _acceptance(job, observed, settings)
-    if result is None:
-        return status
-    return _set_verdict(status, job, result, now)
+    """Return the job's status with a verdict on its spec, and with the spec if it takes effect.
 
-
-def _set_verdict(status: Status, job: StoredJob, verdict: DryRunResult, now: datetime) -> Status:
-    """Return the status with ``Accepted``, and with ``Stalled`` if the spec asks for something that
-    the job does not get.
+    ``Stalled`` is set if the spec asks for something that the job does not get.
     """
-    reason, message = (
-        verdict.reason,
-        verdict.message or "the API server accepts the pods of this job",
-    )
+    # Tools that apply jobs wait for the generation.
+    status = job.status.model_copy(update={"observed_generation": job.generation})
+    if verdict is None:
+        return status
+    if takes_effect(verdict):
+        record = json.dumps(job.raw_spec, separators=(",", ":"), sort_keys=True)
+        status = status.model_copy(update={"accepted_spec": record})
+
+    # A name that is taken holds up pods, but is no fault of an edit, which takes effect anyway.
+    taken = _taken_names(job, observed)
+    if verdict.accepted and taken:
+        verdict = DryRunResult(Reason.NAME_CONFLICT, describe_conflict(taken))
+
+    reason = verdict.reason
+    message = verdict.message or "the API server accepts the pods of this job"
     state: State = "True" if verdict.accepted else "False"
     status = set_condition(
         status, ConditionType.ACCEPTED, state, reason, message, generation=job.generation, now=now
     )
-    if verdict.accepted or reason is Reason.FINISHED:
+    if takes_effect(verdict):
         return remove_conditions(status, ConditionType.STALLED)
     return set_condition(
         status, ConditionType.STALLED, "True", reason, message, generation=job.generation, now=now
     )
 
 
-def _acceptance(job: Job, observed: Observation, settings: OperatorSettings) -> DryRunResult | None:
-    has_ended = is_finished(job.status)
-    if has_ended and obstacle(job):
-        return DryRunResult(Reason.CANNOT_CONTINUE, obstacle(job))
-    if job.problem:
-        return DryRunResult(
-            Reason.INVALID_JOB,
-            job.problem if has_ended else f"the job continues without these entries: {job.problem}",
-        )
-    problems = template_problems(job.spec)
-    if problems:
-        return DryRunResult(Reason.INVALID_POD_TEMPLATE, "; ".join(problems))
-    forbidden = forbidden_fields(job, settings)
-    if forbidden:
-        return DryRunResult(Reason.JOB_FORBIDDEN, "; ".join(forbidden))
-    taken = sorted(
+def _taken_names(job: Job | RejectedJob, observed: Observation) -> list[str]:
+    """Return kind and name of the objects that the job needs now, and that belong to others."""
+    if isinstance(job, RejectedJob) or is_finished(job.status):
+        return []
+    return sorted(
         failure.taken
         for failure in observed.create_failures
         if failure.taken and (failure.index or 0) < job.spec.workers.replicas
-    )
-    return (
-        DryRunResult(Reason.NAME_CONFLICT, describe_conflict(taken))
-        if taken and not has_ended
-        else observed.dry_run
     )
 
 
 def describe_conflict(taken: Sequence[str]) -> str:
     """Return what is wrong if objects, given by kind and name, are not the job's."""
-    exist, them = ("exists and does", "it") if len(taken) == 1 else ("exist and do", "them")
-    return (
-        f"{first_names(taken, 10)} {exist} not belong to this job; delete {them} or rename the job"
-    )
+    if len(taken) == 1:
+        return f"{taken[0]} exists and does not belong to this job; delete it or rename the job"
+    listed = first_names(taken, 10)
+    return f"{listed} exist and do not belong to this job; delete them or rename the job"
 
 
-def reject(job: RejectedJob, now: datetime) -> Status:
-    """Return the status of a job with an invalid spec. Pods that run keep running."""
-    status = _set_verdict(job.status, job, DryRunResult(Reason.INVALID_JOB, job.problem), now)
-    return status.model_copy(
-        update={"observed_generation": job.generation, "phase": status.phase or "Pending"}
-    )
-
-
-def ignore_change(status: Status, job: StoredJob, now: datetime) -> Status:
-    """Return the status of a job that has ended, after a change of its spec.
-
-    Tools that apply jobs wait for ``observedGeneration``.
-    """
-    if status.observed_generation == job.generation:
-        return status
-    field = "rounds" if end_reason(status) == EndReason.COMPLETED else "resumeCount"
-    reason, message = (
-        Reason.FINISHED,
-        (
-            "the job has ended, so a change has an immediate effect only on cleanPodPolicy and "
-            f"ttlSecondsAfterFinished; to continue the job, increase spec.{field}"
-        ),
-    )
-    if isinstance(job, RejectedJob):
-        reason, message = Reason.INVALID_JOB, job.problem
-    status = _set_verdict(status, job, DryRunResult(reason, message), now)
-    return status.model_copy(update={"observed_generation": job.generation})
-
-
-def is_accepted(status: Status, job: Job) -> bool:
+def is_accepted(status: Status, job: StoredJob) -> bool:
     """Return whether the current generation of the job was accepted."""
     accepted = condition(status, ConditionType.ACCEPTED)
     return (

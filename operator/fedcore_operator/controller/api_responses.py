@@ -29,7 +29,7 @@ def dry_run_result(status: ApiStatus) -> DryRunResult | None:
         case code if 200 <= code < 300:
             return DryRunResult(Reason.VALID)
         case 409:
-            # The name is taken; `create_result` finds out by whom.
+            # The name is taken; creating the object finds out by whom.
             return DryRunResult(Reason.VALID)
         case 400 if "does not support dry run" in status.message:
             # A webhook with side effects.
@@ -85,35 +85,21 @@ class CreateResult(Enum):
     template that the dry run could not see."""
     NAME_TAKEN = auto()
     """The name is taken by an object that does not belong to a job of this name."""
-    BEING_DELETED = auto()
-    """The name is taken by an earlier job of this name, whose objects Kubernetes is deleting."""
+    TRY_AGAIN = auto()
+    """The object has just changed, or Kubernetes is deleting it with an earlier job."""
     NAMESPACE_GONE = auto()
     """The namespace is being deleted: nothing is left to do."""
     UNAVAILABLE = auto()
     """The API server is overloaded or has failed."""
 
 
-def create_result(
-    status: ApiStatus, *, owner_uid: str | None, owner_is_job: bool, job_uid: str
-) -> CreateResult:
-    """Return what the outcome of a creation means.
-
-    Parameters
-    ----------
-    owner_uid : str or None
-        After a 409, the uid of the controller that owns the existing object; None if it has none.
-    owner_is_job : bool
-        Whether that controller is a FederatedJob of the same name.
-    job_uid : str
-        uid of the job that the object was created for.
-    """
+def create_result(status: ApiStatus) -> CreateResult:
+    """Return what the outcome of a creation means, given that only the job uses the name."""
     match status.code:
         case code if 200 <= code < 300:
             return CreateResult.CREATED
-        case 409 if owner_uid == job_uid:
-            return CreateResult.ALREADY_CREATED
         case 409:
-            return CreateResult.BEING_DELETED if owner_is_job else CreateResult.NAME_TAKEN
+            return CreateResult.ALREADY_CREATED
         case 403 if "NamespaceTerminating" in status.causes:
             return CreateResult.NAMESPACE_GONE
         case code if code in {400, 422} or _is_forbidden(status) or _is_unknown_kind(status):

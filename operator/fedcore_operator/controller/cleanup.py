@@ -1,55 +1,51 @@
-"""Cleanup after a job has ended: its pods as ``cleanPodPolicy`` says, the job itself after
-``ttlSecondsAfterFinished``.
-"""
+"""Cleanup after the end: pods by ``cleanPodPolicy``, and the job by ``ttlSecondsAfterFinished``."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from fedcore_operator.controller.actions import DeleteJob, DeletePod
-from fedcore_operator.controller.delivery import is_delivering
-
 if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.spec import Status
     from fedcore_operator.api.job import Job
-    from fedcore_operator.controller.actions import Action
-    from fedcore_operator.controller.observation import Observation
+    from fedcore_operator.controller.observation import JobPod, Observation
 
 _POD_GRACE = timedelta(seconds=15)
 """Grace period after a job ends, in which pods may exit on their own and workers can flush their
 logs."""
 
 
-def plan_cleanup(
-    status: Status, job: Job, observed: Observation, now: datetime
-) -> tuple[Action, ...]:
-    """Return the actions for a job that has ended."""
-    ended = status.completion_time or now
-    ttl = job.spec.ttl_seconds_after_finished
-    if ttl is not None and now >= ended + timedelta(seconds=ttl):
-        return (DeleteJob(job.uid),)
+def is_due_for_cleanup(status: Status, job: Job, pod: JobPod, now: datetime) -> bool:
+    """Return whether a pod of a job that has ended should be deleted now."""
+    delivery = status.delivery
+    if delivery is not None and pod.index is None and pod.attempt >= delivery.first_attempt:
+        # The pod was created to deliver the model. Only the last such pod is kept: while it
+        # serves, and for its log after it has terminated.
+        is_last = pod.attempt == status.coordinator.attempt
+        if is_last and delivery.serving:
+            return False
+        if not is_last or not pod.terminated:
+            return True
+
     policy = job.spec.clean_pod_policy
-    if policy == "None" or now < ended + _POD_GRACE:
-        return ()
-    pods = (
-        pod
-        for pod in observed.pods.all
-        if pod.deletion_deadline is None and (policy == "All" or not pod.terminated)
-    )
-    return tuple(DeletePod(pod.name, pod.uid) for pod in pods if not is_delivering(status, pod))
+    if policy == "None" or now < (status.completion_time or now) + _POD_GRACE:
+        return False
+    return policy == "All" or not pod.terminated
+
+
+def expiry(status: Status, job: Job) -> datetime | None:
+    """Return when a job that has ended is deleted; None if it is kept."""
+    seconds = job.spec.ttl_seconds_after_finished
+    if seconds is None or status.completion_time is None:
+        return None
+    return status.completion_time + timedelta(seconds=seconds)
 
 
 def next_cleanup(status: Status, job: Job, observed: Observation, now: datetime) -> datetime | None:
     """Return when the next cleanup is due; None if nothing is left to do."""
-    ended = status.completion_time or now
-    times = (
-        [ended + _POD_GRACE]
-        if any(pod.deletion_deadline is None for pod in observed.pods.all)
-        else []
-    )
-    if job.spec.ttl_seconds_after_finished is not None:
-        times.append(ended + timedelta(seconds=job.spec.ttl_seconds_after_finished))
-    return min((time for time in times if time > now), default=None)
+    times = [expiry(status, job)]
+    if any(pod.deletion_deadline is None for pod in observed.pods.all):
+        times.append((status.completion_time or now) + _POD_GRACE)
+    return min((time for time in times if time is not None and time > now), default=None)

@@ -20,7 +20,6 @@ from fedcore_operator.api.conditions import (
     remove_conditions,
     set_condition,
 )
-from fedcore_operator.api.job import Job
 from fedcore_operator.controller.progress import (
     format_best,
     format_metrics,
@@ -33,13 +32,11 @@ if TYPE_CHECKING:
 
     from fedcore.spec import Status
     from fedcore_operator.api.conditions import State
-    from fedcore_operator.api.job import RejectedJob, StoredJob
+    from fedcore_operator.api.job import Job, StoredJob
     from fedcore_operator.controller.observation import CoordinatorResult, JobPods, Observation
 
 
-def apply_result(
-    status: Status, job: Job | RejectedJob, observed: Observation, now: datetime
-) -> Status:
+def apply_result(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
     """Return the status with the result that the coordinator has reported, if it has."""
     result = _find_result(status, observed.pods)
     if result is None:
@@ -64,7 +61,7 @@ def _find_result(status: Status, pods: JobPods) -> CoordinatorResult | None:
     return None
 
 
-def _finish(status: Status, job: StoredJob, result: CoordinatorResult, now: datetime) -> Status:
+def _finish(status: Status, job: Job, result: CoordinatorResult, now: datetime) -> Status:
     metrics = format_metrics(dict(result.metrics), result.main_metric)
     best = format_best(result.main_metric, result.best_round, result.best_value)
     # A short job may end between two reconciles. If a round closed, there was a quorum.
@@ -82,7 +79,7 @@ def _finish(status: Status, job: StoredJob, result: CoordinatorResult, now: date
         workers_lost_state=result.workers_lost_state,
     )
     status = status.model_copy(update={"result": written, "quorum_first_met_time": met_at})
-    total = job.spec.rounds if isinstance(job, Job) else result.rounds
+    total = job.spec.rounds
     final: dict[str, Any] = {
         "round": result.rounds,
         "total_rounds": total,

@@ -19,41 +19,42 @@ from fedcore_operator.api.conditions import (
     is_finished,
     is_true,
 )
+from fedcore_operator.api.job import Job
 from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints
 
 if TYPE_CHECKING:
-    from fedcore_operator.api.job import Job
+    from fedcore_operator.api.job import StoredJob
 
 START_OVER = "to start over, delete the job and apply it again"
 _NEEDS_MORE_ROUNDS = "it has completed its rounds; increase spec.rounds to train further"
 
 
-def asks_to_continue(job: Job) -> bool:
-    """Return whether the job has ended and its spec asks for more."""
-    status = job.status
-    if not is_finished(status):
+def asks_to_continue(job: StoredJob) -> bool:
+    """Return whether the job has ended, and has a valid spec that asks for more."""
+    if not isinstance(job, Job) or not is_finished(job.status):
         return False
-    return (job.spec.resume_count or 0) > (status.observed_resume_count or 0) or _has_more_rounds(
-        job
-    )
+    is_resumed = (job.spec.resume_count or 0) > (job.status.observed_resume_count or 0)
+    return is_resumed or _has_more_rounds(job)
 
 
 def _has_more_rounds(job: Job) -> bool:
     """Return whether a job has succeeded, and now has more rounds than its coordinator knew of."""
     status = job.status
-    if (
-        not is_true(status, ConditionType.COMPLETE)
-        or status.result is None
-        or status.progress is None
-    ):
+    if status.result is None or status.progress is None:
         return False
-    # The rounds may have been raised just before the end, too late for the coordinator. Only a run
-    # that stopped early may have fewer.
-    ran_all = status.result.reason == EndReason.COMPLETED and job.spec.strategy is None
-    known = status.result.rounds if ran_all else status.progress.total_rounds
-    return job.spec.rounds > max(
-        known, 0 if status.continuation is None else status.continuation.rounds
-    )
+    if not is_true(status, ConditionType.COMPLETE):
+        return False
+
+    # A run that stops early, or whose strategy may stop it, can have fewer rounds than it planned.
+    planned_rounds = status.progress.total_rounds
+    # Any other run has completed all that it knew of. The spec may have been raised just before the
+    # end, too late for the coordinator.
+    if status.result.reason == EndReason.COMPLETED and job.spec.strategy is None:
+        planned_rounds = status.result.rounds
+    # The same rounds are asked for only once, even if the coordinator has not taken them.
+    if status.continuation is not None:
+        planned_rounds = max(planned_rounds, status.continuation.rounds)
+    return job.spec.rounds > planned_rounds
 
 
 def obstacle(job: Job) -> str:

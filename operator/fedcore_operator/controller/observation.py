@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.protocol.progress_response import Progress
+    from fedcore_operator.api.job import Job
+    from fedcore_operator.resources.metadata import Manifest
 
 _MESSAGE_CHARS = 512
 _MAX_COUNT = 100_000
@@ -51,7 +53,7 @@ class DryRunResult:
 class Observation:
     """Everything that `reconcile` knows besides the job and the time.
 
-    Only ``pods`` is reliable; the rest may be lost at any time.
+    The polls, the failures and ``pods_with_secret`` may be lost at any time.
     """
 
     pods: JobPods
@@ -63,6 +65,12 @@ class Observation:
     succeeds."""
     absent_sites: frozenset[str] = frozenset()
     """Names of the namespace's FederatedSites that the hub has not seen in the last minutes."""
+    objects: tuple[Manifest, ...] = ()
+    """The job's Service, network policies, disruption budget and PodGroups."""
+    pods_with_secret: frozenset[str] = frozenset()
+    """uids of the pods whose Secret this process has created, or found to exist."""
+    last_accepted: Job | None = None
+    """The job with its last accepted spec; see `fedcore_operator.api.job.last_accepted`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,6 +170,8 @@ class JobPod:
     job_input: str = ""
     certificates: str = ""
     """Of `names.CERTIFICATES_ANNOTATION`; empty without TLS."""
+    has_old_authority: bool = False
+    """Its signature is not that of the operator's current authority, and neither are its keys."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,5 +1,4 @@
-"""Reconcile a job: compute its new status, the actions that follow from it, and when to reconcile
-again.
+"""Reconcile a job: compute its new status, the actions that follow, and when to look again.
 
 This file has the order of the steps; each step is a function of its own file. The caller writes the
 status first, then carries out the actions, then posts the events. A reconcile that is interrupted
@@ -12,6 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Literal
 
+from fedcore.spec import KIND
 from fedcore_operator.api.conditions import (
     ConditionType,
     Reason,
@@ -23,13 +23,13 @@ from fedcore_operator.api.conditions import (
     set_condition,
 )
 from fedcore_operator.api.job import RejectedJob
-from fedcore_operator.controller.actions import DeleteJob, plan_actions
-from fedcore_operator.controller.admission import ignore_change, is_accepted, reject, set_accepted
-from fedcore_operator.controller.cleanup import next_cleanup, plan_cleanup
+from fedcore_operator.controller.actions import Delete, plan_actions
+from fedcore_operator.controller.admission import judge_spec, set_accepted, takes_effect
+from fedcore_operator.controller.cleanup import expiry, next_cleanup
 from fedcore_operator.controller.completion import apply_result
 from fedcore_operator.controller.continuation import asks_to_continue
 from fedcore_operator.controller.deadlines import deadlines, fail_overdue_job, request_end
-from fedcore_operator.controller.delivery import next_delivery, plan_delivery, set_delivery
+from fedcore_operator.controller.delivery import next_delivery, set_delivery
 from fedcore_operator.controller.diagnosis import diagnose
 from fedcore_operator.controller.events import (
     continued_event,
@@ -45,10 +45,8 @@ from fedcore_operator.controller.queueing import admit, dequeue, describe_queue,
 from fedcore_operator.controller.quorum import count_workers, set_quorum
 from fedcore_operator.controller.restarts import (
     CREATE_RETRY,
-    earliest_start,
     restart_coordinator,
     restart_workers,
-    worker_attempts,
 )
 from fedcore_operator.controller.scale_down import remove_workers
 from fedcore_operator.controller.suspend import is_active, reopen, start, suspend_or_resume
@@ -58,7 +56,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.spec import Status
-    from fedcore_operator.api.job import Job
+    from fedcore_operator.api.job import Job, StoredJob
     from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.controller.actions import Action
     from fedcore_operator.controller.events import KubeEvent
@@ -86,122 +84,108 @@ class Decision:
 
 
 def reconcile(
-    job: Job | RejectedJob, observed: Observation, settings: OperatorSettings, now: datetime
+    requested: Job | RejectedJob, observed: Observation, settings: OperatorSettings, now: datetime
 ) -> Decision:
-    """Decide what to do about a job."""
+    """Decide what to do about a job, given as its user has last edited it."""
     # Times in the API have whole seconds, and a status should read back as it was written.
     now = now.replace(microsecond=0)
-    if job.deleting:
-        return Decision(job.status)
-    decision = _decide(job, observed, settings, now)
+    before = requested.status
+    if requested.deleting:
+        return Decision(before)
+
+    # Choose the spec to act on. All steps below see only that one.
+    verdict = judge_spec(requested, observed, settings)
+    status = set_accepted(requested, verdict, observed, now)
+    job = requested
+    if not takes_effect(verdict) and observed.last_accepted is not None:
+        job = replace(observed.last_accepted, status=before)
+
+    if isinstance(job, RejectedJob):
+        status = without_heartbeat(status).model_copy(update={"phase": status.phase or "Pending"})
+        decision = Decision(status, events=rejected_job_events(before, status))
+    elif not is_finished(before):
+        decision = _before_end(status, requested, job, observed, settings, now)
+    elif asks_to_continue(requested) and takes_effect(verdict):
+        decision = _continue(status, job, observed, settings, now)
+    else:
+        decision = _after_end(status, requested, job, observed, settings, now)
+        events = rejected_job_events(before, status) + decision.events
+        decision = replace(decision, events=events)
+
+    # A job that asks for more keeps its result until its new pods are accepted. Meanwhile its
+    # diagnosis is about that request.
+    if asks_to_continue(requested):
+        job = requested
     return replace(decision, status=diagnose(decision.status, job, observed, settings, now))
 
 
-def _decide(
-    job: Job | RejectedJob, observed: Observation, settings: OperatorSettings, now: datetime
+def _before_end(
+    status: Status,
+    requested: StoredJob,
+    job: Job,
+    observed: Observation,
+    settings: OperatorSettings,
+    now: datetime,
 ) -> Decision:
-    before = job.status
-    if isinstance(job, RejectedJob):
-        return _reconcile_rejected(job, observed, now)
-    if asks_to_continue(job):
-        return _continue(job, observed, settings, now)
-    if is_finished(before):
-        status = ignore_change(before, job, now)
-        return _after_end(status, job, observed, settings, rejected_job_events(before, status), now)
-    status = _next_status(before, job, observed, settings, now)
+    """Decide about a job that had not ended when it was read."""
+    status = _next_status(status, job, observed, settings, now)
     status = status.model_copy(
-        update={
-            "observed_generation": job.generation,
-            "observed_resume_count": job.spec.resume_count,
-            "phase": phase(status),
-        }
+        update={"observed_resume_count": job.spec.resume_count, "phase": phase(status)}
     )
     status = set_heartbeat(status, job, now)
-    events = job_events(job, before, status)
+    events = job_events(job, job.status, status)
     if not is_finished(status):
-        return Decision(
-            status,
-            plan_actions(status, job, observed, settings, now),
-            events,
-            requeue_at(status, job, observed, settings, now),
-        )
-    # The rounds were raised too late for the coordinator.
-    if asks_to_continue(replace(job, status=status)):
+        actions = plan_actions(status, job, observed, settings, now)
+        return Decision(status, actions, events, requeue_at(status, job, observed, settings, now))
+
+    # The job has just ended. If its rounds were raised too late for the coordinator, the next
+    # reconcile continues it.
+    if asks_to_continue(replace(requested, status=status)):
         return Decision(status, (), events, now)
-    return _after_end(status, job, observed, settings, events, now)
+    decision = _after_end(status, requested, job, observed, settings, now)
+    return replace(decision, events=(*events, *decision.events))
 
 
 def _after_end(
     status: Status,
+    requested: StoredJob,
     job: Job,
     observed: Observation,
     settings: OperatorSettings,
-    events: tuple[KubeEvent, ...],
     now: datetime,
-    *,
-    expires: bool = True,
 ) -> Decision:
-    """Decide about a job that has ended: deliver its model to sites that return, and clean up.
-
-    ``expires``: whether its TTL applies.
-    """
+    """Decide about a job that has ended: deliver its model to sites that return, and clean up."""
     status = set_delivery(status, job, observed, settings, now)
-    actions = tuple(
-        action
-        for action in plan_cleanup(status, job, observed, now)
-        if expires or not isinstance(action, DeleteJob)
-    )
-    if DeleteJob(job.uid) not in actions:
-        actions += tuple(
-            action
-            for action in plan_delivery(status, job, observed, settings, now)
-            if action not in actions
-        )
-    times = filter(None, (next_cleanup(status, job, observed, now), next_delivery(status, now)))
-    return Decision(
-        status, actions, (*events, *delivery_events(job.status, status)), min(times, default=None)
-    )
+    events = tuple(delivery_events(job.status, status))
+    times = [next_cleanup(status, job, observed, now), next_delivery(status, now)]
+
+    accepted = condition(status, ConditionType.ACCEPTED)
+    cannot_continue = accepted is not None and accepted.reason == Reason.CANNOT_CONTINUE
+    expires_at = expiry(status, job)
+    if asks_to_continue(requested) and not cannot_continue:
+        # What keeps the job from continuing may go away, so its TTL must not delete it.
+        times.append(now + _INACTIVE_INTERVAL)
+    elif expires_at is not None and now >= expires_at:
+        return Decision(status, (Delete(KIND, job.name, job.uid),), events)
+
+    actions = plan_actions(status, job, observed, settings, now)
+    return Decision(status, actions, events, min(filter(None, times), default=None))
 
 
 def _continue(
-    job: Job, observed: Observation, settings: OperatorSettings, now: datetime
+    status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime
 ) -> Decision:
-    """Decide about a job that has ended and asks for more.
-
-    It keeps its result until its new pods are accepted.
-    """
-    status = set_accepted(job.status, job, observed, settings, now).model_copy(
-        update={"observed_generation": job.generation}
-    )
-    if is_accepted(status, job):
-        status = enqueue(
-            reopen(status, job, observed, resolve_images(job, settings), now), job, settings, now
-        )
-        decision = _decide(replace(job, status=status), observed, settings, now)
-        return replace(decision, events=(continued_event(job), *decision.events))
-    events = rejected_job_events(job.status, status)
-    accepted = condition(status, ConditionType.ACCEPTED)
-    if accepted is not None and accepted.reason == Reason.CANNOT_CONTINUE:
-        return _after_end(status, job, observed, settings, events, now)
-    # The cause may go away, so the TTL must not delete the job.
-    return replace(
-        _after_end(status, job, observed, settings, events, now, expires=False),
-        requeue_at=now + _INACTIVE_INTERVAL,
-    )
+    """Decide about a job that has ended, and whose request for more was accepted."""
+    status = _prepare_pods(reopen(status, job, observed, now), job, settings, now)
+    reopened = replace(job, status=status)
+    decision = _before_end(status, reopened, reopened, observed, settings, now)
+    return replace(decision, events=(continued_event(job), *decision.events))
 
 
-def _reconcile_rejected(job: RejectedJob, observed: Observation, now: datetime) -> Decision:
-    """Decide about a job with an invalid spec: its pods keep running, none is created, and the
-    coordinator's result counts.
-    """
-    status = (
-        ignore_change(job.status, job, now)
-        if is_finished(job.status)
-        else apply_result(reject(job, now), job, observed, now)
-    )
-    if is_finished(status) and not is_finished(job.status):
-        status = status.model_copy(update={"phase": phase(status)})
-    return Decision(without_heartbeat(status), events=rejected_job_events(job.status, status))
+def _prepare_pods(status: Status, job: Job, settings: OperatorSettings, now: datetime) -> Status:
+    """Return the status with images and scheduler, for a job that starts, resumes or continues."""
+    status = status.model_copy(update={"images": resolve_images(job, settings)})
+    return enqueue(status, job, settings, now)
 
 
 def _next_status(
@@ -210,13 +194,12 @@ def _next_status(
     status = apply_result(status, job, observed, now)
     if is_finished(status):
         return status
-    status = set_accepted(status, job, observed, settings, now)
     status = suspend_or_resume(status, job, observed, now)
-    status = start(status, job, settings, now)
+    status = start(status, job, now)
     if not is_active(status, job):
         return _inactive_status(status, job, observed, now)
     if job.status.start_time is None or is_true(job.status, ConditionType.SUSPENDED):
-        status = enqueue(status, job, settings, now)
+        status = _prepare_pods(status, job, settings, now)
     # Before restarts, since a worker that has ended had a node too.
     status = admit(status, job, observed, now)
     status = restart_coordinator(status, job, observed, now)
@@ -232,17 +215,14 @@ def _next_status(
         fail_overdue_job,
     ):
         status = step(status, job, observed, now)
-    return (
-        status
-        if is_finished(status)
-        else describe_queue(set_coordinator_ready(status, job, observed, now), job, observed, now)
-    )
+    if is_finished(status):
+        return status
+    status = set_coordinator_ready(status, job, observed, now)
+    return describe_queue(status, job, observed, now)
 
 
 def _inactive_status(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status of a job that should have no pods, because it is suspended or not accepted
-    yet.
-    """
+    """Return the status of a job that has no pods, because it is suspended or not accepted."""
     status = count_workers(dequeue(status), job, observed, now)
     status = set_coordinator_ready(status, job, observed, now)
     message = "the job is suspended" if job.spec.suspend else "the job has not started"
@@ -278,55 +258,34 @@ def phase(
         return "Running"
     if has_trained(status):
         return "Degraded"
-    return (
-        "Starting"
-        if status.start_time is not None and (status.coordinator.started or status.workers.started)
-        else "Pending"
-    )
+    has_pods = status.coordinator.started or status.workers.started
+    return "Starting" if status.start_time is not None and has_pods else "Pending"
 
 
 def requeue_at(
     status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime
 ) -> datetime | None:
-    """Return when to reconcile a job that has not ended again; None for a suspended job whose pods
-    have terminated.
-    """
-    if job.spec.suspend and all(pod.terminated for pod in observed.pods.all):
+    """Return when to reconcile a job that has not ended again; None if it is at rest."""
+    # A suspended job whose edit is refused is not at rest: the cause may be a quota, for example.
+    has_stopped = job.spec.suspend and all(pod.terminated for pod in observed.pods.all)
+    if has_stopped and not is_true(status, ConditionType.STALLED):
         return None
     if not is_active(status, job):
         return next_heartbeat(status) or now + _INACTIVE_INTERVAL
-    # Without pods there is nothing to poll until the API server accepts what it refused. The extra
-    # second allows for its response.
-    is_refused = bool(observed.create_failures) and not observed.pods.all
-    interval = (
-        CREATE_RETRY + timedelta(seconds=1)
-        if is_refused
-        else timedelta(seconds=settings.progress_poll_seconds)
-    )
-    times = [
-        now + interval,
-        *deadlines(status, job),
-        *filter(None, (job.sites_until, next_heartbeat(status))),
-    ]
+
+    interval = timedelta(seconds=settings.progress_poll_seconds)
+    if observed.create_failures and not observed.pods.all:
+        # Without pods there is nothing to poll until the API server accepts what it refused. The
+        # extra second allows for its response.
+        interval = CREATE_RETRY + timedelta(seconds=1)
+    times = [now + interval, job.sites_until, next_heartbeat(status), *deadlines(status, job)]
+
+    # A pod that is being deleted may turn out to be lost.
     times += [
-        pod.deletion_deadline + LOST_AFTER
-        for pod in observed.pods.all
-        if pod.deletion_deadline is not None
+        pod.deletion_deadline + LOST_AFTER for pod in observed.pods.all if pod.deletion_deadline
     ]
-    times.append(
-        earliest_start(
-            None, status.coordinator.attempt, status.coordinator.not_before, observed, now
-        )
-    )
-    attempts = worker_attempts(status)
-    backoffs = {entry.index: entry.not_before for entry in status.worker_indexes}
-    times += [
-        earliest_start(
-            index, attempts.get(index, status.attempt_base), backoffs.get(index), observed, now
-        )
-        for index in {
-            *backoffs,
-            *(failure.index for failure in observed.create_failures if failure.index is not None),
-        }
-    ]
-    return min(time for time in times if time > now)
+    # A backoff ends, or something that the API server has refused can be tried again.
+    times.append(status.coordinator.not_before)
+    times += [entry.not_before for entry in status.worker_indexes]
+    times += [failure.at + CREATE_RETRY for failure in observed.create_failures]
+    return min(time for time in times if time is not None and time > now)

@@ -1,6 +1,4 @@
-"""Scale down: remove workers with an index of ``replicas`` or more, and those whose slot was
-assigned to a site.
-"""
+"""Scale down: remove workers above ``replicas``, and those whose slot now belongs to a site."""
 
 from __future__ import annotations
 
@@ -18,21 +16,16 @@ if TYPE_CHECKING:
 
 
 def remove_workers(status: Status, job: Job, observed: Observation, _now: datetime) -> Status:
-    """Return the status with the next attempt of each removed worker, so that its pods count as
-    leftovers and are deleted.
+    """Return the status with each removed worker at its next attempt.
 
-    If a later scale-up brings the worker back, it starts as that new attempt.
+    Its pods then belong to earlier attempts, and are deleted. If a later scale-up brings the worker
+    back, it starts as that new attempt.
     """
-    own = set(job.spec.workers.own_slots)
     entries = {entry.index: entry for entry in status.worker_indexes}
     started = started_workers(status)
-    for index in sorted(
-        {
-            index
-            for index in (*started, *observed.pods.by_index)
-            if index is not None and index not in own
-        }
-    ):
+    with_pods = {index for index in observed.pods.by_index if index is not None}
+    removed = (started | with_pods) - set(job.spec.workers.own_slots)
+    for index in removed:
         entry = entries.get(index) or WorkerIndex(index=index, attempt=status.attempt_base)
         highest = max((pod.attempt for pod in observed.pods.attempts(index)), default=0)
         if index in started or highest >= entry.attempt:

@@ -14,15 +14,12 @@ from fedcore_operator.api.conditions import (
 )
 from fedcore_operator.controller.admission import is_accepted
 from fedcore_operator.resources.checkpoint_volume import mounted_claim
-from fedcore_operator.resources.pods import resolve_images
 
 if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.spec import Status
-    from fedcore.spec.status import Images
     from fedcore_operator.api.job import Job
-    from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.controller.observation import Observation
 
 
@@ -31,18 +28,16 @@ def is_active(status: Status, job: Job) -> bool:
     return status.start_time is not None and not job.spec.suspend
 
 
-def start(status: Status, job: Job, settings: OperatorSettings, now: datetime) -> Status:
-    """Return the status with ``startTime``, the images and the storage if the job may start now:
-    its first pods are created next.
-    """
+def start(status: Status, job: Job, now: datetime) -> Status:
+    """Return the status with ``startTime`` and the storage if the job may start now."""
     if job.spec.suspend or status.start_time is not None or not is_accepted(status, job):
         return status
-    storage = {
-        "checkpoint_claim": mounted_claim(job),
-        "checkpoint_url": job.spec.coordinator.checkpoint.url,
-    }
     return status.model_copy(
-        update={"start_time": now, "images": resolve_images(job, settings), **storage}
+        update={
+            "start_time": now,
+            "checkpoint_claim": mounted_claim(job),
+            "checkpoint_url": job.spec.coordinator.checkpoint.url,
+        }
     )
 
 
@@ -83,9 +78,7 @@ def suspend_or_resume(status: Status, job: Job, observed: Observation, now: date
     return status
 
 
-def reopen(
-    status: Status, job: Job, observed: Observation, images: Images, now: datetime
-) -> Status:
+def reopen(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
     """Return the status of a job that continues after its end.
 
     Attempts keep increasing; deadlines and restart budgets start again.
@@ -93,13 +86,20 @@ def reopen(
     status = remove_conditions(
         _reset_attempts(status, observed), ConditionType.COMPLETE, ConditionType.FAILED
     )
-    attempt, progress, rounds = status.coordinator.attempt, status.progress, job.spec.rounds
+    attempt = status.coordinator.attempt
+    rounds = job.spec.rounds
+    progress = status.progress
     if progress is not None:
         progress = progress.model_copy(
             update={"total_rounds": rounds, "display": f"{progress.round}/{rounds}", "sites": ""}
         )
-    last = status.continuation
-    count, completed = (1, 0) if last is None else (last.count + 1, last.completed_rounds)
+
+    count = 1
+    completed = 0
+    if status.continuation is not None:
+        count = status.continuation.count + 1
+        completed = status.continuation.completed_rounds
+    # A job that failed without a report from its coordinator has no result.
     if status.result is not None:
         completed = status.result.rounds
     return status.model_copy(
@@ -112,7 +112,6 @@ def reopen(
             "result": None,
             "delivery": None,
             "progress": progress,
-            "images": images,
             "checkpoint_claim": mounted_claim(job),
             "coordinator": CoordinatorStatus(attempt=attempt),
             "worker_indexes": (),
@@ -121,17 +120,18 @@ def reopen(
 
 
 def _reset_attempts(status: Status, observed: Observation) -> Status:
-    """Return the status with every process at a fresh attempt, and with the previous quorum state
-    and backoff cleared.
-    """
-    worker_pods = [pod.attempt for pod in observed.pods.all if pod.index is not None]
-    base = 1 + max(
-        [status.attempt_base, *(entry.attempt for entry in status.worker_indexes), *worker_pods]
-    )
-    coordinator_pods = [pod.attempt for pod in observed.pods.attempts(None)]
+    """Return the status with every process at a fresh attempt, without backoff or quorum."""
+    # A pod may exist that the status does not know of yet.
+    worker_attempts = [status.attempt_base]
+    worker_attempts += [entry.attempt for entry in status.worker_indexes]
+    worker_attempts += [pod.attempt for pod in observed.pods.all if pod.index is not None]
+    base = max(worker_attempts) + 1
+    coordinator_attempts = [status.coordinator.attempt]
+    coordinator_attempts += [pod.attempt for pod in observed.pods.attempts(None)]
+
     coordinator = status.coordinator.model_copy(
         update={
-            "attempt": 1 + max([status.coordinator.attempt, *coordinator_pods]),
+            "attempt": max(coordinator_attempts) + 1,
             "started": False,
             "ready": False,
             "not_before": None,

@@ -13,22 +13,20 @@ if TYPE_CHECKING:
 
 
 def worker_budget(job: Job) -> Manifest:
-    """Return a budget that lets a drain evict workers as long as a quorum remains, but always at
-    least one, so that drains finish.
+    """Return a budget that lets a drain evict workers as long as a quorum remains.
 
+    One worker can always be evicted, so that drains finish.
     It does not cover workers that only evaluate, which are no part of the quorum.
     """
     workers = job.spec.workers
-    needed, pods = (
-        required(job.spec.quorum, workers.trainers),
-        sum(index < workers.trainers for index in workers.own_slots),
-    )
-    evaluators = [str(index) for index in range(workers.trainers, workers.replicas)]
-    without = (
-        {"matchExpressions": [{"key": INDEX_LABEL, "operator": "NotIn", "values": evaluators}]}
-        if evaluators
-        else {}
-    )
+    needed = required(job.spec.quorum, workers.trainers)
+    pods = sum(index < workers.trainers for index in workers.own_slots)
+    trainers: Manifest = {"matchLabels": selector(job, Role.WORKER)}
+    if workers.evaluators:
+        indexes = [str(index) for index in range(workers.trainers, workers.replicas)]
+        trainers["matchExpressions"] = [
+            {"key": INDEX_LABEL, "operator": "NotIn", "values": indexes}
+        ]
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",
@@ -38,6 +36,6 @@ def worker_budget(job: Job) -> Manifest:
             # the disruption controller finds.
             "minAvailable": max(0, min(needed, pods - 1)),
             "unhealthyPodEvictionPolicy": "AlwaysAllow",
-            "selector": {"matchLabels": selector(job, Role.WORKER), **without},
+            "selector": trainers,
         },
     }

@@ -65,15 +65,14 @@ def job_input(
         "gone": ",".join(map(str, sorted(given_up))),
         "code": _code(job),
     }
-    if (weights := shipped_weights(job)) is not None:
+    weights = shipped_weights(job)
+    if weights is not None:
         data["spec"]["task"]["initialWeights"] = weights
-    exits = sorted(
-        (entry.last_exit.time, entry.index, _exit_event(entry, entry.last_exit))
-        for entry in ended
-        if entry.last_exit is not None
-    )
+    exits = [_exit_event(entry, entry.last_exit) for entry in ended if entry.last_exit is not None]
     if exits:
-        data["exits"] = [event for *_, event in exits[-_SHOWN_EXITS:]]
+        # The times are in UTC, so their texts sort as they do.
+        exits.sort(key=lambda event: event["time"])
+        data["exits"] = exits[-_SHOWN_EXITS:]
     if job.status.continuation is not None:
         data["continuations"] = job.status.continuation.count
     if ending is not None:
@@ -87,19 +86,14 @@ def _code(job: Job) -> str:
     A profile stands for its image, so that a run in a bucket can continue after an upgrade or on
     another cluster.
     """
-    project, workers = job.spec.project, job.spec.workers
-    image = workers.image
-    match workers.template:
+    image = job.spec.workers.image
+    match job.spec.workers.template:
         case {"spec": {"containers": list(containers)}}:
-            image = next(
-                (
-                    one.get("image", image)
-                    for one in containers
-                    if isinstance(one, dict) and one.get("name") == Role.WORKER
-                ),
-                image,
-            )
+            for container in containers:
+                if isinstance(container, dict) and container.get("name") == Role.WORKER:
+                    image = container.get("image", image)
     source = f"image={image}" if image else f"profile={profile_name(job)}"
+    project = job.spec.project
     return source if project is None else f"project={project.sha256[:12]} {source}"
 
 

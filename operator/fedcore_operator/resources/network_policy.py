@@ -37,50 +37,37 @@ def network_policies(job: Job, settings: OperatorSettings) -> tuple[Manifest, ..
     profile = find_profile(job, settings.profiles)
     if not settings.network_policy or profile is None:
         return ()
-    system = {
-        "namespaceSelector": {
-            "matchLabels": {"kubernetes.io/metadata.name": settings.operator_namespace}
-        }
-    }
-    operator = {**system, "podSelector": {"matchLabels": OPERATOR_LABELS}}
-    gateway = (
-        [{**system, "podSelector": {"matchLabels": GATEWAY_LABELS}}]
-        if job.spec.workers.sites
-        else []
+
+    # Who may reach the coordinator.
+    namespace = {"matchLabels": {"kubernetes.io/metadata.name": settings.operator_namespace}}
+    operator = {"namespaceSelector": namespace, "podSelector": {"matchLabels": OPERATOR_LABELS}}
+    clients = [_pods_of(job, Role.WORKER)]
+    if job.spec.workers.sites:
+        clients.append({**operator, "podSelector": {"matchLabels": GATEWAY_LABELS}})
+    coordinator_ingress = [
+        {"from": clients, "ports": _ports("TCP", RPC_PORT)},
+        {"from": [operator, *settings.monitoring_from], "ports": _ports("TCP", METRICS_PORT)},
+    ]
+
+    # What the coordinator may reach.
+    index_rules = settings.project_index_egress if may_install(job, settings) else []
+    strategy_rules = index_rules if job.spec.strategy is not None else []
+    coordinator_egress = list(profile.coordinator.egress)
+    if strategy_rules or job.spec.coordinator.checkpoint.url is not None:
+        coordinator_egress.append(dns_rule(settings))
+    coordinator_egress += strategy_rules
+
+    # What the workers may reach.
+    worker_egress = [
+        {"to": [_pods_of(job, Role.COORDINATOR)], "ports": _ports("TCP", RPC_PORT)},
+        dns_rule(settings),
+        *profile.workers.egress,
+        *index_rules,
+    ]
+    return (
+        _policy(job, "coordinator", Role.COORDINATOR, coordinator_ingress, coordinator_egress),
+        _policy(job, "workers", Role.WORKER, [], worker_egress),
     )
-    dns = dns_rule(settings)
-    index = settings.project_index_egress if may_install(job, settings) else []
-    installs = index if job.spec.strategy is not None else []
-    resolves_names = bool(installs) or job.spec.coordinator.checkpoint.url is not None
-    coordinator = _policy(
-        job,
-        f"{job.name}-coordinator",
-        Role.COORDINATOR,
-        ingress=[
-            {
-                "from": [{"podSelector": {"matchLabels": selector(job, Role.WORKER)}}, *gateway],
-                "ports": _ports("TCP", RPC_PORT),
-            },
-            {"from": [operator, *settings.monitoring_from], "ports": _ports("TCP", METRICS_PORT)},
-        ],
-        egress=[*profile.coordinator.egress, *([dns] if resolves_names else []), *installs],
-    )
-    workers = _policy(
-        job,
-        f"{job.name}-workers",
-        Role.WORKER,
-        ingress=[],
-        egress=[
-            {
-                "to": [{"podSelector": {"matchLabels": selector(job, Role.COORDINATOR)}}],
-                "ports": _ports("TCP", RPC_PORT),
-            },
-            dns,
-            *profile.workers.egress,
-            *index,
-        ],
-    )
-    return coordinator, workers
 
 
 def dns_rule(settings: OperatorSettings) -> Manifest:
@@ -96,20 +83,18 @@ def name_server_peers(resolv_conf: str) -> list[Manifest]:
 
     No selector matches a server that runs on the node itself.
     """
-    addresses = (
-        ip_address(found)
-        for found in re.findall(r"^nameserver\s+([0-9A-Fa-f:.]+)", resolv_conf, re.MULTILINE)
-    )
+    servers = re.findall(r"^nameserver\s+([0-9A-Fa-f:.]+)", resolv_conf, re.MULTILINE)
+    addresses = map(ip_address, servers)
     return [{"ipBlock": {"cidr": f"{address}/{address.max_prefixlen}"}} for address in addresses]
 
 
 def _policy(
-    job: Job, name: str, role: Role, *, ingress: list[Manifest], egress: list[Manifest]
+    job: Job, suffix: str, role: Role, ingress: list[Manifest], egress: list[Manifest]
 ) -> Manifest:
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
-        "metadata": child_metadata(job, name),
+        "metadata": child_metadata(job, f"{job.name}-{suffix}"),
         "spec": {
             "podSelector": {"matchLabels": selector(job, role)},
             "policyTypes": ["Ingress", "Egress"],
@@ -117,6 +102,10 @@ def _policy(
             "egress": egress,
         },
     }
+
+
+def _pods_of(job: Job, role: Role) -> Manifest:
+    return {"podSelector": {"matchLabels": selector(job, role)}}
 
 
 def _ports(protocol: str, port: int) -> list[Manifest]:

@@ -34,18 +34,17 @@ def gang_size(job: Job) -> int:
 
 
 def choose_scheduler(job: Job, settings: OperatorSettings) -> str | None:
-    """Return the gang scheduler for a job that starts now; None if it needs none, or if its
-    template makes a choice of its own.
-    """
+    """Return the gang scheduler for a job that starts now; None if it gets none."""
+    # A template may choose a scheduler or a group of its own.
     template = job.spec.workers.template or {}
-    has_chosen = "schedulerName" in template.get("spec", {}) or POD_GROUP_LABEL in template.get(
-        "metadata", {}
-    ).get("labels", {})
-    return (
-        settings.gang_scheduler
-        if settings.gang_scheduler and gang_size(job) and not has_chosen
-        else None
-    )
+    if "schedulerName" in template.get("spec", {}):
+        return None
+    if POD_GROUP_LABEL in template.get("metadata", {}).get("labels", {}):
+        return None
+    # If the sites are a quorum, no pods have to start together.
+    if not gang_size(job):
+        return None
+    return settings.gang_scheduler or None
 
 
 def pod_group(job: Job, status: Status) -> Manifest:
@@ -80,11 +79,9 @@ def add_gang_scheduler(pod: Manifest, job: Job, status: Status, index: int) -> M
     """
     if status.gang_scheduler is None:
         return pod
-    labels = (
-        {POD_GROUP_LABEL: pod_group_name(job, status.attempt_base)}
-        if index < job.spec.workers.trainers
-        else {}
-    )
+    labels = {}
+    if index < job.spec.workers.trainers:
+        labels[POD_GROUP_LABEL] = pod_group_name(job, status.attempt_base)
     return strategic_merge(
         pod, {"metadata": {"labels": labels}, "spec": {"schedulerName": status.gang_scheduler}}
     )

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.process.addresses import ALL_INTERFACES
 from fedcore.spec.status import Images
 from fedcore_operator.api import names
-from fedcore_operator.api.conditions import is_finished
+from fedcore_operator.api.conditions import ConditionType, is_finished, is_true
 from fedcore_operator.api.names import Role
 from fedcore_operator.api.profiles import profile_of
 from fedcore_operator.resources.checkpoint_volume import checkpoint_claim, run_volume_source
@@ -21,7 +21,6 @@ from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.metadata import Manifest, child_metadata, selector
 from fedcore_operator.resources.pod_group import choose_scheduler, pod_group
 from fedcore_operator.resources.project import add_project, shipped_weights
-from fedcore_operator.resources.secrets import TOKENS_PER_SECRET
 from fedcore_operator.resources.template_merge import strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source
 from fedcore_operator.resources.worker_data import add_data, data_path, distinct_workers
@@ -35,7 +34,6 @@ if TYPE_CHECKING:
 
 _KEY_DIR = "/etc/fedcore/key"
 _JOIN_DIR = "/etc/fedcore/join"
-_TLS_DIR = "/etc/fedcore/tls"
 _JOB_DIR = "/etc/fedcore/job"
 _CA_DIR = "/etc/fedcore/ca"
 STATE_DIR = "/var/lib/fedcore"
@@ -59,11 +57,12 @@ _USER = 65532
 def resolve_images(job: Job, settings: OperatorSettings) -> Images:
     """Return the images for a pod that is created now.
 
-    Until the job ends, those in the status win, so that an upgrade of the operator does not change
-    a running job. After that, the job may change its images and its profile. An image that it once
-    chose must not run with the credentials of a profile that would forbid it.
+    While the job runs, those in the status win, so that an upgrade of the operator does not change
+    it. A job that is suspended or has ended may change its images and its profile. An image that it
+    once chose must not run with the credentials of a profile that would forbid it.
     """
-    if job.status.images is not None and not is_finished(job.status):
+    is_stopped = is_finished(job.status) or is_true(job.status, ConditionType.SUSPENDED)
+    if job.status.images is not None and not is_stopped:
         return job.status.images
     profile = profile_of(job, settings.profiles)
     return Images(
@@ -86,7 +85,7 @@ def coordinator_pod(
     job_files = {"job.json": names.JOB_INPUT_ANNOTATION}
     if job.spec.security.tls:
         env["FEDCORE_TLS_CERT_FILE"] = f"{_JOB_DIR}/tls.crt"
-        env["FEDCORE_TLS_KEY_FILE"] = f"{_TLS_DIR}/tls.key"
+        env["FEDCORE_TLS_KEY_FILE"] = f"{_KEY_DIR}/tls.key"
         job_files["tls.crt"] = names.CERTIFICATES_ANNOTATION
     if settings.metrics_monitored:
         env["FEDCORE_METRICS_MONITORED"] = "1"
@@ -115,9 +114,7 @@ def coordinator_pod(
 
     _mount(pod, "fedcore-run", STATE_DIR, run_volume_source(job))
     _mount(pod, "fedcore-job", _JOB_DIR, _annotations_source(job_files))
-    _mount(pod, "fedcore-key", _KEY_DIR, _secret_source(names.key_secret_name(job)))
-    if job.spec.security.tls:
-        _mount(pod, "fedcore-tls", _TLS_DIR, _secret_source(names.tls_secret_name(job, attempt)))
+    _mount(pod, "fedcore-key", _KEY_DIR, _secret_source(job, None, attempt))
     _mount(pod, "tmp", _TMP_DIR, {"emptyDir": {}})
 
     # The coordinator never runs the project's code, but reads weights from it or hands it to sites.
@@ -202,10 +199,7 @@ def worker_pod(
     if claim is not None:
         _mount(pod, "fedcore-state", STATE_DIR, claim_source(claim))
     _mount(pod, "fedcore-ready", _RUN_DIR, {"emptyDir": {}})
-    # The Secret has the tokens of a block of workers, of which the pod sees only its own.
-    tokens = names.join_secret_name(job, index // TOKENS_PER_SECRET, attempt)
-    token = {"key": f"worker-{index}", "path": "token"}
-    _mount(pod, "fedcore-join", _JOIN_DIR, _secret_source(tokens, items=[token]))
+    _mount(pod, "fedcore-join", _JOIN_DIR, _secret_source(job, index, attempt))
     if job.spec.security.tls:
         authorities = _annotations_source({"ca.crt": names.CERTIFICATES_ANNOTATION})
         _mount(pod, "fedcore-ca", _CA_DIR, authorities)
@@ -385,10 +379,10 @@ def _annotations_source(annotations: dict[str, str]) -> Manifest:
     return {"downwardAPI": {"items": items}}
 
 
-def _secret_source(secret: str, **fields: Any) -> Manifest:
-    """Return the source of a volume with the files of a Secret."""
+def _secret_source(job: Job, index: int | None, attempt: int) -> Manifest:
+    """Return the source of a volume with the files of a pod's Secret."""
     # Mode 0440: fsGroup makes the files readable by our user.
-    return {"secret": {"secretName": secret, "defaultMode": 0o440, **fields}}
+    return {"secret": {"secretName": names.secret_name(job, index, attempt), "defaultMode": 0o440}}
 
 
 def _add_profile(pod: Manifest, role: RoleProfile) -> Manifest:

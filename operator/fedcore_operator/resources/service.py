@@ -12,8 +12,9 @@ if TYPE_CHECKING:
 
 
 def service(job: Job, attempt: int) -> Manifest:
-    """Return a headless Service that selects one attempt of the coordinator, so that workers cannot
-    find an old one on a lost node.
+    """Return a headless Service for one attempt of the coordinator.
+
+    It selects no other attempt, so that workers cannot find an old one on a lost node.
     """
     return {
         "apiVersion": "v1",

@@ -1,8 +1,8 @@
-"""Jobs and their pods as delivered by the watches, reduced to the fields that decisions need.
+"""Jobs and their children as delivered by the watches, reduced to the fields that decisions need.
 
-A watch may lose an event without an error. So each job and its pods are read before its first
-reconcile, and again from time to time. If such a read finds a change for which no event comes
-within two minutes, that event counts as missed, and the process has to be restarted.
+A watch may lose an event without an error. So each job and its children are read before its first
+reconcile, and again from time to time. If such a read finds a change of a job or pod for which no
+event comes within two minutes, that event counts as missed, and the process has to be restarted.
 """
 
 from __future__ import annotations
@@ -63,16 +63,17 @@ class _ExpectedEvent:
 
 
 class JobCache:
-    """Jobs and their pods by key. An older version of an object never replaces a newer one."""
+    """Jobs and their children by key. An older version of an object never replaces a newer one."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._jobs: dict[JobKey, RawObject] = {}
-        self._pods: dict[JobKey, dict[str, RawObject]] = {}
-        """Pods by uid. They may come before their job and stay after it."""
-        self._deleted_pods: dict[JobKey, set[str]] = {}
-        """uids of pods deleted since the last read, so that a late response does not bring them
-        back."""
+        self._children: dict[JobKey, dict[str, RawObject]] = {}
+        """Objects with a job's label, by uid. They may come before their job and stay after it."""
+        self._deleted: dict[JobKey, dict[str, int]] = {}
+        """Last version of each child that was deleted since the last read, by uid, so that a late
+        response does not bring it back. A later version does: to a watch, an object that loses its
+        label looks deleted."""
         self._read: set[JobKey] = set()
         self._expected: dict[str, _ExpectedEvent] = {}
         """By uid of the object."""
@@ -86,117 +87,119 @@ class JobCache:
         """Return a job."""
         return self._jobs.get(key)
 
+    def children(self, key: JobKey) -> tuple[RawObject, ...]:
+        """Return the objects with a job's label."""
+        return tuple(self._children.get(key, {}).values())
+
     def pods(self, key: JobKey) -> tuple[RawObject, ...]:
         """Return the pods with a job's label."""
-        return tuple(self._pods.get(key, {}).values())
+        return tuple(child for child in self.children(key) if child["kind"] == "Pod")
 
     def was_read(self, key: JobKey) -> bool:
         """Return whether `store_read` was called since the job became known."""
         return key in self._read
 
-    def handle_job_event(self, kind: str | None, raw: Mapping[str, Any]) -> JobKey | None:
-        """Handle a job's watch event and return its key, unless the event has nothing new, as after
-        our own status writes.
-        """
-        key, uid = _key(raw, raw["metadata"]["name"]), raw["metadata"]["uid"]
-        known = self._jobs.get(key)
-        is_same = known is not None and known["metadata"]["uid"] == uid
+    def handle_job_event(self, change: str | None, raw: Mapping[str, Any]) -> JobKey | None:
+        """Handle a job's watch event, and return its key if the job has to be reconciled."""
+        key = _key(raw, raw["metadata"]["name"])
+        cached = self._jobs.get(key)
         self._fulfil(raw)
-        if kind == "DELETED":
-            if is_same:
+        if change == "DELETED":
+            # The cached job may be a newer one of the same name.
+            if cached is not None and _uid(cached) == _uid(raw):
                 self.forget(key)
             return key
-        self.store_job(raw)
-        return None if is_same and known is not None and _version(raw) <= _version(known) else key
+        # The event of the operator's own status write has nothing new.
+        return key if self.store_job(raw) else None
 
-    def handle_pod_event(self, kind: str | None, raw: Mapping[str, Any]) -> JobKey | None:
-        """Handle a pod's watch event; return the key of its job, or None if that is not known.
+    def handle_child_event(self, change: str | None, raw: Mapping[str, Any]) -> JobKey | None:
+        """Handle a child's watch event; return the key of its job, or None if that is not known.
 
-        The events of a pod may come before that of its job, which then causes the reconcile, and
+        The events of a child may come before that of its job, which then causes the reconcile, and
         after the job was deleted.
         """
         name = (raw["metadata"].get("labels") or {}).get(JOB_LABEL)
         if not name:
             return None
-        key, uid = _key(raw, name), raw["metadata"]["uid"]
+        key = _key(raw, name)
         self._fulfil(raw)
-        if kind != "DELETED":
-            self.store_pod(key, raw)
-            return key if key in self._jobs else None
-        self._pods.get(key, {}).pop(uid, None)
-        if key in self._jobs:
-            self._deleted_pods.setdefault(key, set()).add(uid)
-            return key
-        if not self._pods.get(key):
-            self._pods.pop(key, None)
-        return None
+        if change == "DELETED":
+            self._remove_child(key, raw)
+        else:
+            self.store_child(key, raw)
+        return key if key in self._jobs else None
 
-    def store_job(self, raw: Mapping[str, Any]) -> None:
-        """Store a job that a request returned."""
+    def store_job(self, raw: Mapping[str, Any]) -> bool:
+        """Store a job that a request returned, and return whether it is news."""
         key = _key(raw, raw["metadata"]["name"])
-        known = self._jobs.get(key)
-        if (
-            known is None
-            or known["metadata"]["uid"] != raw["metadata"]["uid"]
-            or _version(raw) >= _version(known)
-        ):
-            metadata = {
-                name: value for name, value in raw["metadata"].items() if name != "managedFields"
-            }
-            self._jobs[key] = {**raw, "metadata": metadata}
+        cached = self._jobs.get(key)
+        is_same_job = cached is not None and _uid(cached) == _uid(raw)
+        if is_same_job and _version(raw) < _version(cached):
+            return False
+        self._jobs[key] = _without_managed_fields(raw)
+        return not is_same_job or _version(raw) > _version(cached)
 
-    def store_pod(self, key: JobKey, raw: Mapping[str, Any]) -> None:
-        """Store a pod that a request returned, unless it has been deleted since."""
-        uid = raw["metadata"]["uid"]
-        pods = self._pods.setdefault(key, {})
-        if uid not in self._deleted_pods.get(key, ()) and (
-            uid not in pods or _version(raw) >= _version(pods[uid])
-        ):
-            pods[uid] = _reduce_pod(raw)
+    def store_child(self, key: JobKey, raw: Mapping[str, Any]) -> None:
+        """Store a child that a request returned, unless it has changed or been deleted since."""
+        uid = _uid(raw)
+        if _version(raw) <= self._deleted.get(key, {}).get(uid, -1):
+            return
+        children = self._children.setdefault(key, {})
+        if _version(raw) < _version(children.get(uid)):
+            return
+        if raw["kind"] == "Pod":
+            children[uid] = _reduce_pod(raw)
+        else:
+            children[uid] = _without_managed_fields(raw)
+
+    def _remove_child(self, key: JobKey, raw: Mapping[str, Any]) -> None:
+        self._children.get(key, {}).pop(_uid(raw), None)
+        if key in self._jobs:
+            self._deleted.setdefault(key, {})[_uid(raw)] = _version(raw)
+        elif not self._children.get(key):
+            self._children.pop(key, None)
 
     def store_read(
-        self, key: JobKey, job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]]
+        self, key: JobKey, job: Mapping[str, Any], children: Iterable[Mapping[str, Any]]
     ) -> None:
-        """Store a job and all of its pods, which were read after it.
+        """Store a job and all of its children, which were read after it.
 
-        A watch event is expected for each change found.
+        A watch event is expected for each change of the job or a pod, except at the first read.
         """
-        is_first, known_pods, known_job = (
-            key not in self._read,
-            self._pods.get(key, {}),
-            self._jobs.get(key),
-        )
-        if not is_first and (known_job is None or _version(job) > _version(known_job)):
+        expects_events = key in self._read
+        self._read.add(key)
+        if expects_events and _version(job) > _version(self._jobs.get(key)):
             self._expect(PLURAL, job)
         self.store_job(job)
-        deleted = self._deleted_pods.pop(key, set())
-        found = {raw["metadata"]["uid"]: raw for raw in pods}
-        self._pods[key] = {}
-        for uid, raw in found.items():
-            if uid in deleted:  # while the response was in flight
+
+        # Keep only the children that were read. Events may have overtaken the response, with newer
+        # versions of them or with their deletion.
+        previous = self._children.get(key, {})
+        current = self._children[key] = {}
+        for raw in children:
+            uid = _uid(raw)
+            if _version(raw) <= _version(previous.get(uid)):
+                current[uid] = previous[uid]
                 continue
-            known = known_pods.get(uid)
-            if known is not None and _version(raw) <= _version(known):
-                self._pods[key][uid] = known
-                continue
-            self._pods[key][uid] = _reduce_pod(raw)
-            if not is_first:
+            self.store_child(key, raw)
+            if expects_events and raw["kind"] == "Pod" and uid in current:
                 self._expect("pods", raw)
-        self._read.add(key)
+        self._deleted.pop(key, None)
 
     def forget(self, key: JobKey) -> None:
         """Remove a job that no longer exists."""
-        job = self._jobs.get(key)
-        for raw in (*self._pods.pop(key, {}).values(), *(() if job is None else (job,))):
-            self._expected.pop(raw["metadata"]["uid"], None)
-        self._jobs.pop(key, None)
-        self._deleted_pods.pop(key, None)
+        for uid in self._children.pop(key, {}):
+            self._expected.pop(uid, None)
+        if key in self._jobs:
+            self._expected.pop(_uid(self._jobs.pop(key)), None)
+        self._deleted.pop(key, None)
         self._read.discard(key)
 
     def overdue_events(self) -> int:
         """Return how many expected watch events are overdue now."""
         # Scrapes call this in a thread of their own while events come in, hence the copy.
-        now, expected = self._clock(), tuple(self._expected.values())
+        expected = tuple(self._expected.values())
+        now = self._clock()
         for event in expected:
             if event.deadline < now and not event.is_missed:
                 event.is_missed = True
@@ -204,47 +207,51 @@ class JobCache:
         return sum(event.is_missed for event in expected)
 
     def missed_events(self) -> dict[str, int]:
-        """Return how many watch events have ever been overdue, by resource, whether or not they
-        came later.
-        """
+        """Return how many watch events have ever been overdue, by resource."""
         self.overdue_events()
         return self._missed
 
     def _expect(self, resource: str, raw: Mapping[str, Any]) -> None:
-        self._expected[raw["metadata"]["uid"]] = _ExpectedEvent(
-            resource, _version(raw), self._clock() + _MISSED_AFTER_SECONDS
-        )
+        deadline = self._clock() + _MISSED_AFTER_SECONDS
+        self._expected[_uid(raw)] = _ExpectedEvent(resource, _version(raw), deadline)
 
     def _fulfil(self, raw: Mapping[str, Any]) -> None:
-        expected = self._expected.get(raw["metadata"]["uid"])
+        expected = self._expected.get(_uid(raw))
         if expected is not None and _version(raw) >= expected.version:
-            del self._expected[raw["metadata"]["uid"]]
+            del self._expected[_uid(raw)]
 
 
 def _reduce_pod(raw: Mapping[str, Any]) -> RawObject:
     """Return the fields of a pod that decisions need, about a tenth of it."""
-    metadata, status = raw["metadata"], raw.get("status") or {}
-    annotations = metadata.get("annotations") or {}
-    containers = [
-        {"name": container["name"], "resources": container.get("resources", {})}
-        for container in raw.get("spec", {}).get("containers", [])
-    ]
-    return {
-        "metadata": {
-            **{name: metadata[name] for name in _POD_METADATA if name in metadata},
-            "annotations": {
-                name: annotations[name] for name in _POD_ANNOTATIONS if name in annotations
-            },
-        },
-        "spec": {"containers": containers},
-        "status": {name: status[name] for name in _POD_STATUS if status.get(name) is not None},
-    }
+    metadata = _pick(raw["metadata"], _POD_METADATA)
+    metadata["annotations"] = _pick(raw["metadata"].get("annotations") or {}, _POD_ANNOTATIONS)
+    status = _pick(raw.get("status") or {}, _POD_STATUS)
+    containers = raw.get("spec", {}).get("containers", [])
+    spec = {"containers": [_pick(container, ("name", "resources")) for container in containers]}
+    return {"kind": "Pod", "metadata": metadata, "spec": spec, "status": status}
+
+
+def _pick(fields: Mapping[str, Any], names: Iterable[str]) -> RawObject:
+    return {name: fields[name] for name in names if fields.get(name) is not None}
+
+
+def _without_managed_fields(raw: Mapping[str, Any]) -> RawObject:
+    metadata = dict(raw["metadata"])
+    metadata.pop("managedFields", None)
+    return {**raw, "metadata": metadata}
 
 
 def _key(raw: Mapping[str, Any], name: str) -> JobKey:
     return JobKey(raw["metadata"]["namespace"], name)
 
 
-def _version(raw: Mapping[str, Any]) -> int:
+def _uid(raw: Mapping[str, Any]) -> str:
+    return str(raw["metadata"]["uid"])
+
+
+def _version(raw: Mapping[str, Any] | None) -> int:
+    """Return the version of an object as a number; -1 for none, which is older than any."""
+    if raw is None:
+        return -1
     text = raw["metadata"].get("resourceVersion", "")
     return int(text) if text.isdigit() else 0

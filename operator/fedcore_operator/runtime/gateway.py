@@ -42,7 +42,7 @@ from fedcore.spec.federated_site import (
     admitted,
 )
 from fedcore_operator.api.conditions import is_finished
-from fedcore_operator.api.job import Job, parse_job, parse_site, with_sites
+from fedcore_operator.api.job import Job, last_accepted, parse_job, parse_site, with_sites
 from fedcore_operator.api.settings import HubSettings
 from fedcore_operator.clients.kubernetes_api import connect
 from fedcore_operator.errors import NoClusterError
@@ -363,8 +363,9 @@ def _phase_for(job: Job, site: str, report: SiteReport, now: datetime) -> str:
 
 def _open_job(raw: Mapping[str, Any]) -> Job | None:
     """Parse a job if it has sites and has been started."""
-    job = parse_job(raw)
-    if not isinstance(job, Job) or job.deleting:
+    # Sites must approve the spec that the coordinator has, and not an edit that was refused.
+    job = last_accepted(parse_job(raw))
+    if job is None or job.deleting:
         return None
     has_started = job.status.coordinator.public_key
     return job if job.spec.workers.sites and has_started else None

@@ -45,7 +45,7 @@ from fedcore_operator.runtime.leader_election import LeaderElector
 from fedcore_operator.runtime.logging import configure_logging
 from fedcore_operator.runtime.progress_poller import ProgressPoller
 from fedcore_operator.runtime.rate_limit import RateLimiter
-from fedcore_operator.runtime.reconciler import Reconciler
+from fedcore_operator.runtime.reconciler import Reconciler, child_kinds
 from fedcore_operator.runtime.watches import watch_handlers
 from fedcore_operator.runtime.work_queue import WorkQueue
 
@@ -205,6 +205,7 @@ class _Operator:
                 self._cache,
                 self._reconciler.sites,
                 self._queue,
+                kinds=child_kinds(self._settings),
                 on_event=self._counters.watch_event,
                 on_coordinator_event=self._poller.expedite,
                 health_problem=self._health.problem,

@@ -6,8 +6,6 @@ from fedcore.spec import Status
 from fedcore_operator.api.job import Job, RejectedJob, parse_job
 from support.operator_objects import NOW, UID
 
-STARTED = {"startTime": "2026-11-25T11:59:00Z"}
-
 
 def raw_job(spec=None, status=None, **metadata):
     defaults = {
@@ -68,37 +66,6 @@ def test_an_invalid_job_names_the_field(spec, problem):
     job = parse_job(raw_job(spec))
     assert isinstance(job, RejectedJob)
     assert problem in job.problem
-
-
-SITE = {"indexes": "0-1", "claimName": "site-{index}", "mountPath": "/data"}
-SAME_PATH = {"indexes": "1", "claimName": "other", "mountPath": "/data"}
-BACKWARDS = {"indexes": "3-1", "nodeSelector": {"a": "b"}}
-MORE = {"indexes": "2-3", "claimName": "more", "mountPath": "/data"}
-
-
-@pytest.mark.parametrize(
-    ("data", "kept"),
-    [
-        pytest.param([SITE, SAME_PATH, MORE], [SITE, MORE], id="two volumes at one path"),
-        pytest.param([SITE, BACKWARDS], [SITE], id="invalid range"),
-        pytest.param([BACKWARDS, SITE, SAME_PATH], [SITE], id="two invalid entries"),
-        pytest.param([BACKWARDS], [], id="only an invalid entry"),
-    ],
-)
-def test_a_started_job_ignores_invalid_data_entries(data, kept):
-    raw = raw_job({"workers": {"replicas": 4, "data": data}, "rounds": 9})
-    assert isinstance(parse_job(raw), RejectedJob), "before the start the user can still repair it"
-    job = parse_job({**raw, "status": STARTED})
-    assert isinstance(job, Job)
-    assert [
-        entry.model_dump(by_alias=True, exclude_defaults=True) for entry in job.spec.workers.data
-    ] == kept
-    assert job.spec.rounds == 9, "other changes apply"
-    assert "spec.workers.data" in job.problem
-
-
-def test_a_started_job_with_another_mistake_is_invalid():
-    assert isinstance(parse_job(raw_job({"quorum": {"minWorkers": 9}}, STARTED)), RejectedJob)
 
 
 def test_an_invalid_status_counts_as_empty():

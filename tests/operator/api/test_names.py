@@ -9,4 +9,4 @@ def test_longest_names():
     assert names.pod_name(job, None, 99999) == f"{'x' * 45}-coordinator-99999"
     assert len(names.pod_name(job, None, 99999)) == 63
     assert names.pod_name(job, 999, 99999) == f"{'x' * 45}-worker-999-99999"
-    assert len(names.tls_secret_name(job, 99999)) <= 253
+    assert len(names.secret_name(job, 999, 99999)) <= 253

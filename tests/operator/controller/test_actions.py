@@ -2,8 +2,8 @@
 
 import pytest
 
-from fedcore_operator.controller.actions import Apply, CreatePod, DeletePod, plan_actions
-from fedcore_operator.controller.observation import CreateFailure
+from fedcore_operator.controller.actions import Apply, CreatePod, Delete, plan_actions
+from fedcore_operator.controller.observation import CreateFailure, PendingReason
 from fedcore_operator.resources.job_input import job_input
 from support.operator_objects import (
     NOW,
@@ -38,8 +38,8 @@ def plan(pods, status, changes=None, failures=()):
         match action:
             case CreatePod():
                 short.append(f"create {action.manifest['metadata']['name'].removeprefix('mnist-')}")
-            case DeletePod():
-                short.append(f"delete {action.pod.removeprefix('mnist-')}")
+            case Delete():
+                short.append(f"delete {action.name.removeprefix('mnist-')}")
             case Apply():
                 pass
             case _:
@@ -71,9 +71,6 @@ SUSPENDED = make_status(("Suspended", "True", "Suspended"), startTime=ago(60), a
             running_status(coordinator={}, workers={}),
             VOLUME,
             [
-                "CreateKeySecret",
-                "CreateTlsKey",
-                "CreateJoinSecret",
                 "create coordinator-1",
                 *FIRST_WORKERS,
             ],
@@ -83,14 +80,14 @@ SUSPENDED = make_status(("Suspended", "True", "Suspended"), startTime=ago(60), a
             [],
             running_status(coordinator={}),
             WITHOUT_TLS,
-            ["CreateKeySecret", "CreateJoinSecret", "create coordinator-1", "create worker-0-1"],
+            ["create coordinator-1", "create worker-0-1"],
             id="start without TLS",
         ),
         pytest.param(
             all_pods(w1=make_pod(1, exit=1)),
             running_status(**RESTARTED),
             {},
-            ["CreateJoinSecret", "create worker-1-2"],
+            ["create worker-1-2"],
             id="restart",
         ),
         pytest.param(
@@ -118,14 +115,14 @@ SUSPENDED = make_status(("Suspended", "True", "Suspended"), startTime=ago(60), a
             all_pods(w1=make_pod(1, exit=make_exit(1), terminated=False)),
             running_status(**RESTARTED),
             {},
-            ["CreateJoinSecret", "delete worker-1-1", "create worker-1-2"],
+            ["delete worker-1-1", "create worker-1-2"],
             id="only a sidecar runs",
         ),
         pytest.param(
             all_pods(),
             running_status(**SCALED_DOWN),
             {"workers.replicas": 3},
-            ["UpdateJobInput", "delete worker-3-1"],
+            ["delete worker-3-1", "UpdateJobInput"],
             id="scale down",
         ),
         pytest.param(
@@ -187,6 +184,7 @@ def test_plan_actions(pods, status, changes, expected):
             id="volume, and the old one may still write",
         ),
         pytest.param(make_pod(deletion_deadline=ago(999)), {}, True, id="no volume"),
+        pytest.param(make_pod(deletion_deadline=later(9)), {}, False, id="the old one is stopping"),
         pytest.param(make_pod(exit=1), VOLUME, True, id="volume, and the old one has terminated"),
     ],
 )
@@ -221,7 +219,7 @@ def test_when_an_attempt_starts(entry, failures, is_created):
 def test_a_job_that_became_forbidden_keeps_its_pods_and_gets_no_more():
     job = make_job(status=running_status(), namespace="fedcore")
     planned = plan_actions(job.status, job, observe(*all_pods(w1=None)), SETTINGS, NOW)
-    assert not [action for action in planned if isinstance(action, CreatePod | DeletePod)]
+    assert not [action for action in planned if isinstance(action, CreatePod | Delete)]
 
 
 def test_applied_objects():
@@ -237,3 +235,21 @@ def test_applied_objects():
         "NetworkPolicy",
         "PodDisruptionBudget",
     ]
+
+
+@pytest.mark.parametrize(
+    ("pending", "is_remembered", "expected"),
+    [
+        pytest.param(None, True, [], id="created with the pod"),
+        pytest.param(None, False, ["CreateSecret"], id="the operator has restarted"),
+        pytest.param('secret "mnist-worker-1-1-0f3c5a7e" not found', True, ["CreateSecret"]),
+        pytest.param('configmap "data" not found', True, []),
+    ],
+)
+def test_a_pod_that_may_wait_for_its_secret_gets_it(pending, is_remembered, expected):
+    reason = pending and PendingReason("FailedMount", pending)
+    pod = make_pod(1, running_since=None, ready=False, pending=reason)
+    job = make_job(status=running_status())
+    observed = observe(*all_pods(w1=pod), pods_with_secret={pod.uid} if is_remembered else set())
+    actions = plan_actions(job.status, job, observed, SETTINGS, NOW)
+    assert [type(action).__name__ for action in actions if type(action) is not Apply] == expected

@@ -3,7 +3,7 @@
 import pytest
 
 from fedcore_operator.api.conditions import condition
-from fedcore_operator.controller.admission import needs_dry_run, set_accepted
+from fedcore_operator.controller.admission import judge_spec, needs_dry_run, set_accepted
 from fedcore_operator.controller.api_responses import (
     ApiStatus,
     CreateResult,
@@ -12,7 +12,14 @@ from fedcore_operator.controller.api_responses import (
     error_class,
 )
 from fedcore_operator.controller.observation import CreateFailure, DryRunResult
-from support.operator_objects import NOW, SETTINGS, make_job, make_status, observe
+from support.operator_objects import (
+    NOW,
+    SETTINGS,
+    make_job,
+    make_rejected_job,
+    make_status,
+    observe,
+)
 
 POLICY = "ValidatingAdmissionPolicy 'p' with binding 'b' denied request: no"
 DOWN = (
@@ -33,9 +40,6 @@ ACCEPTED = ("Accepted", "True", "Valid")
             {},
             True,
             id="a LimitRange may change",
-        ),
-        pytest.param(
-            [("Accepted", "False", "InvalidJob")], {}, {}, False, id="invalid until it is changed"
         ),
         pytest.param(
             [("Accepted", "False", "PodForbidden")], {}, {}, True, id="the namespace may change"
@@ -61,6 +65,10 @@ def test_needs_dry_run(conditions, changes, fields, expected):
     assert (
         needs_dry_run(make_job(changes, make_status(*conditions), **fields), SETTINGS) is expected
     )
+
+
+def test_an_invalid_job_needs_no_dry_run():
+    assert not needs_dry_run(make_rejected_job(), SETTINGS)
 
 
 @pytest.mark.parametrize(
@@ -134,68 +142,39 @@ def test_dry_run_result(status, reason):
 )
 def test_set_accepted(changes, observed, expected):
     job = make_job(changes)
-    accepted = condition(
-        set_accepted(job.status, job, observe(**observed), SETTINGS, NOW), "Accepted"
-    )
+    observation = observe(**observed)
+    verdict = judge_spec(job, observation, SETTINGS)
+    accepted = condition(set_accepted(job, verdict, observation, NOW), "Accepted")
     assert (accepted and (accepted.status, accepted.reason)) == expected
     assert accepted is None or (accepted.observed_generation == 3 and accepted.message)
 
 
 @pytest.mark.parametrize(
-    ("status", "owner", "owner_is_job", "expected"),
+    ("status", "expected"),
     [
-        pytest.param(ApiStatus(201), None, False, CreateResult.CREATED, id="created"),
-        pytest.param(ApiStatus(409), "me", True, CreateResult.ALREADY_CREATED, id="created before"),
-        pytest.param(
-            ApiStatus(409),
-            "other",
-            True,
-            CreateResult.BEING_DELETED,
-            id="of an earlier job of this name",
-        ),
-        pytest.param(
-            ApiStatus(409), "other", False, CreateResult.NAME_TAKEN, id="of another owner"
-        ),
-        pytest.param(ApiStatus(409), None, False, CreateResult.NAME_TAKEN, id="without an owner"),
-        pytest.param(
-            ApiStatus(404, "404 page not found"),
-            None,
-            False,
-            CreateResult.REFUSED,
-            id="CRD was deleted",
-        ),
-        pytest.param(
-            ApiStatus(404), None, False, CreateResult.NAMESPACE_GONE, id="namespace was deleted"
-        ),
+        pytest.param(ApiStatus(201), CreateResult.CREATED, id="created"),
+        pytest.param(ApiStatus(409), CreateResult.ALREADY_CREATED, id="created before"),
+        pytest.param(ApiStatus(404, "404 page not found"), CreateResult.REFUSED, id="no CRD"),
+        pytest.param(ApiStatus(404), CreateResult.NAMESPACE_GONE, id="namespace was deleted"),
         pytest.param(
             ApiStatus(403, causes=("NamespaceTerminating",)),
-            None,
-            False,
             CreateResult.NAMESPACE_GONE,
             id="being deleted",
         ),
-        pytest.param(
-            ApiStatus(403, "exceeded quota"), None, False, CreateResult.REFUSED, id="quota"
-        ),
-        pytest.param(ApiStatus(422), None, False, CreateResult.REFUSED, id="invalid"),
+        pytest.param(ApiStatus(403, "exceeded quota"), CreateResult.REFUSED, id="quota"),
+        pytest.param(ApiStatus(422), CreateResult.REFUSED, id="invalid"),
         pytest.param(
             ApiStatus(404, 'admission webhook "w" denied the request: no'),
-            None,
-            False,
             CreateResult.REFUSED,
             id="webhook",
         ),
-        pytest.param(
-            ApiStatus(500, DOWN), None, False, CreateResult.REFUSED, id="webhook that is down"
-        ),
-        pytest.param(ApiStatus(429), None, False, CreateResult.UNAVAILABLE, id="too many requests"),
-        pytest.param(ApiStatus(503), None, False, CreateResult.UNAVAILABLE, id="server error"),
+        pytest.param(ApiStatus(500, DOWN), CreateResult.REFUSED, id="webhook that is down"),
+        pytest.param(ApiStatus(429), CreateResult.UNAVAILABLE, id="too many requests"),
+        pytest.param(ApiStatus(503), CreateResult.UNAVAILABLE, id="server error"),
     ],
 )
-def test_create_result(status, owner, owner_is_job, expected):
-    assert (
-        create_result(status, owner_uid=owner, owner_is_job=owner_is_job, job_uid="me") is expected
-    )
+def test_create_result(status, expected):
+    assert create_result(status) is expected
 
 
 @pytest.mark.parametrize(

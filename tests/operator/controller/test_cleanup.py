@@ -2,11 +2,27 @@
 
 import pytest
 
-from fedcore_operator.controller.actions import DeleteJob
-from fedcore_operator.controller.cleanup import next_cleanup, plan_cleanup
-from support.operator_objects import NOW, UID, ago, later, make_job, make_pod, make_status, observe
+from fedcore_operator.controller.actions import Delete
+from fedcore_operator.controller.cleanup import next_cleanup
+from fedcore_operator.controller.reconcile import reconcile
+from support.operator_objects import (
+    NOW,
+    SETTINGS,
+    UID,
+    ago,
+    later,
+    make_job,
+    make_pod,
+    make_status,
+    observe,
+)
 
 PODS = [make_pod(exit=0), make_pod(0, exit=0), make_pod(1), make_pod(2, deletion_deadline=later(3))]
+
+
+def deletions(job, *pods):
+    actions = reconcile(job, observe(*pods), SETTINGS, NOW).actions
+    return [action for action in actions if isinstance(action, Delete)]
 
 
 @pytest.mark.parametrize(
@@ -21,10 +37,12 @@ PODS = [make_pod(exit=0), make_pod(0, exit=0), make_pod(1), make_pod(2, deletion
 def test_clean_pod_policy(policy, seconds, deleted):
     job = make_job(
         {"cleanPodPolicy": policy},
-        make_status(("Complete", "True", "Completed"), completionTime=ago(seconds)),
+        make_status(
+            ("Complete", "True", "Completed"), startTime=ago(9999), completionTime=ago(seconds)
+        ),
     )
-    actions = plan_cleanup(job.status, job, observe(*PODS), NOW)
-    assert [action.pod.removeprefix("mnist-") for action in actions] == deleted
+    actions = deletions(job, *PODS)
+    assert [action.name.removeprefix("mnist-") for action in actions] == deleted
 
 
 @pytest.mark.parametrize(
@@ -34,9 +52,11 @@ def test_clean_pod_policy(policy, seconds, deleted):
 def test_ttl(ttl, seconds, is_due):
     job = make_job(
         {"ttlSecondsAfterFinished": ttl},
-        make_status(("Failed", "True", "QuorumLost"), completionTime=ago(seconds)),
+        make_status(
+            ("Failed", "True", "QuorumLost"), startTime=ago(9999), completionTime=ago(seconds)
+        ),
     )
-    assert (plan_cleanup(job.status, job, observe(), NOW) == (DeleteJob(UID),)) is is_due
+    assert (deletions(job) == [Delete("FederatedJob", "mnist", UID)]) is is_due
     assert next_cleanup(job.status, job, observe(), NOW) == (
         None if is_due or ttl is None else ago(seconds - ttl)
     )

@@ -9,7 +9,7 @@ from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore_operator.api.conditions import Reason, condition
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import JOB_INPUT_ANNOTATION
-from fedcore_operator.controller.actions import DeleteJob
+from fedcore_operator.controller.actions import Delete
 from fedcore_operator.controller.observation import DryRunResult
 from fedcore_operator.controller.reconcile import reconcile
 from support.cluster_model import Cluster, Operator
@@ -26,8 +26,12 @@ def started(**spec):
 
 
 def settle(cluster):
-    for _ in range(2):
+    """Let the operator act, and the kubelets start pods and stop the workers that are deleted."""
+    for _ in range(3):
         Operator(cluster).settle()
+        for pod in cluster.pods_of("worker"):
+            if "deletionTimestamp" in pod["metadata"]:
+                cluster.remove_pod(pod)
         cluster.start_all()
 
 
@@ -124,7 +128,7 @@ def test_rounds_that_came_too_late_for_the_coordinator_are_trained():
     report(cluster, rounds=5)
     Operator(cluster).settle()
     assert cluster.status.continuation.rounds == 8
-    cluster.start_all()
+    settle(cluster)
     assert end(cluster, rounds=5).status.phase == "Succeeded", (
         "but only once, if the coordinator does not take them"
     )
@@ -170,7 +174,7 @@ def test_a_job_waits_for_a_quota_without_losing_its_result_or_being_deleted():
         job, observe(dry_run=DryRunResult(Reason.POD_FORBIDDEN, "quota")), SETTINGS, later
     )
     assert (decision.status.phase, decision.requeue_at > later) == ("Succeeded", True)
-    assert DeleteJob(job.uid) not in decision.actions
+    assert Delete("FederatedJob", job.name, job.uid) not in decision.actions
     decision = reconcile(job, observe(dry_run=DryRunResult(Reason.VALID)), SETTINGS, later)
     assert [event.reason for event in decision.events] == ["Continued"]
     assert "no state volumes" in decision.events[0].message

@@ -9,7 +9,7 @@ import pytest
 
 from fedcore_operator.api.names import ATTEMPT_LABEL
 from fedcore_operator.controller.events import delivery_events
-from support.cluster_model import Operator
+from support.cluster_model import Operator, secret_of
 from tests.operator.controller.test_continuation import change, job_input, settle, started
 
 SITES = ("bank", "clinic")
@@ -95,12 +95,7 @@ def test_each_site_is_served_when_it_returns(policy, left):
         assert cluster.objects["Service", "mnist"]["spec"]["selector"][ATTEMPT_LABEL] == str(
             attempt
         )
-        mounted = [
-            one["secret"]["secretName"]
-            for one in cluster.pods_of("coordinator")[-1]["spec"]["volumes"]
-            if "secret" in one
-        ]
-        assert all(("Secret", name) in cluster.objects for name in mounted)
+        assert secret_of(cluster.pods_of("coordinator")[-1]) in cluster.secrets
         assert ("NetworkPolicy", "mnist-coordinator") in cluster.objects
         assert "PersistentVolumeClaim" not in {kind for kind, _ in cluster.objects}, (
             "an empty volume has no model"
@@ -198,7 +193,7 @@ def test_a_job_that_continues_waits_for_its_volume():
     cluster = succeeded()
     see(cluster, "bank")
     assert change(cluster, rounds=8).delivery is None
-    assert running(cluster) == ["mnist-worker-2-2"]
+    assert running(cluster) == []
     report(cluster, "clinic")
     assert (
         cluster.status.result,

@@ -214,6 +214,8 @@ def test_a_worker_that_was_given_up_returns_when_the_job_is_resumed():
     assert "fedjob stop" in run.why()
     run.change(suspend=True)
     assert run.change(suspend=False).workers.failed == 0
+    run.cluster.complete_deletions()
+    Operator(run.cluster).settle()
     assert "mnist-worker-1-2" in run.cluster.pods
 
 

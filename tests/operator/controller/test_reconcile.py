@@ -2,10 +2,8 @@
 
 import pytest
 
-from fedcore.protocol.reasons import EndReason
 from fedcore_operator.api.conditions import condition, is_true
-from fedcore_operator.controller.actions import CreatePod
-from fedcore_operator.controller.observation import CoordinatorResult, CreateFailure
+from fedcore_operator.controller.observation import CreateFailure
 from fedcore_operator.controller.reconcile import Decision, phase, reconcile, requeue_at
 from support.operator_objects import (
     NOW,
@@ -13,7 +11,6 @@ from support.operator_objects import (
     ago,
     all_pods,
     later,
-    make_exit,
     make_job,
     make_pod,
     make_rejected_job,
@@ -28,7 +25,7 @@ def test_a_job_that_is_being_deleted_is_left_alone():
     assert reconcile(job, observe(make_pod(exit=1)), SETTINGS, NOW) == Decision(job.status)
 
 
-def test_a_rejected_job_keeps_its_pods():
+def test_an_invalid_job_without_an_accepted_spec_is_left_alone():
     job = make_rejected_job(running_status(phase="Running"))
     decision = reconcile(job, observe(*all_pods(w0=make_pod(0, exit=1))), SETTINGS, NOW)
     assert (decision.actions, decision.requeue_at, decision.status.phase) == ((), None, "Running")
@@ -39,37 +36,6 @@ def test_a_rejected_job_keeps_its_pods():
         3,
     )
     assert [event.reason for event in decision.events] == ["NotAccepted"]
-
-
-def test_a_rejected_job_ends_with_its_coordinator():
-    result = make_exit(
-        0, result=CoordinatorResult(EndReason.COMPLETED, message="20 rounds", rounds=20)
-    )
-    decision = reconcile(
-        make_rejected_job(running_status(phase="Running")),
-        observe(make_pod(exit=result)),
-        SETTINGS,
-        NOW,
-    )
-    assert (decision.actions, decision.status.phase, decision.status.progress.display) == (
-        (),
-        "Succeeded",
-        "20/20",
-    )
-    assert [event.reason for event in decision.events] == ["NotAccepted", "Completed"]
-
-
-def test_a_job_with_invalid_data_entries_continues():
-    job = make_job(status=running_status(phase="Running"), problem="spec.workers.data: no")
-    decision = reconcile(
-        job, observe(*all_pods(w0=make_pod(0, exit=137, reason="Evicted"))), SETTINGS, NOW
-    )
-    assert decision.status.worker_indexes[0].disruptions == 1
-    assert CreatePod in {type(action) for action in decision.actions}
-    accepted = condition(decision.status, "Accepted")
-    assert (accepted.status, accepted.reason) == ("False", "InvalidJob")
-    assert accepted.message == "the job continues without these entries: spec.workers.data: no"
-    assert {"NotAccepted", "WorkerDisrupted"} <= {event.reason for event in decision.events}
 
 
 @pytest.mark.parametrize(

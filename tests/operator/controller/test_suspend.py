@@ -6,7 +6,6 @@ from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.suspend import start, suspend_or_resume
 from support.operator_objects import (
     NOW,
-    SETTINGS,
     make_job,
     make_pod,
     make_status,
@@ -32,8 +31,8 @@ ACCEPTED = ("Accepted", "True", "Valid")
 )
 def test_start(status, changes, generation, starts):
     job = make_job(changes, status, generation=generation)
-    started = start(status, job, SETTINGS, NOW)
-    assert (started.start_time == NOW, started.images is not None) == (starts, starts)
+    started = start(status, job, NOW)
+    assert (started.start_time == NOW) is starts
 
 
 def test_suspending_moves_to_attempts_without_pods():

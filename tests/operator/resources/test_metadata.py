@@ -3,10 +3,9 @@
 import pytest
 
 from fedcore_operator.resources.disruption_budget import worker_budget
-from fedcore_operator.resources.metadata import is_applied
+from fedcore_operator.resources.metadata import is_up_to_date
 from fedcore_operator.resources.network_policy import network_policies
 from fedcore_operator.resources.pods import dry_run_manifests
-from fedcore_operator.resources.secrets import join_secret, key_secret, tls_secret
 from fedcore_operator.resources.service import service
 from support.operator_objects import SETTINGS, UID, make_job
 
@@ -19,9 +18,6 @@ JOB = make_job({"coordinator.checkpoint.whenDeleted": "Delete"}, labels={"team":
         service(JOB, 1),
         *network_policies(JOB, SETTINGS),
         worker_budget(JOB),
-        key_secret(JOB, "k"),
-        join_secret(JOB, "k", 0, 1),
-        tls_secret(JOB, 1, b""),
         dry_run_manifests(JOB, SETTINGS)[-1],
     ],
     ids=lambda manifest: f"{manifest['kind']} {manifest['metadata']['name']}",
@@ -40,21 +36,24 @@ def test_pods_have_no_labels_of_the_job():
         assert "team" not in pod["metadata"]["labels"]
 
 
+RULE = {"to": [{"podSelector": {"matchLabels": {}}}], "ports": [{"port": 1}]}
+STORED_RULE = {"to": [{"podSelector": {}}], "ports": [{"port": 1, "protocol": "TCP"}]}
+OPEN_PEER = {"podSelector": {}, "namespaceSelector": {}}
+
+
 @pytest.mark.parametrize(
-    ("live", "expected"),
+    ("labels", "spec", "expected"),
     [
-        pytest.param(
-            {"a": {"b": 1, "default": 2}, "l": [{"x": 1, "y": 2}], "more": 1},
-            True,
-            id="more fields",
-        ),
-        pytest.param({"a": {"b": 1}, "l": [{"x": 1}], "e": []}, True, id="equal"),
-        pytest.param({"a": {"b": 2}, "l": [{"x": 1}]}, False, id="other value"),
-        pytest.param({"a": {"b": 1}, "l": [{"x": 1}, {"x": 2}]}, False, id="longer list"),
-        pytest.param({"a": {"b": 1}, "l": [{"x": 1}], "e": [1]}, False, id="list not empty"),
-        pytest.param({"a": {"b": 1}}, False, id="missing list"),
-        pytest.param({"a": 1, "l": [{"x": 1}]}, False, id="other type"),
+        pytest.param({"a": "1"}, {"egress": [RULE], "ingress": []}, True, id="equal"),
+        pytest.param({"a": "1"}, {"egress": [STORED_RULE], "x": 1}, True, id="with defaults"),
+        pytest.param({"a": "1", "b": "2"}, {"egress": [RULE]}, True, id="a label of others"),
+        pytest.param({"a": "2"}, {"egress": [RULE]}, False, id="a changed label"),
+        pytest.param({"a": "1"}, {}, False, id="missing list"),
+        pytest.param({"a": "1"}, {"egress": [RULE, {}]}, False, id="longer list"),
+        pytest.param({"a": "1"}, {"egress": [RULE], "ingress": [{}]}, False, id="list not empty"),
+        pytest.param({"a": "1"}, {"egress": [{**RULE, "to": [OPEN_PEER]}]}, False, id="wider peer"),
     ],
 )
-def test_is_applied(live, expected):
-    assert is_applied(live, {"a": {"b": 1}, "l": [{"x": 1}], "e": []}) is expected
+def test_is_up_to_date(labels, spec, expected):
+    manifest = {"metadata": {"labels": {"a": "1"}}, "spec": {"egress": [RULE], "ingress": []}}
+    assert is_up_to_date({"metadata": {"labels": labels}, "spec": spec}, manifest) is expected

@@ -114,7 +114,7 @@ def test_coordinator_pod():
                         {"name": "FEDCORE_RUN_DIR", "value": "/var/lib/fedcore/mnist-0f3c5a7e"},
                         {"name": "FEDCORE_TOKEN_KEY_FILE", "value": "/etc/fedcore/key/token.key"},
                         {"name": "FEDCORE_TLS_CERT_FILE", "value": "/etc/fedcore/job/tls.crt"},
-                        {"name": "FEDCORE_TLS_KEY_FILE", "value": "/etc/fedcore/tls/tls.key"},
+                        {"name": "FEDCORE_TLS_KEY_FILE", "value": "/etc/fedcore/key/tls.key"},
                     ],
                     "securityContext": {
                         "allowPrivilegeEscalation": False,
@@ -135,7 +135,6 @@ def test_coordinator_pod():
                         {"name": "fedcore-run", "mountPath": "/var/lib/fedcore"},
                         {"name": "fedcore-job", "mountPath": "/etc/fedcore/job", "readOnly": True},
                         {"name": "fedcore-key", "mountPath": "/etc/fedcore/key", "readOnly": True},
-                        {"name": "fedcore-tls", "mountPath": "/etc/fedcore/tls", "readOnly": True},
                         {"name": "tmp", "mountPath": "/tmp"},
                     ],
                 }
@@ -166,11 +165,7 @@ def test_coordinator_pod():
                 },
                 {
                     "name": "fedcore-key",
-                    "secret": {"secretName": "mnist-0f3c5a7e-key", "defaultMode": 0o440},
-                },
-                {
-                    "name": "fedcore-tls",
-                    "secret": {"secretName": "mnist-0f3c5a7e-tls-2", "defaultMode": 0o440},
+                    "secret": {"secretName": "mnist-coordinator-2-0f3c5a7e", "defaultMode": 0o440},
                 },
                 {"name": "tmp", "emptyDir": {"sizeLimit": "20Gi"}},
             ],
@@ -241,10 +236,7 @@ def test_the_processes_accept_their_environment(pod, options, reserved):
 def test_a_worker_gets_its_own_token_only():
     pod = worker()["spec"]
     secrets = [volume["secret"] for volume in pod["volumes"] if "secret" in volume]
-    items = [{"key": "worker-3", "path": "token"}]
-    assert secrets == [
-        {"secretName": "mnist-0f3c5a7e-join-0-2", "defaultMode": 0o440, "items": items}
-    ]
+    assert secrets == [{"secretName": "mnist-worker-3-2-0f3c5a7e", "defaultMode": 0o440}]
 
 
 def test_without_tls():

@@ -1,39 +1,17 @@
 """Secrets of a job."""
 
-from fedcore.protocol.auth.tokens import make_token
-from fedcore_operator.resources.secrets import (
-    certificate_names,
-    join_secret,
-    key_secret,
-    tls_secret,
-)
+from fedcore_operator.resources.secrets import certificate_names, pod_secret
 from support.operator_objects import make_job
 
 
-def test_tokens_are_those_of_a_block_for_one_attempt():
-    secret = join_secret(make_job(), "key", 1, 2)
-    assert (secret["metadata"]["name"], secret["immutable"]) == ("mnist-0f3c5a7e-join-1-2", True)
-    assert secret["stringData"] == {
-        f"worker-{index}": make_token("key", index, 2) for index in range(32, 64)
-    }
-
-
-def test_only_the_coordinators_secret_has_the_key():
-    secret = key_secret(make_job(), "key")
-    assert (secret["metadata"]["name"], secret["stringData"]) == (
-        "mnist-0f3c5a7e-key",
-        {"token.key": "key"},
-    )
-
-
-def test_tls_secret():
-    secret = tls_secret(make_job(), 3, b"key")
-    assert (secret["metadata"]["name"], secret["type"], secret["immutable"]) == (
-        "mnist-0f3c5a7e-tls-3",
-        "Opaque",
-        True,
-    )
-    assert secret["stringData"] == {"tls.key": "key"}
+def test_a_secret_is_deleted_with_its_pod_and_has_the_labels_of_the_job():
+    secret = pod_secret(make_job(labels={"team": "ml"}), 3, 2, "pod-uid", {"token": "t"})
+    metadata = secret["metadata"]
+    assert (metadata["name"], secret["immutable"]) == ("mnist-worker-3-2-0f3c5a7e", True)
+    assert metadata["ownerReferences"] == [
+        {"apiVersion": "v1", "kind": "Pod", "name": "mnist-worker-3-2", "uid": "pod-uid"}
+    ]
+    assert metadata["labels"]["team"] == "ml"
 
 
 def test_certificate_names():

@@ -22,6 +22,7 @@ def raw(name="mnist", uid="u1", version=1, labels=None, **metadata):
         "labels": labels,
     }
     return {
+        "kind": "Pod",
         "metadata": {**defaults, **metadata},
         "spec": {"big": "x"},
         "status": {"phase": version},
@@ -45,7 +46,7 @@ def pod_versions(cache):
 def test_an_older_version_does_not_replace_a_newer_one(cache):
     for version in (2, 9, 10, 3):  # as numbers, not as text
         cache.handle_job_event("MODIFIED", raw(version=version))
-        assert cache.handle_pod_event("MODIFIED", raw("p", version=version)) == KEY
+        assert cache.handle_child_event("MODIFIED", raw("p", version=version)) == KEY
     assert pod_versions(cache) == [10]
     assert cache.job(KEY)["status"]["phase"] == 10
 
@@ -62,17 +63,28 @@ def test_a_new_job_replaces_a_deleted_one_of_the_same_name(cache):
 
 def test_a_late_response_does_not_bring_back_a_deleted_pod(cache):
     cache.handle_job_event("ADDED", raw())
-    cache.handle_pod_event("DELETED", raw("p", version=5))
-    cache.store_pod(KEY, raw("p", version=4))
+    cache.handle_child_event("DELETED", raw("p", version=5))
+    cache.store_child(KEY, raw("p", version=4))
     assert pod_versions(cache) == []
 
 
+def test_an_object_that_regains_its_label_comes_back(cache):
+    cache.handle_job_event("ADDED", raw())
+    service = {**raw("s", version=5), "kind": "Service"}
+    cache.handle_child_event("DELETED", service)
+    cache.store_child(KEY, {**raw("s", version=6), "kind": "Service"})
+    assert ([child["spec"] for child in cache.children(KEY)], cache.pods(KEY)) == (
+        [{"big": "x"}],
+        (),
+    )
+
+
 def test_pods_without_a_job_label_are_ignored(cache):
-    assert cache.handle_pod_event("ADDED", raw("p", labels={})) is None
+    assert cache.handle_child_event("ADDED", raw("p", labels={})) is None
 
 
 def test_pods_are_reduced(cache):
-    cache.handle_pod_event(
+    cache.handle_child_event(
         "ADDED",
         raw("p", annotations={"fedcore.dev/job-input": "{}", "other": "x"}, managedFields=[1]),
     )
@@ -83,7 +95,7 @@ def test_pods_are_reduced(cache):
 
 
 def test_a_read_replaces_all_pods(cache):
-    cache.handle_pod_event("ADDED", raw("p", uid="p"))
+    cache.handle_child_event("ADDED", raw("p", uid="p"))
     assert not cache.was_read(KEY)
     cache.store_read(KEY, raw(), [raw("q", uid="q", version=3)])
     assert (pod_versions(cache), cache.was_read(KEY)) == ([3], True)
@@ -103,7 +115,7 @@ def test_a_change_of_a_pod_without_an_event_is_a_missed_event(cache, clock):
     assert cache.overdue_events() == 0
     clock.now += 2
     assert cache.overdue_events() == 1
-    cache.handle_pod_event("MODIFIED", raw("p", uid="p", version=7))
+    cache.handle_child_event("MODIFIED", raw("p", uid="p", version=7))
     assert (cache.overdue_events(), cache.missed_events()) == (0, {"federatedjobs": 0, "pods": 1})
 
 
@@ -124,7 +136,7 @@ def test_a_change_of_the_job_without_an_event_is_a_missed_event(cache, clock):
 def test_a_pod_deleted_during_a_read_is_neither_stored_nor_expected(cache, clock):
     cache.handle_job_event("ADDED", raw())
     cache.store_read(KEY, raw(), [])
-    cache.handle_pod_event("DELETED", raw("p", uid="p", version=9))
+    cache.handle_child_event("DELETED", raw("p", uid="p", version=9))
     cache.store_read(KEY, raw(), [raw("p", uid="p", version=8)])
     assert pod_versions(cache) == []
     clock.now = 1000.0
@@ -139,7 +151,7 @@ def test_events_may_arrive_while_overdue_ones_are_counted():
 
     class ArrivingEvent(float):
         def __gt__(self, other):
-            cache.handle_pod_event("MODIFIED", raw("p", uid="p", version=7))
+            cache.handle_child_event("MODIFIED", raw("p", uid="p", version=7))
             return float(self) > other
 
     times = [0.0, 0.0, ArrivingEvent(121.0)]
@@ -151,15 +163,15 @@ def test_events_may_arrive_while_overdue_ones_are_counted():
 
 def test_pod_events_after_the_deletion_of_a_job_cause_no_reconcile(cache):
     """Garbage collection causes two events for each pod of a deleted job."""
-    assert cache.handle_pod_event("ADDED", raw("p", uid="p")) is None, (
+    assert cache.handle_child_event("ADDED", raw("p", uid="p")) is None, (
         "the event of the job will come"
     )
     cache.handle_job_event("ADDED", raw())
-    assert cache.handle_pod_event("MODIFIED", raw("p", uid="p", version=2)) == KEY
+    assert cache.handle_child_event("MODIFIED", raw("p", uid="p", version=2)) == KEY
     cache.handle_job_event("DELETED", raw(version=3))
-    assert cache.handle_pod_event("MODIFIED", raw("p", uid="p", version=4)) is None
-    assert cache.handle_pod_event("DELETED", raw("p", uid="p", version=5)) is None
-    assert (cache.pods(KEY), cache._pods, cache._deleted_pods) == ((), {}, {}), (
+    assert cache.handle_child_event("MODIFIED", raw("p", uid="p", version=4)) is None
+    assert cache.handle_child_event("DELETED", raw("p", uid="p", version=5)) is None
+    assert (cache.pods(KEY), cache._children, cache._deleted) == ((), {}, {}), (
         "nothing is left in memory"
     )
 

@@ -41,8 +41,8 @@ class Job:
         self.change_authority(OLD)
         (key,) = (
             stored["stringData"]["tls.key"]
-            for (_, name), stored in api.objects.items()
-            if "-tls-" in name
+            for stored in api.objects.values()
+            if "tls.key" in stored.get("stringData", {})
         )
         write_volume(folder / "key", {"tls.key": key})
         flags = ["--tls-cert", folder / "job/tls.crt", "--tls-key", folder / "key/tls.key"]

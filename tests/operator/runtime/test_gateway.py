@@ -63,18 +63,19 @@ def job(namespace, name, *sites, phase="Running", **spec):
         "replicas": 3,
         "sites": [{"name": site, "indexes": str(index)} for index, site in enumerate(sites)],
     }
-    status = {"phase": phase, "coordinator": {"publicKey": COORDINATOR}}
-    return {
-        "metadata": metadata,
-        "spec": {
-            "rounds": 2,
-            "task": {"entrypoint": "a:b"},
-            "workers": workers,
-            "security": {"secureAggregation": {"mode": "off"}},
-            **spec,
-        },
-        "status": status,
+    spec = {
+        "rounds": 2,
+        "task": {"entrypoint": "a:b"},
+        "workers": workers,
+        "security": {"secureAggregation": {"mode": "off"}},
+        **spec,
     }
+    status = {
+        "phase": phase,
+        "coordinator": {"publicKey": COORDINATOR},
+        "acceptedSpec": json.dumps(spec),
+    }
+    return {"metadata": metadata, "spec": spec, "status": status}
 
 
 def site(namespace, name, key, **spec):
@@ -240,6 +241,25 @@ def test_the_process_outlives_an_api_server_that_is_away_and_ends_when_it_is_tol
         process.terminate()
         assert "hub_stopped" in process.stderr.read()
     assert process.returncode == 0
+
+
+def test_a_refused_edit_is_not_offered_but_its_suspension_of_a_site_counts(keys):
+    async def scenario():
+        study = job("study", "sepsis", "hospital", "bank", "clinic", security={})
+        study["spec"] |= {"rounds": 9, "quorum": {"percent": 50}}
+        study["spec"]["workers"]["sites"][1]["suspended"] = True
+        cluster = Cluster()
+        cluster.objects["FederatedJob"] = [study]
+        cluster.objects["FederatedSite"] = [
+            site("study", "hospital", keys[0]),
+            site("study", "bank", keys[1]),
+        ]
+        async with serving(cluster) as jobs:
+            (offer,) = await jobs("hospital", keys[0])
+            assert (offer.phase, offer.rounds) == ("Running", 2)
+            assert await jobs("bank", keys[1]) == ()
+
+    asyncio.run(scenario())
 
 
 def test_an_offer_with_secure_aggregation_has_the_keys_of_the_partners(keys):

@@ -13,9 +13,10 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from fedcore.protocol.auth.certificates import authority
+from fedcore.protocol.auth.tokens import make_token
 from fedcore_operator.api.conditions import ConditionType, condition, is_finished
 from fedcore_operator.api.job import parse_job
-from fedcore_operator.api.names import ATTEMPT_LABEL, ROLE_LABEL
+from fedcore_operator.api.names import ATTEMPT_LABEL, JOB_LABEL, ROLE_LABEL, SIGNATURE_ANNOTATION
 from fedcore_operator.clients.job_credentials import OperatorCredentials
 from fedcore_operator.clients.kubernetes_api import ApiResponse
 from fedcore_operator.controller.actions import MAX_NEW_PODS
@@ -28,7 +29,7 @@ from fedcore_operator.runtime.health import Health
 from fedcore_operator.runtime.rate_limit import RateLimiter
 from fedcore_operator.runtime.reconciler import Reconciler
 from fedcore_operator.runtime.work_queue import WorkQueue
-from support.cluster_model import Cluster
+from support.cluster_model import Cluster, secret_of
 from support.operator_objects import SETTINGS
 from support.status_invariants import check_status
 
@@ -57,10 +58,13 @@ class MemoryApi:
             ApiResponse(404, {}) if self.job is None else ApiResponse(200, copy.deepcopy(self.job))
         )
 
-    async def list_pods(self, *_):
-        return ApiResponse(
-            200, {"items": [stored for (kind, _), stored in self.objects.items() if kind == "Pod"]}
-        )
+    async def list_children(self, kind, _namespace, job):
+        items = [
+            copy.deepcopy(stored)
+            for (stored_kind, _), stored in self.objects.items()
+            if stored_kind == kind and stored["metadata"].get("labels", {}).get(JOB_LABEL) == job
+        ]
+        return ApiResponse(200, {"items": items})
 
     async def create(self, manifest, *, dry_run=False):
         kind, name = manifest["kind"], manifest["metadata"]["name"]
@@ -88,11 +92,13 @@ class MemoryApi:
         return ApiResponse(201, stored)
 
     async def get(self, manifest):
+        self._record("get", manifest["metadata"]["name"])
         stored = self.objects.get((manifest["kind"], manifest["metadata"]["name"]))
         return ApiResponse(404, {}) if stored is None else ApiResponse(200, stored)
 
-    async def apply(self, manifest):
-        self._record("apply", manifest["metadata"]["name"])
+    async def update(self, manifest):
+        self._record("update", manifest["metadata"]["name"])
+        self.objects[manifest["kind"], manifest["metadata"]["name"]] = manifest
         return ApiResponse(200, manifest)
 
     async def annotate_pod(self, _namespace, pod, _uid, annotation, text):
@@ -173,7 +179,7 @@ PODS = ["mnist-coordinator-1", "mnist-worker-0-1", "mnist-worker-1-1"]
 
 def test_the_status_is_written_first_and_events_are_posted_last(api):
     reconcile(api, times=2)
-    writes = [request for request in api.requests if request[0] != "dry-run"]
+    writes = [request for request in api.requests if request[0] not in {"dry-run", "get"}]
     assert (writes[0], writes[-1]) == (("status", "mnist"), ("create", "Event"))
     assert api.pods() == PODS
 
@@ -183,12 +189,58 @@ def test_a_second_reconcile_creates_nothing(api):
     assert sorted([name for name in api.names("create") if name in PODS]) == PODS
 
 
+def test_each_pod_has_a_secret_with_only_what_it_needs(api):
+    reconcile(api)
+    files = {}
+    for name in PODS:
+        pod = api.objects["Pod", name]
+        secret = api.objects["Secret", secret_of(pod)]
+        assert secret["metadata"]["ownerReferences"][0]["uid"] == pod["metadata"]["uid"]
+        files[name] = secret["stringData"]
+    keys = files[PODS[0]]
+    assert set(keys) == {"token.key", "tls.key"}
+    assert files[PODS[2]] == {"token": make_token(keys["token.key"], 1, 1)}
+
+
+def test_a_secret_that_was_refused_is_created_later(api):
+    name = "mnist-worker-0-1-0f3c5a7e"
+    api.responses["create", name] = ApiResponse(403, {"message": "exceeded quota"})
+    reconcile(api, times=3)
+    assert api.names("create").count(name) == 1
+    assert "PodCreateFailed" in [event["reason"] for event in api.events.values()]
+    api.responses.clear()
+    reconcile(api)
+    assert ("Secret", name) in api.objects
+
+
+def test_a_new_token_key_replaces_all_pods_without_using_up_restarts(api):
+    api.job["spec"]["failurePolicy"] = {"restartBackoffSeconds": 1}
+    reconcile(api, times=2)
+    credentials = OperatorCredentials(CREDENTIALS.signer, b"n" * 32)
+    reconcile(api, credentials=credentials)
+    assert api.pods() == []
+    reconcile(api, times=2, credentials=credentials)
+    status = parse_job(api.job).status
+    assert (status.coordinator.attempt, status.workers.disruptions, status.restarts) == (2, 2, 0)
+
+
+def test_an_object_that_has_lost_its_label_gets_it_back(api):
+    reconcile(api)
+    api.objects["Service", "mnist"]["metadata"]["labels"] = {"of": "others"}
+    reconcile(api)
+    labels = api.objects["Service", "mnist"]["metadata"]["labels"]
+    assert (labels[JOB_LABEL], labels["of"]) == ("mnist", "others")
+
+
 def test_a_new_operator_only_repairs_what_was_changed(api):
     reconcile(api)
     objects, created = set(api.objects), api.names("create")
     reconcile(api)
     assert set(api.objects) == objects
-    assert (api.names("apply"), set(api.names("create")[len(created) :]) - {"Event"}) == ([], set())
+    # It cannot know whether the pods, which have not started, have their Secrets.
+    secrets = {name for kind, name in objects if kind == "Secret"}
+    assert set(api.names("create")[len(created) :]) - {"Event"} == secrets
+    assert api.names("update") == []
     shared = {"mnist", "mnist-coordinator", "mnist-workers"}
     for (kind, name), stored in api.objects.items():
         if name in shared and kind != "Pod":
@@ -197,7 +249,7 @@ def test_a_new_operator_only_repairs_what_was_changed(api):
                 **({"selector": {}} if "selector" in stored["spec"] else {"ingress": []}),
             }
     reconcile(api)
-    assert set(api.names("apply")) == shared
+    assert set(api.names("update")) == shared
 
 
 @pytest.mark.slow
@@ -411,6 +463,7 @@ def test_a_job_that_fails_again_has_a_second_event_and_the_same_claim(api):
     fail_job(api)
     reconcile(api)
     api.job["spec"]["resumeCount"] = api.job["metadata"]["generation"] = 2
+    reconcile(api)  # deletes the old workers
     reconcile(api, times=2)
     api.objects["Pod", "mnist-coordinator-2"]["status"] = api.objects["Pod", PODS[0]]["status"]
     reconcile(api, times=2)
@@ -457,7 +510,7 @@ def test_all_names_that_are_taken_are_in_one_message_and_one_event(api):
         == f"{names} exist and do not belong to this job; delete them or rename the job"
     )
     assert api.pods() == ["mnist-worker-1-1"]
-    assert api.names("create").count("mnist") == api.names("create").count("Event") == 1
+    assert api.names("get").count("mnist") == api.names("create").count("Event") == 1
 
 
 def test_a_job_starts_when_the_name_is_free(api, monkeypatch):
@@ -479,26 +532,14 @@ def test_a_job_starts_when_the_name_is_free(api, monkeypatch):
     assert (api.accepted.status, api.accepted.reason) == ("True", "Valid")
 
 
-def test_a_budget_that_a_person_deletes_stays_away(api):
+def test_a_budget_comes_back_while_the_job_runs_and_goes_at_its_end(api):
     budget = ("PodDisruptionBudget", "mnist-workers")
     reconcile(api, times=2)
     del api.objects[budget]
-
-    async def scenario():
-        reconciler, _, _ = start(api)
-        for replicas in (2, 3, 4):  # the budget depends on their number
-            api.job["spec"]["workers"]["replicas"] = replicas
-            api.job["metadata"] |= {
-                "generation": replicas,
-                "resourceVersion": str(int(api.job["metadata"]["resourceVersion"]) + 1),
-            }
-            reconciler._cache.store_job(api.job)
-            await reconciler.reconcile(KEY)
-
-    asyncio.run(scenario())
-    assert len(api.pods()) == 5
+    reconcile(api)
+    assert budget in api.objects
+    fail_job(api)
     assert budget not in api.objects
-    assert api.names("apply") == []
 
 
 def forge(api, name, status):
@@ -520,6 +561,11 @@ def test_only_pods_that_the_operator_made_can_end_a_job(api):
     ended = {"phase": "Succeeded", "containerStatuses": [{"name": "coordinator", "state": state}]}
     reconcile(api)
     forge(api, "mnist-coordinator-9", ended)
+    reconcile(api)
+    assert not is_finished(parse_job(api.job).status)
+    api.objects["Pod", "mnist-coordinator-9"]["metadata"]["annotations"] = {
+        SIGNATURE_ANNOTATION: "guessed"
+    }
     reconcile(api)
     assert not is_finished(parse_job(api.job).status)
     api.objects["Pod", "mnist-coordinator-1"]["status"] = ended

@@ -126,7 +126,7 @@ def test_the_status_has_the_public_half_of_the_coordinators_key(api):
     (secret,) = (
         stored["stringData"]
         for (kind, name), stored in api.objects.items()
-        if kind == "Secret" and name.endswith("-key")
+        if kind == "Secret" and "coordinator" in name
     )
     assert parse_job(api.job).status.coordinator.public_key == public_text(
         coordinator_key(secret["token.key"])

@@ -261,9 +261,6 @@ spec:
                 type: integer
                 minimum: 1
                 maximum: 100000
-                x-kubernetes-validations:
-                - message: rounds can only be increased
-                  rule: self >= oldSelf
               workers:
                 description: Number and pods of the workers.
                 type: object
@@ -744,7 +741,7 @@ spec:
                 maximum: 2147483647
                 default: 0
               suspend:
-                description: Stop the job and delete its pods; keep its state so that it can be resumed.
+                description: Stop the job and delete its pods; keep its state so that it can be resumed. The images, templates, data and profile of a suspended job can be changed.
                 type: boolean
                 default: false
               resumeCount:
@@ -989,6 +986,10 @@ spec:
                 description: Generation of the job that the status is based on.
                 type: integer
                 minimum: 0
+              acceptedSpec:
+                description: The spec that the operator last accepted, as JSON. While a later edit is refused, the job goes on with this one, and only suspensions of the job or of sites take effect.
+                type: string
+                maxLength: 1048576
               phase:
                 description: Summary of the state.
                 type: string
@@ -1823,20 +1824,20 @@ spec:
           message: spec.evaluation.baselines is immutable once the job has started
           rule: '!has(oldSelf.?status.startTime) || (has(self.spec.evaluation.baselines) == has(oldSelf.spec.evaluation.baselines) && (!has(self.spec.evaluation.baselines) || self.spec.evaluation.baselines == oldSelf.spec.evaluation.baselines))'
         - fieldPath: .spec.profile
-          message: spec.profile is immutable once the job has started, until it ends
-          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.profile) == has(oldSelf.spec.profile) && (!has(self.spec.profile) || self.spec.profile == oldSelf.spec.profile))'
+          message: spec.profile is immutable once the job has started, unless it is suspended or has ended
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Suspended'' && one.status == ''True'') || (has(self.spec.profile) == has(oldSelf.spec.profile) && (!has(self.spec.profile) || self.spec.profile == oldSelf.spec.profile))'
         - fieldPath: .spec.project
-          message: spec.project is immutable once the job has started, until it ends
-          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.project) == has(oldSelf.spec.project) && (!has(self.spec.project) || self.spec.project == oldSelf.spec.project))'
+          message: spec.project is immutable once the job has started, unless it is suspended or has ended
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Suspended'' && one.status == ''True'') || (has(self.spec.project) == has(oldSelf.spec.project) && (!has(self.spec.project) || self.spec.project == oldSelf.spec.project))'
         - fieldPath: .spec.coordinator
-          message: spec.coordinator is immutable once the job has started, until it ends
-          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (self.spec.coordinator == oldSelf.spec.coordinator)'
+          message: spec.coordinator is immutable once the job has started, unless it is suspended or has ended
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Suspended'' && one.status == ''True'') || (self.spec.coordinator == oldSelf.spec.coordinator)'
         - fieldPath: .spec.workers.image
-          message: spec.workers.image is immutable once the job has started, until it ends
-          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.workers.image) == has(oldSelf.spec.workers.image) && (!has(self.spec.workers.image) || self.spec.workers.image == oldSelf.spec.workers.image))'
+          message: spec.workers.image is immutable once the job has started, unless it is suspended or has ended
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Suspended'' && one.status == ''True'') || (has(self.spec.workers.image) == has(oldSelf.spec.workers.image) && (!has(self.spec.workers.image) || self.spec.workers.image == oldSelf.spec.workers.image))'
         - fieldPath: .spec.workers.template
-          message: spec.workers.template is immutable once the job has started, until it ends
-          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || (has(self.spec.workers.template) == has(oldSelf.spec.workers.template) && (!has(self.spec.workers.template) || self.spec.workers.template == oldSelf.spec.workers.template))'
+          message: spec.workers.template is immutable once the job has started, unless it is suspended or has ended
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Suspended'' && one.status == ''True'') || (has(self.spec.workers.template) == has(oldSelf.spec.workers.template) && (!has(self.spec.workers.template) || self.spec.workers.template == oldSelf.spec.workers.template))'
         - fieldPath: .spec
           message: workers.replicas and workersPerRound are immutable once a job with secure aggregation or simulated clients has started
           rule: '!has(oldSelf.?status.startTime) || !has(self.spec.simulation) && !(has(self.spec.security.secureAggregation.mode) ? self.spec.security.secureAggregation.mode == ''required'' : size(self.spec.workers.sites) > 0) || self.spec.workers.replicas == oldSelf.spec.workers.replicas && has(self.spec.quorum.workersPerRound) == has(oldSelf.spec.quorum.workersPerRound) && (!has(self.spec.quorum.workersPerRound) || self.spec.quorum.workersPerRound == oldSelf.spec.quorum.workersPerRound)'
@@ -1850,5 +1851,8 @@ spec:
           message: these sites would turn secure aggregation on or off in a job that has started
           rule: '!has(oldSelf.?status.startTime) || has(self.spec.security.secureAggregation.mode) || (size(self.spec.workers.sites) > 0) == (size(oldSelf.spec.workers.sites) > 0)'
         - fieldPath: .spec.workers.data
-          message: entries can only be added to spec.workers.data once the job has started, unless the job is not accepted
-          rule: '!has(oldSelf.?status.startTime) || (has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Accepted'' && one.status == ''False'')) || oldSelf.spec.workers.data.all(entry, entry in self.spec.workers.data)'
+          message: entries can only be added to spec.workers.data while the job runs; suspend it first
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.completionTime) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Suspended'' && one.status == ''True'') || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Accepted'' && one.status == ''False'') || oldSelf.spec.workers.data.all(entry, entry in self.spec.workers.data)'
+        - fieldPath: .spec.rounds
+          message: rounds can only be increased once the job has started
+          rule: '!has(oldSelf.?status.startTime) || has(oldSelf.status.conditions) && oldSelf.status.conditions.exists(one, one.type == ''Accepted'' && one.status == ''False'') || !has(self.spec.rounds) || !has(oldSelf.spec.rounds) || self.spec.rounds >= oldSelf.spec.rounds'
