@@ -26,6 +26,7 @@ from bench.scale import measure_scale
 from bench.script_memory import measure_script_memory
 from bench.soak.study import measure_study
 from bench.start import measure_start
+from bench.surface import measure_surface
 from bench.table import write_table
 from bench.transports import measure_transports
 from bench.wire import measure_wire
@@ -104,6 +105,8 @@ def parser() -> argparse.ArgumentParser:
     )
     start.add_argument("--workers", type=int, default=4)
     start.add_argument("--repeats", type=int, default=5)
+
+    benches.add_parser("surface", help="number of commands and flags")
 
     wire = benches.add_parser(
         "wire", help="transferred bytes, relative to the size of the parameters"
@@ -476,6 +479,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             )
         case "start":
             return measure_start(given.workers, repeats=given.repeats)
+        case "surface":
+            return measure_surface()
         case "against":
             return measure_against(
                 given.checkout,

@@ -130,7 +130,7 @@ spec:
                     minLength: 1
                     maxLength: 512
                   initialWeightsSha256:
-                    description: SHA-256 that this file must have. Sites approve it with the job; ``fedcore submit`` fills it in.
+                    description: SHA-256 that this file must have. Sites approve it with the job; ``fedcore run`` fills it in.
                     type: string
                     pattern: ^[0-9a-f]{64}$
                     maxLength: 64

@@ -17,8 +17,9 @@ Everything else is private, and may change without notice.
 - `fedcore.analyses.network`: a neural network on tables
 - `fedcore.analyses.prediction`: apply a finished model to a table
 
-- `run`: trains a model on this computer, from a notebook, a script or a program
-- `Run`: a run on this computer: its rounds, its weights, and its job for a cluster
+- `run`: trains a model on this computer, at a hub or on a cluster, from a notebook or a script
+- `Run`: one such job: its state, its rounds and its weights, and how to stop and resume it
+- `list_runs`: finds all jobs of a place
 - `RunError`: raised if a run cannot start, or fails
 - `epochs`: lets the loop of a training script take part in a job
 - `log`: reports metrics from inside that loop
@@ -30,14 +31,14 @@ A tracker needs no import: it is any class with the methods that docs/guides/rep
 
 from fedcore.version import build_version as _build_version
 
-__all__ = ["Run", "RunError", "__version__", "epochs", "federate", "log", "run"]
+__all__ = ["Run", "RunError", "__version__", "epochs", "federate", "list_runs", "log", "run"]
 
 TYPE_CHECKING = False  # importing typing for this would take a few milliseconds
 if TYPE_CHECKING:
     from fedcore.integrations.scripts.loop import epochs, log
     from fedcore.integrations.scripts.trainers import federate
     from fedcore.jobs.python_api.errors import RunError
-    from fedcore.jobs.python_api.runs import Run, run
+    from fedcore.jobs.python_api.runs import Run, list_runs, run
 
     __version__ = _build_version()
     """The version of FedCore, with a checksum of its sources."""
@@ -47,7 +48,7 @@ else:
         """Import the run API lazily, because workers and commands need only the version."""
         if name == "__version__":
             return _build_version()
-        if name in {"Run", "RunError", "run"}:
+        if name in {"Run", "RunError", "list_runs", "run"}:
             from fedcore.jobs.python_api import runs
 
             return getattr(runs, name)

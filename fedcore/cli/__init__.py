@@ -1,8 +1,9 @@
 """The ``fedcore`` command-line interface.
 
-`main` declares the commands. Most of them are implemented in a module of the same name, which is
-imported only when the command runs. ``templates/`` has the projects of ``fedcore init``, and
-`fedjob` is the kubectl plugin.
+`commands` declares the commands, and `main` puts them together. Those with ``--on`` (`job_command`)
+use only `fedcore.jobs.interface`, and print with `job_output`. Most others are implemented in a
+module of the same name, which is imported only when the command runs. ``templates/`` has the
+projects of ``fedcore init``, and `fedjob` is the kubectl plugin.
 """
 
 import sys

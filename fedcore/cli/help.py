@@ -1,6 +1,4 @@
-"""The layout of ``--help``: commands in sections, and options with a placeholder for
-their value.
-"""
+"""The layout of ``--help``: commands in sections, and a placeholder for each option's value."""
 
 from __future__ import annotations
 
@@ -11,33 +9,27 @@ from typer.core import TyperCommand, TyperGroup
 
 def placeholder(annotation: object) -> str:
     """Return the word that stands for the value of an option of this type."""
-    names = str(annotation)
-    return next(
-        (
-            word
-            for kind, word in (("Path", "PATH"), ("int", "NUMBER"), ("float", "NUMBER"))
-            if kind in names
-        ),
-        "TEXT",
-    )
+    type_name = str(annotation)
+    if "Path" in type_name:
+        return "PATH"
+    if "int" in type_name or "float" in type_name:
+        return "NUMBER"
+    return "TEXT"
 
 
 def set_placeholders(command: TyperCommand | TyperGroup, context: Any) -> None:
-    """Replace the Python types that typer shows by default, such as ``<bool>`` for a flag and
-    ``<list[int]>``.
-    """
+    """Replace the Python types that typer shows by default, such as ``<list[int]>``."""
     for option in command.get_params(context):
-        if option.param_type_name == "option" and option.metavar is None:
-            is_flag = getattr(option, "is_flag", False)
-            option.metavar = (
-                "" if is_flag else placeholder(get_type_hints(command.callback)[option.name or ""])
-            )
+        if option.param_type_name != "option" or option.metavar is not None:
+            continue
+        if getattr(option, "is_flag", False):
+            option.metavar = ""
+        else:
+            option.metavar = placeholder(get_type_hints(command.callback)[option.name or ""])
 
 
 class CliCommand(TyperCommand):
-    """A command whose help is wrapped to the terminal, and shows no Python types for
-    its options.
-    """
+    """A command whose help is wrapped to the terminal, and shows no Python types."""
 
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Print the help."""

@@ -1,6 +1,4 @@
-"""Usage hints for commands and options that other tools use, and for missing or unexpected
-arguments.
-"""
+"""Usage hints for words that other tools use, and for missing or unexpected arguments."""
 
 from __future__ import annotations
 
@@ -12,7 +10,10 @@ from fedcore.cli.help import CliCommand, CliGroup
 ARGUMENTS = "fedcore.arguments"
 """Key in ``Context.meta`` for the arguments of a command, as they were typed."""
 _COMMANDS = {
-    **dict.fromkeys(("train", "start", "simulate", "submit", "apply"), "run"),
+    **dict.fromkeys(("train", "start", "simulate", "apply"), "run"),
+    "submit": "run --on hub",
+    "continue": "resume",
+    "remove": "revoke",
     **dict.fromkeys(("status", "describe", "explain"), "why"),
     **dict.fromkeys(("ls", "ps", "runs", "jobs"), "list"),
     **dict.fromkeys(("kill", "cancel", "abort"), "stop"),
@@ -25,7 +26,7 @@ _COMMANDS = {
 }
 _OPTIONS = {
     **dict.fromkeys(("--epochs", "--local-epochs"), "--set spec.workload.epochs=2"),
-    **dict.fromkeys(("--clients", "--num-clients", "--replicas", "-n"), "--workers 8"),
+    **dict.fromkeys(("--clients", "--num-clients", "--replicas"), "--workers 8"),
     **dict.fromkeys(("--num-rounds", "-r"), "--rounds 10"),
     **dict.fromkeys(
         ("--lr", "--learning-rate", "--batch-size"),
@@ -35,6 +36,8 @@ _OPTIONS = {
     **dict.fromkeys(
         ("--config", "-f", "--file", "--job"), "fedcore run JOB.yaml, without an option"
     ),
+    "--name": "--set metadata.name=NAME",
+    "--image": "--set spec.workers.image=IMAGE",
     "--quorum": "--set spec.quorum.percent=75",
     **dict.fromkeys(
         ("--gpu", "--gpus", "--device"),
@@ -55,14 +58,19 @@ class HintingGroup(CliGroup):
         try:
             return super().resolve_command(ctx, args)
         except Exception as error:
-            if args[0] in _COMMANDS and hasattr(error, "message"):
-                error.message = f"No such command '{args[0]}'. Use 'fedcore {_COMMANDS[args[0]]}'."
+            word = args[0]
+            # The commands for sites and jobs are at the top, because a cluster has them too.
+            is_at_top = word in ctx.find_root().command.commands
+            meant = word if is_at_top else _COMMANDS.get(word)
+            if meant is not None and hasattr(error, "message"):
+                error.message = f"No such command '{word}'. Use 'fedcore {meant}'."
             raise
 
 
 class HintingCommand(CliCommand):
-    """Suggests the right option for one such as ``--epochs``, and shows the command's example if an
-    argument is missing or unexpected.
+    """Suggests the right option for one such as ``--epochs``.
+
+    If an argument is missing or unexpected, it shows the command's example.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> Any:
@@ -78,14 +86,16 @@ class HintingCommand(CliCommand):
     def _explain(self, error: Any) -> None:
         name = getattr(error, "option_name", None)
         example = re.search(r"\[bold\](.+?)\[/bold\]", self.epilog or "")
+        has_wrong_arguments = (
+            type(error).__name__ == "MissingParameter" or "extra argument" in error.message
+        )
         if name in _OPTIONS:
             error.possibilities = None
             error.message = f"No such option: {name}. Use {_OPTIONS[name]}."
-        elif example and (
-            type(error).__name__ == "MissingParameter" or "extra argument" in error.message
-        ):
+        elif example and has_wrong_arguments:
             prefix = f"{error.message}. " if error.message else ""
             error.message = f"{prefix}For example: {example[1]}"
+        error.message = error.message.removeprefix("Value error, ")  # pydantic's word
         for unclear, meant in _NOT_A_NUMBER.items():
             if unclear in error.message:
                 error.message = f"it must be {meant}"

@@ -1,24 +1,21 @@
-"""``fedcore report``: write the tables, summary, plots and report.html of a run from its events, or
-the report of a study.
-"""
+"""``fedcore report``: write the report of a job or of a study, and say where it is."""
 
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
-from typing import TYPE_CHECKING
+from contextlib import ExitStack, suppress
+from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.sync import write_atomically
 from fedcore.analyses.study_report.jobs import StudyJob, link_jobs, read_job
 from fedcore.analyses.study_report.page import study_page
-from fedcore.jobs.hub.backend import as_hub_job
-from fedcore.jobs.local.runs import current_summary, find_run
+from fedcore.jobs.errors import FAILED, JobError
+from fedcore.jobs.local.runs import current_summary, mark_running
 from fedcore.protocol.run_files import MODEL
 from fedcore.reporting.html_page import render
 from fedcore.reporting.views.final_message import final_lines
 from fedcore.reporting.write_report import (
     INSTALL_HINT,
-    NoRunError,
     can_draw,
     locked,
     read_summary,
@@ -33,75 +30,57 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-_USAGE = 2
 _MAX_TABLE_MODEL_BYTES = 2**28
 """A larger model is not loaded just to find out that it does not describe itself."""
 
 
-def report(run: str) -> int:
-    """Write the report and return the exit code: 0 written, 1 without plots and report.html, 2 no
-    readable run.
+def report_job(job: Any, copy_dir: Path | None) -> int:
+    """Write the report of a job, and return the exit code: 0, or 1 without plots and report.html.
 
-    The tables and the summary of a running job are left to its own processes.
+    ``copy_dir`` receives the files of a job on a cluster.
     """
+    run_dir = job.files() if copy_dir is None else job.files(copy_dir)
+    has_ended = job.summary().has_ended
+    summary = read_summary(run_dir)
+    if job.place != "local" and not summary.run_id:
+        raise JobError(f"{job.name} has not started; `{job.command('why')}` says why")
     try:
-        run_dir = find_run(run, download=True)
-        if (job := as_hub_job(run_dir)) is not None:  # the hub writes all other files
-            summary = (
-                read_summary(run_dir) if job.read_status().has_ended else current_summary(run_dir)
-            )
-            if not summary.run_id:
-                print(
-                    f"error: {job.id} has not started; `fedcore why {run}` says why",
-                    file=sys.stderr,
-                )
-                return _USAGE
-            page = write_report(run_dir, summary) if can_draw() else None
-        elif find_process(run_dir) is None:
-            with locked(run_dir):
+        with ExitStack() as locks:
+            # The tables and the summary are left to the job's own processes, while there are any.
+            if job.place == "local" and find_process(run_dir) is None:
+                locks.enter_context(locked(run_dir))
                 summary = rebuild(run_dir)
-                page = write_report(run_dir, summary) if can_draw() else None
-        else:
-            summary = current_summary(run_dir)
+            elif not has_ended:
+                mark_running(summary)
             page = write_report(run_dir, summary) if can_draw() else None
-    except (NoRunError, RunDirectoryLockedError) as problem:
-        print(f"error: {problem}", file=sys.stderr)
-        return _USAGE
-    except OSError as error:
-        print(f"error: the report cannot be written: {error}", file=sys.stderr)
-        return _USAGE
+    except (OSError, RunDirectoryLockedError) as error:
+        raise JobError(f"the report cannot be written: {error}") from None
     print("\n".join(final_lines(summary, [], page)))
-    if page is None:
-        print(f"note: plots and report.html need matplotlib; {INSTALL_HINT}", file=sys.stderr)
-        return 1
-    return 0
+    return _check_plots()
 
 
-def report_study(runs: Sequence[str], file: Path, title: str) -> int:
-    """Write one report over several runs, and return the exit code as `report` does. The runs are
-    not changed.
-    """
+def report_study(run_dirs: Sequence[Path], file: Path, title: str) -> int:
+    """Write one report over several runs, and return the exit code as `report_job` does."""
     if file.suffix.lower() != ".html":
-        print(
-            (
-                f"error: --study needs a name that ends in .html, not {file}; for a PDF, print "
-                "that page from a browser"
-            ),
-            file=sys.stderr,
+        raise JobError(
+            f"--study needs a name that ends in .html, not {file}; for a PDF, print that page from "
+            "a browser"
         )
-        return _USAGE
+    folders = dict.fromkeys(run_dir.resolve() for run_dir in run_dirs)
     try:
-        folders = dict.fromkeys(find_run(run, download=True).resolve() for run in runs)
         page = study_page(link_jobs([_read_study_job(folder) for folder in folders]), title)
         write_atomically(file, render(page))
-    except (NoRunError, InvalidJobError, InvalidParameterError, OSError) as problem:
-        print(f"error: the study report cannot be written: {problem}", file=sys.stderr)
-        return _USAGE
-    print("\n".join([*page.notes, f"Study report  {file}"]))
-    if not can_draw():
-        print(f"note: the plots of metrics need matplotlib; {INSTALL_HINT}", file=sys.stderr)
-        return 1
-    return 0
+    except (InvalidJobError, InvalidParameterError, OSError) as error:
+        raise JobError(f"the study report cannot be written: {error}") from None
+    print(*page.notes, f"Study report  {file}", sep="\n")
+    return _check_plots()
+
+
+def _check_plots() -> int:
+    if can_draw():
+        return 0
+    print(f"note: plots and report.html need matplotlib; {INSTALL_HINT}", file=sys.stderr)
+    return FAILED
 
 
 def _read_study_job(run_dir: Path) -> StudyJob:
@@ -110,9 +89,6 @@ def _read_study_job(run_dir: Path) -> StudyJob:
     with suppress(ImportError, FileNotFoundError, ValueError):
         from fedcore.analyses.prediction import load_model
 
-        model = (
-            load_model(run_dir / MODEL)
-            if (run_dir / MODEL).stat().st_size <= _MAX_TABLE_MODEL_BYTES
-            else None
-        )
+        if (run_dir / MODEL).stat().st_size <= _MAX_TABLE_MODEL_BYTES:
+            model = load_model(run_dir / MODEL)
     return read_job(run_dir, current_summary(run_dir), model)

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, one_line
 from fedcore.cli.error_output import fail
-from fedcore.cli.run import RunOptions, load_local_job, run_view
+from fedcore.jobs.follow import ViewOptions, open_view
 from fedcore.jobs.local.job_files import find_job_file
+from fedcore.jobs.local.plan import RunOptions, load_local_job
 from fedcore.jobs.sweep.errors import SweepError
 from fedcore.jobs.sweep.grid import describe, expand
 from fedcore.jobs.sweep.runner import RUNS, Sweep
@@ -51,7 +52,7 @@ def sweep(options: SweepOptions, launcher: Launcher) -> int:
     """Run a sweep and return the exit code."""
     try:
         with interruptible(), closing(_open(options, launcher)) as opened:
-            stop_code = _run_trials(opened, options, launcher)
+            stop_code = _run_trials(opened, launcher)
             failure_code = _report_failures(opened)
             runs = shlex.quote(str(opened.path / RUNS))
             print(f"To see the results: fedcore compare {runs}/*", flush=True)
@@ -92,28 +93,22 @@ def _open(options: SweepOptions, launcher: Launcher) -> Sweep:
     return Sweep(sweep_dir, trials, job_dir)
 
 
-def _run_trials(opened: Sweep, options: SweepOptions, launcher: Launcher) -> int:
+def _run_trials(opened: Sweep, launcher: Launcher) -> int:
     """Run the unfinished trials. Return 0 if all have ended, even by failing, or an exit code."""
     waiting = opened.unfinished()
     total = len(opened.trials)
     finished = total - len(waiting)
     progress = f", {finished} already finished" if finished else ""
     print(f"{count(total, 'run')} in {short(opened.path)}{progress}", file=sys.stderr)
-    view_options = RunOptions(quiet=not terminal.can_draw())
+    view_options = ViewOptions(quiet=not terminal.can_draw())
     try:
         for position, trial in enumerate(waiting, finished + 1):
             setting = (*trial.setting, ("spec.seed", str(trial.seed)))
             label = one_line(describe(setting))
             print(f"[{position}/{total}] {label}", file=sys.stderr, flush=True)
 
-            # The arguments with which `fedcore run` would start the same run.
-            arguments = [str(options.job)]
-            for path, value in (*options.overrides, *setting):
-                arguments += ["--set", f"{path}={value}"]
-            if options.simulate:
-                arguments.append("--simulate")
             summary = opened.run(
-                trial, launcher, lambda plan: run_view(plan, view_options), arguments
+                trial, launcher, lambda plan: open_view(plan.job, view_options, plan.page_url, "")
             )
             outcome = headline(
                 summary.phase, summary.reason, summary.rounds_completed, summary.duration_s

@@ -40,7 +40,7 @@ def validate(
             job = check_draft_and_entrypoint(draft, job_dir)
         except InvalidJobError as error:
             print(*error.problems, sep="\n", file=sys.stderr)
-            exit_code = fail(count_problems(error, path))
+            exit_code = fail(f"{count(len(error.problems), 'problem')} in {path}")
             continue
         if trial and not _try_task(job, job_dir):
             exit_code = fail(f"the task of {path} does not work")
@@ -71,8 +71,3 @@ def _try_task(job: FederatedJob, job_dir: Path) -> bool:
     from fedcore.worker.trial import try_task
 
     return try_task(job.spec, job_dir, data_directory())
-
-
-def count_problems(error: InvalidJobError, path: Path) -> str:
-    """Return a phrase such as ``2 problems in job.yaml``."""
-    return f"{count(len(error.problems), 'problem')} in {path}"

@@ -1,9 +1,15 @@
-"""Start a job, follow it and stop it, wherever it runs.
+"""Start a job, follow it, stop it and resume it, wherever it runs.
 
-- `local`: on this machine (``fedcore run``)
-- `hub`: at a hub (``fedcore submit``)
-- `kubernetes`: on a cluster (``kubectl fedjob``)
-- `python_api`: from a notebook or a script (``fedcore.run``)
-- `sweep`: for a grid of settings and seeds
+Read `interface` first. `places` chooses one of its three backends:
+
+- `local`: this machine
+- `hub`: a hub. It shares `directory_job` with local runs, and `preparation` with clusters.
+- `kubernetes`: a cluster
+
+These work on top of them:
+
+- `follow`: the live view and the final message of a job
+- `python_api`: ``fedcore.run``, for notebooks and scripts
+- `sweep`: local runs for a grid of settings and seeds
 - `evaluation_project`: the job that evaluates the model of a finished one
 """

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
 
     from fedcore.spec.loading import Problem
 
@@ -32,3 +33,14 @@ class JobError(Exception):
         self.message = message
         self.exit_code = exit_code
         self.problems = problems
+
+
+@contextmanager
+def as_job_error() -> Iterator[None]:
+    """Raise `JobError` for a file or a value that cannot be used. Also works as a decorator."""
+    try:
+        yield
+    except BrokenPipeError:  # the reader of the output has gone, as `head` does
+        raise
+    except (ValueError, OSError) as error:
+        raise JobError(str(error)) from None

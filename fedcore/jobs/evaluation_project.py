@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.project import project_files
 from fedcore.federation.hub.jobs import HubJob
-from fedcore.jobs.local.resume_command import read_project_folder
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.local.launch import read_project_folder
 from fedcore.jobs.local.runs import find_model, find_run
 from fedcore.jobs.preparation import find_data_files
 from fedcore.protocol.run_files import JOB, MODEL
-from fedcore.reporting.write_report import NoRunError
 from fedcore.shipping.archive import unpack
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec import Study
@@ -86,7 +86,7 @@ def evaluation_project(
 
     Raises
     ------
-    ValueError
+    JobError
         The run has no model that can be evaluated, or its code cannot be found.
     """
     with TemporaryDirectory(prefix="fedcore-evaluate-") as temporary:
@@ -98,8 +98,8 @@ def evaluation_project(
             model_path = MODEL if ships else str(model.absolute())
             data = evaluation_job(job, model_path, hash_file(model), ships=ships)
             code = _find_code(job, run_dir, project, folder)
-        except (NoRunError, InvalidJobError, ProjectError) as error:
-            raise ValueError(str(error)) from None
+        except (ValueError, OSError, InvalidJobError, ProjectError) as error:
+            raise JobError(str(error)) from None
         _warn_of_trainers(job, sites)
         folder.mkdir(exist_ok=True)
         if ships:

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from fedcore.runs.summary import RunSummary
     from fedcore.spec import FederatedJob
 
+PlaceName = Literal["local", "hub", "kubernetes"]
+
 
 class Messenger(Protocol):
     """Passes a backend's remarks and questions to the user."""
@@ -73,7 +75,7 @@ class JobHandle(Protocol):
     """One job on this machine, at a hub or on a cluster."""
 
     @property
-    def place(self) -> Literal["local", "hub", "kubernetes"]:
+    def place(self) -> PlaceName:
         """Where the job runs."""
 
     @property
@@ -133,7 +135,7 @@ class Backend(Protocol):
     def submit(self, request: RunRequest) -> JobHandle:
         """Start a job, and return once it has been accepted."""
 
-    def jobs(self) -> list[JobHandle]:
+    def jobs(self) -> Sequence[JobHandle]:
         """Return all jobs, the newest last."""
 
     def find(self, name: str) -> JobHandle:

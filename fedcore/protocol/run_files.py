@@ -5,7 +5,7 @@ JOB_INPUT = "job-input.json"
 """Input for a running coordinator: the spec, workers that will not return, and a request to end the
 job."""
 COMMAND_LINE = "command.json"
-"""Arguments and working directory of ``fedcore run``."""
+"""How ``fedcore run`` was started, for ``fedcore resume``."""
 TASK_CHECKSUM = "task.sha256"
 """Checksum of the code with which ``fedcore.run`` started the run."""
 EVENTS = "events.jsonl"
@@ -30,6 +30,8 @@ SITE_REPORT = "report.json"
 """A site's own results, in its folder for a job."""
 HUB_JOBS = "jobs"
 """The folder of a hub that has the run directories of its jobs."""
+HUB_REQUEST = "request.json"
+"""What the organizer has asked for. Only the run directory of a hub's job has it."""
 
 
 def worker_name(index: int) -> str:

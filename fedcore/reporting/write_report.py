@@ -41,7 +41,7 @@ _FROM_SUPERVISOR = (
 )
 
 
-class NoRunError(Exception):
+class NoRunError(ValueError):
     """The path is not a run directory."""
 
 

@@ -155,6 +155,11 @@ class RunSummary(_SummaryModel):
     bytes: ByteCounts = Field(default_factory=ByteCounts)
     run_dir: str = ""
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the run has succeeded, failed or stopped."""
+        return self.phase in {Phase.SUCCEEDED, Phase.FAILED, Phase.INTERRUPTED}
+
     @classmethod
     def from_json(cls, content: Mapping[str, Any]) -> Self:
         """Return the summary for the content of a summary.json. Unknown keys are ignored."""

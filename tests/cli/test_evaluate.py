@@ -86,7 +86,7 @@ def test_statistics_have_no_model():
 
 
 @pytest.mark.parametrize(
-    "words", [[], ["--data=.", "--sites=a"], ["--data=.", "--detach"], ["--sites=a", "--run-dir=x"]]
+    "words", [[], ["--data=.", "--sites=a"], ["--data=.", "--on=hub"], ["--sites=a", "--run-dir=x"]]
 )
 def test_options_that_could_not_take_effect_are_refused(words):
     result = CliRunner().invoke(app, ["evaluate", "latest", *words])

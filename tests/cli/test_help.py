@@ -45,7 +45,7 @@ def test_options_show_no_python_types(app):
             ["Train", "Inspect", "Use a model", "Several organizations", "Advanced"],
             id="fedcore",
         ),
-        pytest.param(fedcore, ("hub",), ["Set up a hub", "Sites", "Jobs"], id="fedcore hub"),
+        pytest.param(fedcore, ("hub",), ["Commands"], id="fedcore hub"),
         pytest.param(
             fedcore,
             ("site",),
@@ -63,6 +63,4 @@ def test_every_command_is_in_a_section(app, words, titles):
 
 
 def test_paragraphs_are_wrapped_to_the_terminal_only():
-    assert "Everything that the run produces goes to its run directory." in show_help(
-        fedcore, "run"
-    )
+    assert "and Ctrl-C stops it. A hub or a cluster gets a snapshot" in show_help(fedcore, "run")

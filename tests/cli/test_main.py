@@ -37,7 +37,7 @@ def test_version(invoke):
         (("run", "--set", "rounds"), "allowed: PATH=VALUE"),
         (("run", "--port", "0"), "greater than or equal to 1"),
         (("run", "-q", "-v"), "choose one"),
-        (("run", "--log-format", "xml"), "choose text or json"),
+        (("run", "--log-format", "xml"), "'text', 'json'"),
         (("validate",), "Missing argument"),
         (("coordinator",), "--run-dir (or FEDCORE_RUN_DIR) is required"),
         (("worker", "--coordinator", "nowhere"), "use http://HOST:PORT"),
@@ -49,6 +49,23 @@ def test_usage_errors_exit_2_and_say_what_is_allowed(invoke, arguments, said):
     assert result.exit_code == 2
     assert said in " ".join(result.stderr.split())
     assert result.stdout == ""
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("why mnist -n team", "it needs --on kubernetes"),
+        ("run --replace", "it needs --on kubernetes"),
+        ("run --on hub --kill worker-1@2", "it needs --on local"),
+        ("run --sites a,b,c", "sites need --on hub"),
+        ("sites --on local", "only a hub or a cluster has sites"),
+        ("stop --on kubernetes", "name a job of the cluster"),
+    ],
+)
+def test_what_cannot_take_effect_at_a_place_is_refused(invoke, line, message):
+    result = invoke(*line.split())
+    assert (result.exit_code, result.stdout) == (2, "")
+    assert message in result.stderr
 
 
 @pytest.mark.slow
@@ -95,6 +112,8 @@ def test_what_draws_is_not_imported_before_there_is_something_to_draw(module):
     ("arguments", "hint"),
     [
         (["train"], "Use 'fedcore run'"),
+        (["submit"], "Use 'fedcore run --on hub'"),
+        (["hub", "admit"], "Use 'fedcore admit'"),
         (["status"], "Use 'fedcore why'"),
         (["run", "--epochs", "3"], "Use --set spec.workload.epochs=2"),
         (["run", "examples/nmupy.yaml"], 'did you mean "examples/numpy.yaml"?'),

@@ -65,9 +65,9 @@ REHEARSED = {
         "would"
     ),
     "fedcore hub serve": "needs the replies of all sites; tests/docs/test_study.py runs it",
-    "fedcore hub admit": "as fedcore hub serve",
+    "fedcore admit": "as fedcore hub serve",
     "fedcore evaluate heart-regression": "as fedcore hub serve",
-    "fedcore submit": "as fedcore hub serve",
+    "fedcore run --on hub": "as fedcore hub serve",
     "fedcore site add-dataset": "needs a site's table; tests/docs/test_study.py runs it",
     "fedcore site unit": "needs a site that has joined",
     "fedcore site jobs": "needs a site that runs",

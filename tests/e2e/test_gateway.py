@@ -147,7 +147,7 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
         fedjob, tables = Fedjob.installed(cluster, namespace, tmp_path), tmp_path / "tables"
         invite = [
             "invite",
-            f"--sites={','.join(study.HOSPITALS)}",
+            ",".join(study.HOSPITALS),
             f"--address={outside.url}",
             f"--ca-file={outside.folder / 'ca.pem'}",
         ]

@@ -21,7 +21,7 @@ from fedcore.version import build_version
 
 INIT = ("hub", "init", "--address", "https://fl.example.org:8470", "--sites", "a,b,c")
 JOIN = ("site", "join", "../federation.invitation")
-ADMIT = ("hub", "admit")
+ADMIT = ("admit",)
 AUTOMATIC_RULE = (
     "jobs: [{name: monthly, approval: none, entrypoint: 'task:task', limits: {epochs: 1, rounds: "
     "9}}]\n"
@@ -77,7 +77,7 @@ def admitted():
 
 @pytest.mark.slow
 def test_public_keys_reach_the_hub_and_private_ones_stay(replies):
-    assert "no reply yet" in fedcore("hub", "sites")
+    assert "no reply yet" in fedcore("sites")
     said = fedcore(*ADMIT, *replies)
     assert admitted() == {
         name: public_text(read_site_key(Path(name, f"{name}.key"))) for name in "abc"
@@ -153,14 +153,14 @@ def test_an_automatic_approval_stays_with_its_hub(replies):
 
 @pytest.mark.slow
 def test_sites_are_added_and_removed(replies):
-    fedcore("hub", "invite", "d")
+    fedcore("invite", "d")
     fedcore(*JOIN, "d", folder="d")
     fedcore(*ADMIT, *replies, "d/d.reply")
-    fedcore("hub", "remove", "a")
+    fedcore("revoke", "a")
     assert list(admitted()) == ["b", "c", "d"]
-    assert "fedcore hub invite a" in refused(*ADMIT, replies[0])
-    assert "is not a site" in refused("hub", "remove", "e")
-    fedcore("hub", "invite", "a")
+    assert "fedcore invite a" in refused(*ADMIT, replies[0])
+    assert "is not a site" in refused("revoke", "e")
+    fedcore("invite", "a")
     assert "a" not in admitted()
     fedcore(*ADMIT, replies[0])
     assert "a" in admitted()

@@ -25,6 +25,7 @@ from pathlib import Path
 
 from fedcore._util.process.launcher import FORK_SERVER, Command, Launcher
 from fedcore.cli import main as cli
+from fedcore.cli.commands.train import PRELOAD
 from fedcore.reporting.write_report import can_draw
 
 FORKS = hasattr(fcntl, "F_SETLEASE")
@@ -42,14 +43,14 @@ _OPTIONS = {"stdin", "stdout", "stderr", "cwd", "env", "text"}
 def _launcher():
     commands = [
         "fedcore.cli.run",
-        "fedcore.cli.runs",
+        "fedcore.jobs.places",
         "fedcore.coordinator.main",
         "fedcore.worker.worker",
         "fedcore.federation.site.runner",
         "fedcore.federation.site.gate.worker_parts",
     ]
     return Launcher(
-        [*cli._PRELOAD, *commands, "psutil", *(["fedcore.reporting.plots"] if can_draw() else [])]
+        [*PRELOAD, *commands, "psutil", *(["fedcore.reporting.plots"] if can_draw() else [])]
     )
 
 

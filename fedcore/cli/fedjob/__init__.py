@@ -1,1 +1,1 @@
-"""The commands of ``kubectl fedjob``. `fedcore.jobs.kubernetes` carries them out."""
+"""The kubectl plugin: the entry points of ``kubectl fedjob`` and of its completion."""

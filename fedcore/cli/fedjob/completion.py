@@ -32,14 +32,14 @@ def candidates(words: Sequence[str], unfinished: str) -> list[str]:
 
     from fedcore.cli.fedjob.main import app
 
-    if words and words[-1] in {"--kubeconfig", "submit"} and not unfinished.startswith("-"):
+    expects_path = words and words[-1] in {"--kubeconfig", "--project", "submit", "run", "admit"}
+    if expects_path and not unfinished.startswith("-"):
         return [_FILES]
     completion = BashComplete(typer.main.get_command(app), {}, "kubectl fedjob", "")
-    found = completion.get_completions(list(words), unfinished)
-    return [
-        *(f"{one.value}\t{one.help}" if one.help else str(one.value) for one in found),
-        _NO_FILES,
-    ]
+    lines = []
+    for item in completion.get_completions(list(words), unfinished):
+        lines.append(f"{item.value}\t{item.help}" if item.help else str(item.value))  # noqa: PERF401
+    return [*lines, _NO_FILES]
 
 
 if __name__ == "__main__":

@@ -114,7 +114,7 @@ class HubDirectory:
         _check_names(sites)
         if self.record.exists():
             raise ValueError(
-                f"{self.path} already contains a hub; add sites with fedcore hub invite, or "
+                f"{self.path} already contains a hub; add sites with fedcore invite, or "
                 "choose another --hub-dir"
             )
         if self.path.exists() and (not self.path.is_dir() or any(self.path.iterdir())):
@@ -193,7 +193,7 @@ class HubDirectory:
                 if name not in federation.sites or federation.sites[name].state == "removed":
                     raise ValueError(
                         f"{path} is from {name}, which is not a site of this hub; add it with "
-                        f"fedcore hub invite {name}"
+                        f"fedcore invite {name}"
                     )
                 if given.setdefault(name, key) != key:
                     raise ValueError(
@@ -218,7 +218,7 @@ class HubDirectory:
                 if (before := federation.sites[name].key) is not None and before != key:
                     if not replace:
                         advice = (
-                            "verify its fingerprint by phone, then run fedcore hub admit "
+                            "verify its fingerprint by phone, then run fedcore admit "
                             f"--replace {path}"
                         )
                         raise ValueError(f"{path} has a new key for {name}; {advice}")

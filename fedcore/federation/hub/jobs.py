@@ -8,7 +8,6 @@ again.
 
 from __future__ import annotations
 
-import copy
 import os
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Literal
@@ -21,9 +20,9 @@ from fedcore._util.process.log import log_event, log_failure
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.offers import OfferedProject, SiteState  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.events import ModelDelivered
-from fedcore.protocol.run_files import EVENTS, SUMMARY, worker_name
+from fedcore.protocol.run_files import EVENTS, HUB_REQUEST, SUMMARY, worker_name
 from fedcore.reporting.write_report import can_draw, read_summary, write_report
-from fedcore.runs.continuation import RunMismatchError, check_same_run, reopen_run
+from fedcore.runs.continuation import reopen_run
 from fedcore.runs.csv_files import rebuild_tables
 from fedcore.runs.directory import write_json
 from fedcore.runs.event_log import EventLog
@@ -105,9 +104,12 @@ class HubJob:
     """
 
     def __init__(self, path: Path) -> None:
-        self.path, self.id = path, path.resolve().name
-        self.request_file, self._status_file = path / "request.json", path / "status.json"
-        self.project, self.archive = path / "project", path / "project.tar.gz"
+        self.path = path
+        self.id = path.resolve().name
+        self.request_file = path / HUB_REQUEST
+        self._status_file = path / "status.json"
+        self.project = path / "project"
+        self.archive = path / "project.tar.gz"
         self.site_results = path / "site-results.tar.gz"
 
     @property
@@ -155,33 +157,6 @@ class HubJob:
         """Ask the hub to end the job."""
         with self.hub.locked():
             self.write_request(self.read_request().model_copy(update={"stopped": True}))
-
-    def resume(self, rounds: int | None = None) -> None:
-        """Queue a job that has ended again, to continue from its latest checkpoint until it has
-        ``rounds`` rounds.
-        """
-        with self.hub.locked():
-            request = self.read_request()
-            if not (request.stopped or self.current_status().has_ended):
-                raise ValueError(
-                    f"{self.id} has not ended; `fedcore why {self.id}` shows what it is waiting for"
-                )
-            job = copy.deepcopy(request.job)
-            job["spec"] |= {"rounds": rounds} if rounds else {}
-            request = request.model_copy(
-                update={"job": job, "stopped": False, "continuations": request.continuations + 1}
-            )
-            try:
-                check_same_run(request.parse(), self.path)
-            except RunMismatchError as error:
-                problem = error.describe_problem(str(self.path))
-                advice = (
-                    "pass a higher --rounds, or submit a new job"
-                    if error.needs_more_rounds
-                    else "submit a new job"
-                )
-                raise ValueError(f"{problem}; {advice}") from None
-            self.write_request(request)
 
     def reopen(self, continuations: int) -> None:
         """Remove the end of the run.

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import first_names
 from fedcore.federation.hub.readiness import Readiness, Standing
+from fedcore.runs.event_reader import read_end
 
 if TYPE_CHECKING:
     from fedcore.federation.hub.directory import Federation, ServerState
@@ -41,6 +42,8 @@ class JobOverview:
     status: HubJobStatus
     wait: JobWait
     sites: list[SiteLine]
+    is_over: bool
+    """Whether the job has its result. The status says so only once all files are written."""
 
     @property
     def waiting(self) -> str:
@@ -91,15 +94,20 @@ def read_overview(job: HubJob, federation: Federation, server: ServerState | Non
                 answer.note if answer else "",
             )
         )
+    is_concluding = status.phase == "Running" and read_end(job.path) is not None
     if status.has_ended:
         wait = JobWait()
     elif server is None:
         wait = JobWait("The hub is not running; start it with `fedcore hub serve`")
+    elif is_concluding:
+        wait = JobWait("The hub is writing the results")
     elif request.stopped:
         wait = JobWait("The job is being stopped")
     else:
         wait = _describe_wait(readiness, status)
-    return JobOverview(job.id, readiness.spec, status, wait, sites)
+    return JobOverview(
+        job.id, readiness.spec, status, wait, sites, status.has_ended or is_concluding
+    )
 
 
 def _describe_delivery(name: str, status: HubJobStatus) -> str:
@@ -117,8 +125,7 @@ def _describe_delivery(name: str, status: HubJobStatus) -> str:
 def _describe_wait(readiness: Readiness, status: HubJobStatus) -> JobWait:
     if readiness.obstacle:
         advice = (
-            "It will wait in case that changes; you can also stop it, and submit it with other "
-            "--sites"
+            "It will wait in case that changes; you can also stop it, and run it with other --sites"
         )
         headline = f"The job cannot run without {first_names(readiness.out, _NAMED)}"
         return JobWait(headline, f"{readiness.obstacle}. {advice}")

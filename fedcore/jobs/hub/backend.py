@@ -1,203 +1,227 @@
-"""Submit, follow, explain and stop the jobs of a hub.
-
-All of this goes through the hub's directory.
-"""
+"""A hub as a place where jobs run. Its directory takes the requests, and has the answers."""
 
 from __future__ import annotations
 
-import json
-import sys
-import time
-from typing import TYPE_CHECKING, Literal
+import copy
+from contextlib import nullcontext
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
-from fedcore._util.text import first_names, printable
+from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.hub.jobs import HubJob, list_jobs
 from fedcore.federation.hub.overview import read_overview
-from fedcore.jobs.errors import JobError
-from fedcore.jobs.interface import RunRequest
-from fedcore.jobs.local.runs import find_run, follow
-from fedcore.jobs.messenger import TerminalMessenger
-from fedcore.protocol.run_files import REPORT
-from fedcore.reporting.views.final_message import describe_metrics, final_lines, short
-from fedcore.reporting.views.terminal import align
-from fedcore.reporting.write_report import INSTALL_HINT, NoRunError, can_draw, read_summary
+from fedcore.jobs.directory_job import DirectoryJob
+from fedcore.jobs.errors import JobError, as_job_error
+from fedcore.jobs.hub.add_job import add_job, find_unsupported
+from fedcore.jobs.interface import SiteState
+from fedcore.jobs.local.runs import find_hub_job
+from fedcore.jobs.preparation import find_site_objections, raise_problems, refusing_project
+from fedcore.protocol.auth.keys import show_fingerprint
+from fedcore.protocol.run_files import HUB_REQUEST, JOB
+from fedcore.reporting.caveats import describe_note
+from fedcore.reporting.views.explanations import Remark
+from fedcore.reporting.write_report import read_summary
+from fedcore.runs.continuation import RunMismatchError, check_same_run
+from fedcore.runs.event_tail import EventTail
+from fedcore.spec.loading import Draft, apply, check_draft
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
-    from pathlib import Path
+    from contextlib import AbstractContextManager
 
-    from fedcore.federation.hub.directory import HubDirectory
+    from fedcore.federation.hub.jobs import HubJobRequest
     from fedcore.federation.hub.overview import JobOverview
-
-_LOOK_SECONDS = 0.5
-_STOP_SECONDS = 120.0
-_INTERRUPTED = 130
-
-
-def as_hub_job(run_dir: Path) -> HubJob | None:
-    """Return the job in a run directory, or None unless a hub has it."""
-    job = HubJob(run_dir)
-    return job if job.request_file.exists() and job.hub.record.exists() else None
+    from fedcore.federation.invitation import Invitation
+    from fedcore.jobs.interface import JobHandle, Messenger, RunRequest
+    from fedcore.protocol.events import Event
+    from fedcore.runs.summary import RunSummary
+    from fedcore.spec import FederatedJob
 
 
-def describe(job: HubJob) -> JobOverview:
-    """Return the current state of a job."""
-    return read_overview(job, job.hub.read(), job.hub.read_server())
+class HubBackend:
+    """The jobs and sites of a hub. See `fedcore.jobs.interface.Backend` and `Membership`."""
+
+    def __init__(self, path: Path, messenger: Messenger) -> None:
+        self._hub = HubDirectory(path)
+        self._messenger = messenger
+
+    @as_job_error()
+    def submit(self, request: RunRequest) -> JobHandle:
+        """Queue a job, which starts once its sites have approved it."""
+        job = add_job(self._hub, request, self._messenger)
+        self._messenger.say(f"submitted {job.id}")
+        return HubJobHandle(job.path, self._messenger)
+
+    def jobs(self) -> list[JobHandle]:
+        """Return all jobs, the newest last."""
+        return [HubJobHandle(job.path, self._messenger) for job in list_jobs(self._hub.jobs)]
+
+    def find(self, name: str) -> JobHandle:
+        """Return a job, given its directory, its ID, its name, or ``latest``."""
+        if Path(name, HUB_REQUEST).exists():
+            return HubJobHandle(Path(name), self._messenger)
+        run_dir = find_hub_job(self._hub.path, name)
+        if run_dir is None:
+            raise JobError(f"{self._hub.path}/ has no job {name}; see `fedcore list --on hub`")
+        return HubJobHandle(run_dir, self._messenger)
+
+    @as_job_error()
+    def sites(self) -> list[SiteState]:
+        """Return all sites. While the hub runs, say which are connected."""
+        server = self._hub.read_server()
+        sites = []
+        for name, site in self._hub.read().sites.items():
+            state: str = site.state
+            if state == "invited":
+                state = "no reply yet"
+            elif state == "joined" and server is not None:
+                state = "connected" if name in server.connected else "not connected"
+            sites.append(SiteState(name, state, show_fingerprint(site.key) if site.key else ""))
+        return sites
+
+    @as_job_error()
+    def invite(self, names: Sequence[str], file: Path) -> Invitation:
+        """Write the invitation with which these sites join."""
+        return self._hub.invite(names, file)
+
+    @as_job_error()
+    def admit(self, replies: Sequence[Path], *, replace: bool) -> None:
+        """Admit the sites that have replied."""
+        self._hub.admit(replies, replace=replace)
+
+    @as_job_error()
+    def revoke(self, name: str) -> None:
+        """Lock a site out of the hub and its jobs."""
+        self._hub.remove(name)
 
 
-def submit(
-    hub: HubDirectory,
-    project: Path,
-    overrides: Sequence[tuple[str, str]],
-    sites: Sequence[str],
-    validators: Sequence[str],
-) -> HubJob:
-    """Queue a job, and say what its sites get. Raise ValueError if it cannot be submitted."""
-    from fedcore.jobs.hub.add_job import add_job
+class HubJobHandle(DirectoryJob):
+    """A job at a hub. See `fedcore.jobs.interface.JobHandle`."""
 
-    request = RunRequest(project, tuple(overrides), tuple(sites), tuple(validators))
-    try:
-        job = add_job(hub, request, TerminalMessenger())
-    except JobError as error:
-        raise ValueError(str(error)) from None
-    _say(f"submitted {job.id}")
-    return job
+    place: Final = "hub"
 
+    def __init__(self, run_dir: Path, messenger: Messenger) -> None:
+        super().__init__(run_dir, messenger)
+        self._job = HubJob(self._run_dir)
+        self._hub = self._job.hub
 
-def resume(run: str, rounds: int | None, *, detach: bool) -> int:
-    """Continue a job that has ended, and return an exit code.
+    @property
+    def name(self) -> str:
+        """The job's ID."""
+        return self._job.id
 
-    Raise ValueError if it cannot continue.
-    """
-    try:
-        job = as_hub_job(find_run(run))
-    except NoRunError as error:
-        raise ValueError(str(error)) from None
-    if job is None:
-        raise ValueError(f"{run} is not a hub job; `fedcore why {run}` says how to continue it")
-    job.resume(rounds)
-    return attach(job, detach=detach)
+    @as_job_error()
+    def definition(self) -> FederatedJob:
+        """Return the job as the organizer has last asked for it."""
+        return self._job.read_request().parse()
 
+    def summary(self) -> RunSummary:
+        """Return the job's phase and its results so far."""
+        overview = self._overview()
+        summary = read_summary(self._run_dir)
+        summary.rounds_target = overview.spec.rounds
+        if not overview.is_over:
+            summary.phase = overview.status.phase
+            summary.reason = overview.wait.headline or summary.phase
+            summary.message = ""
+        # The event log lacks the notes that never reached a coordinator.
+        for site in overview.sites:
+            if site.note and site.note not in summary.site_notes.values():
+                summary.site_notes = summary.site_notes | {site.name: site.note}
+        return summary
 
-def attach(job: HubJob, *, detach: bool) -> int:
-    """Follow a job that was just queued, or only print its directory. Return an exit code."""
-    if not detach:
-        return watch(job)
-    if job.hub.read_server() is None:
-        _say(describe(job).waiting)
-    print(short(job.path))
-    return 0
+    def events(self, *, follow: bool) -> Iterator[Event | None]:
+        """Yield the job's events. While following, also say what the sites answer."""
+        tail = EventTail(self._run_dir, from_start=True)
+        if not follow:
+            yield from tail.read()
+            return
+        previous_lines: list[str] = []
+        for _ in self._poll(follow=True):
+            overview = self._overview()
+            for line in overview.lines:
+                if line not in previous_lines and not overview.is_over:
+                    self._messenger.say(line)
+            previous_lines = overview.lines
+            # The log of a job that was just resumed may still have its earlier end.
+            if overview.status.phase != "Queued":
+                yield from tail.read()
+            yield None
 
+    def explain(self) -> list[Remark]:
+        """Return the job's state, and that of each of its sites."""
+        overview = self._overview()
+        lines = [line for line in overview.lines if line not in overview.notes]
+        # A note is quoted, or it could pass for our own words. After the end, the caveats have it.
+        if not overview.is_over:
+            lines += [describe_note(site.name, site.note) for site in overview.sites if site.note]
+        return [*super().explain(), *map(Remark, lines)]
 
-def watch(job: HubJob, log_format: Literal["text", "json"] = "text") -> int:
-    """Show a job until it ends, and return its exit code."""
-    server, changes = job.hub.read_server(), _show_changes(job, log_format)
-    if server is not None and log_format == "text":
-        _say(f"live page: {server.page}")
-    try:
-        if any(overview.status.phase == "Running" for overview in changes):
-            follow(
-                job.path,
-                log_format=log_format,
-                steps=changes,
-                page=None if server is None else f"{server.page}jobs/{job.id}/",
+    def live_page(self) -> AbstractContextManager[str]:
+        """Yield the address of the job's page, or nothing if the hub is not running."""
+        server = self._hub.read_server()
+        return nullcontext("" if server is None else f"{server.page}jobs/{self.name}/")
+
+    @as_job_error()
+    def stop(self) -> None:
+        """Ask the hub to end the job, and wait for that if the hub is running."""
+        if not self._overview().is_over:
+            self._job.stop()
+        self._wait_for_hub()
+
+    @as_job_error()
+    def resume(
+        self, *, project: Path | None = None, assignments: Sequence[tuple[str, str]] = ()
+    ) -> None:
+        """Queue the job again. The sites have to approve a change of its terms."""
+        if project is not None:
+            raise JobError(
+                "the files of a job at a hub cannot change, because its sites have approved them; "
+                "run the project as a new job"
             )
-    except KeyboardInterrupt:
-        _say(
-            f"The job stays on the hub. `fedcore watch {short(job.path)}` follows it, and "
-            f"`fedcore stop {short(job.path)}` ends it."
-        )
-        return _INTERRUPTED
-    summary, page = read_summary(job.path), job.path / REPORT
-    # The message already quotes the notes that have reached the coordinator.
-    notes = [
-        f"{site.name} says: {site.note}"
-        for site in describe(job).sites
-        if site.note and site.note not in summary.site_notes.values()
-    ]
-    next_commands = [resume_command(job)] if summary.exit_code else []
-    report = page if page.exists() else None
-    print("\n".join(final_lines(summary, next_commands, report, notes=notes)))
-    if not page.exists() and not can_draw():
-        _say(
-            f"note: for plots and report.html, {INSTALL_HINT}, then `fedcore report "
-            f"{short(job.path)}`"
-        )
-    return summary.exit_code
+        # A hub that is not running cannot end a job that was stopped.
+        if not self._job.read_request().stopped:
+            self._check_has_ended()
+        self._wait_for_hub()
+        with self._hub.locked():
+            request = self._job.read_request()
+            changes = {
+                "job": self._change_job(request, assignments),
+                "stopped": False,
+                "continuations": request.continuations + 1,
+            }
+            self._job.write_request(request.model_copy(update=changes))
 
-
-def _show_changes(job: HubJob, log_format: str) -> Iterator[JobOverview]:
-    """Print what the sites say, and yield periodically until the job has ended, and once more."""
-    shown: list[str] = []
-    while not (overview := describe(job)).status.has_ended:
-        for line in overview.lines:
-            if line not in shown:
-                _say(
-                    line
-                    if log_format == "text"
-                    else json.dumps({"event": "hub_status", "job": job.id, "message": line})
-                )
-        shown = overview.lines
-        yield overview
-        time.sleep(_LOOK_SECONDS)
-    yield overview
-
-
-def resume_command(job: HubJob) -> str:
-    """Return the command that continues a job."""
-    return f"fedcore hub resume {short(job.path)}"
-
-
-def stop(job: HubJob) -> int:
-    """End a job, wait until the hub has done so, and return an exit code."""
-    if job.current_status().has_ended:
-        _say(f"{job.id} has already ended")
-        return 0
-    job.stop()
-    deadline = time.monotonic() + _STOP_SECONDS
-    while not job.current_status().has_ended and job.hub.read_server() is not None:
-        if time.monotonic() > deadline:
-            _say(
-                f"error: the hub has not ended {job.id} after {_STOP_SECONDS:.0f} s, and keeps "
-                "trying; see its log"
-            )
-            return 1
-        time.sleep(_LOOK_SECONDS)
-    has_succeeded = job.current_status().phase == "Succeeded"
-    print(
-        f"{job.id} has just succeeded."
-        if has_succeeded
-        else f"Stopped {job.id}. `{resume_command(job)}` continues it."
-    )
-    return 0
-
-
-def format_jobs(hub: HubDirectory) -> str:
-    """Return a table of a hub's jobs, the newest last."""
-    rows, federation, server = (
-        [("JOB", "STATE", "ROUNDS", "METRIC", "SITES", "NOTE")],
-        hub.read(),
-        hub.read_server(),
-    )
-    for job in list_jobs(hub.jobs):
+    def _change_job(self, request: HubJobRequest, assignments: Sequence[tuple[str, str]]) -> object:
+        """Return the content of the job with the assignments, if that can continue the run."""
+        draft = Draft(JOB, copy.deepcopy(request.job))
+        with refusing_project(self._run_dir / JOB):
+            apply(draft, assignments)
+            changed = check_draft(draft)
+            spec = changed.spec
+            # The job may go on without a site that has been revoked, but cannot get other sites.
+            problems = dict(find_unsupported(spec, self._hub.read()))
+            problems.pop("workers.sites", None)
+            if spec.workers.sites != request.parse().spec.workers.sites:
+                problems["workers.sites"] = "cannot change; run a new job"
+            problems.update(find_site_objections(spec, ships_code=request.project is not None))
+            raise_problems(draft, problems.items())
         try:
-            overview, summary = read_overview(job, federation, server), read_summary(job.path)
-        except ValueError as error:
-            _say(f"warning: {error}")
-            continue
-        metric = "".join(describe_metrics(summary.metrics or {}, summary.main_metric, 1))
-        rounds, sites = (
-            f"{summary.rounds_completed}/{overview.spec.rounds}",
-            first_names([site.name for site in overview.sites], 5),
-        )
-        note = summary.reason if overview.status.phase == "Failed" else overview.wait.headline
-        rows.append((job.id, overview.status.phase, rounds, metric, sites, note))
-    return (
-        align(rows)
-        if len(rows) > 1
-        else f"no jobs in {short(hub.path)}/; `fedcore submit` adds one"
-    )
+            check_same_run(changed, self._run_dir)
+        except RunMismatchError as error:
+            remedy = "pass a higher --rounds" if error.needs_more_rounds else error.remedy
+            advice = f"{remedy}, or run a new job" if remedy else "run a new job"
+            raise JobError(f"{error.describe_problem(self.name)}; {advice}") from None
+        return draft.data
 
+    @as_job_error()
+    def _overview(self) -> JobOverview:
+        return read_overview(self._job, self._hub.read(), self._hub.read_server())
 
-def _say(text: str) -> None:
-    print(printable(text), file=sys.stderr)
+    def _is_active(self) -> bool:
+        return not self._job.current_status().has_ended
+
+    def _wait_for_hub(self) -> None:
+        """Wait until the hub has written the job's last files, unless the hub is not running."""
+        if self._hub.read_server() is not None:
+            self._wait_until_inactive("see the hub's log")

@@ -220,7 +220,7 @@ def submit(source: JobSource, submission: Submission, *, replace: bool) -> None:
         raise JobError(
             f"job {name} already exists in namespace {kubectl.namespace}; continue it with "
             f"`{source.command('resume', '--project', 'FOLDER')}`, delete it and start over "
-            "with --replace, or choose another name with --name"
+            "with --replace, or choose another name with --set metadata.name=NAME"
         )
     try:
         _create_config_maps(kubectl, submission.config_maps, job)
@@ -309,7 +309,7 @@ def _create_config_maps(
             if time.monotonic() > deadline:
                 raise JobError(
                     f"ConfigMap {config_map['metadata']['name']} is left over from an earlier job; "
-                    "delete it, or choose another name with --name"
+                    "delete it, or choose another name with --set metadata.name=NAME"
                 )
             time.sleep(_POLL_SECONDS)
 

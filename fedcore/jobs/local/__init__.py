@@ -1,8 +1,8 @@
-"""Run a job on this machine (``fedcore run``), with the coordinator and each worker in a process of
-its own.
+"""Run a job on this machine, with a process for the coordinator and for each worker.
 
 The processes talk over loopback, and are restarted by the same policy as pods on a cluster. Read
 `runner` first.
 
-`runs` finds, follows and stops runs. `validation` checks a job before it starts.
+`plan` and `validation` check a job before it starts. `backend` controls runs from other processes;
+it starts them with `launch`, and finds them with `runs`.
 """

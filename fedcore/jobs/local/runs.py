@@ -1,51 +1,40 @@
-"""Find, follow and stop the runs on this machine, for the commands and for `fedcore.Run`."""
+"""Find the run directories on this machine, and their models."""
 
 from __future__ import annotations
 
 import os
-import signal
-import sys
-import time
 from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from fedcore.jobs.local.download import S3, copy_from_bucket
-from fedcore.jobs.local.resume_command import resume_command
-from fedcore.protocol.events import Listening
 from fedcore.protocol.reasons import Phase
-from fedcore.protocol.run_files import BEST_MODEL, EVENTS, HUB_JOBS, JOB, MODEL
-from fedcore.reporting.views.choose_view import make_view
-from fedcore.reporting.views.final_message import short
-from fedcore.reporting.views.live_state import describe_clients
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, HUB_JOBS, MODEL
 from fedcore.reporting.write_report import NoRunError, check_run_dir, newest_run, read_summary
-from fedcore.runs.event_tail import EventTail
 from fedcore.runs.locks import find_process
-from fedcore.spec.loading import load_job
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
     from fedcore.runs.summary import RunSummary
-    from fedcore.spec import FederatedJob, Quorum
 
-_LOOK_SECONDS = 0.2
-_STOP_SECONDS = 60.0
-_LATEST = "latest"
-_RUNS = Path("runs")
+LATEST = "latest"
+RUNS = Path("runs")
 
 
 def current_summary(run_dir: Path) -> RunSummary:
     """Return the summary of a run, which may be running."""
+    # Look for the process first. A run that ends in between must not pass for an interrupted one.
+    has_process = find_process(run_dir) is not None
     summary = read_summary(run_dir)
-    if find_process(run_dir) is not None:
-        return summary.model_copy(
-            update={
-                "phase": str(Phase.RUNNING),
-                "message": f"It was still running at {datetime.now().astimezone():%H:%M:%S}.",
-            }
-        )
+    # The process outlasts the run's end, for example to draw the report.
+    if has_process and summary.phase == Phase.INTERRUPTED:
+        mark_running(summary)
     return summary
+
+
+def mark_running(summary: RunSummary) -> None:
+    """Correct the summary of a job that is running. Its events alone look like an interruption."""
+    summary.phase = summary.reason = str(Phase.RUNNING)
+    summary.message = f"It was still running at {datetime.now().astimezone():%H:%M:%S}."
 
 
 def find_hub() -> Path:
@@ -53,47 +42,64 @@ def find_hub() -> Path:
     return Path(os.environ.get("FEDCORE_HUB_DIR") or "hub")
 
 
-def find_run(text: str, *, download: bool = False) -> Path:
-    """Return a run directory, given its path, its name in ./runs, the name or ID of a hub's job, or
-    ``latest`` for the newest of all.
+def find_hub_job(hub_dir: Path, name: str) -> Path | None:
+    """Return the directory of a hub's newest job with this name or ID, or of its ``latest`` one."""
+    for log in sorted((hub_dir / HUB_JOBS).glob(f"[0-9]*/{EVENTS}"), reverse=True):
+        job_id = log.parent.name  # <date>-<time>-<name>
+        if name in {LATEST, job_id, job_id.split("-", 2)[-1]}:
+            return log.parent
+    return None
 
-    With ``download``, an ``s3://`` location is accepted too, and copied to ./runs.
+
+def find_run(name: str, *, download: bool = False, at_hub: bool = True) -> Path:
+    """Return a run directory, given its path, its name in ./runs, or ``latest`` for the newest.
+
+    With ``at_hub``, the jobs of this machine's hub count too. With ``download``, an ``s3://``
+    location is accepted, and copied to ./runs.
 
     Raises
     ------
     NoRunError
         It does not exist, or is not a run directory.
     """
-    if text.startswith(S3):
-        if not download:
-            raise NoRunError(
-                f"this command needs a run on this computer; for {text}, use `fedcore why` or "
-                "`fedcore report`"
-            )
-        return copy_from_bucket(
-            text, _RUNS / ("s3-" + text.removeprefix(S3).strip("/").replace("/", "-"))
+    if download:
+        name = copy_if_in_bucket(name)
+    if name.startswith(S3):
+        raise NoRunError(
+            f"this command needs a run on this computer; for {name}, use `fedcore why` or "
+            "`fedcore report`"
         )
-    path = Path(text)
-    jobs = sorted(file.parent for file in (find_hub() / HUB_JOBS).glob(f"[0-9]*/{EVENTS}"))
-    if not (path / EVENTS).exists() and (
-        named := [job for job in jobs if text in {job.name, job.name.split("-", 2)[-1]}]
-    ):
-        path = named[-1]
-    elif text == _LATEST and not path.exists():
-        newest = max(
-            filter(None, [newest_run(_RUNS), *jobs[-1:]]),
-            key=lambda run: (run / EVENTS).stat().st_mtime,
-            default=None,
-        )
-        if newest is None:
-            raise NoRunError(f"no run found in {_RUNS}/; `fedcore run` starts one")
-        path = newest
-    elif not path.exists():
-        path = _RUNS / text
-        if not path.exists():
-            raise NoRunError(f"{text} does not exist; `fedcore list` shows the runs in {_RUNS}/")
+    path = Path(name)
+    if (path / EVENTS).exists():
+        return path
+    hub_job = find_hub_job(find_hub(), name) if at_hub else None
+    if name == LATEST:
+        candidates = [run for run in (newest_run(RUNS), hub_job) if run is not None]
+        if not candidates:
+            raise NoRunError(f"no run found in {RUNS}/; `fedcore run` starts one")
+        return max(candidates, key=lambda run: (run / EVENTS).stat().st_mtime)
+    # A job is often named after its project, so a folder of that name does not hide it.
+    if hub_job is not None:
+        return hub_job
+    if not path.exists():
+        path = RUNS / name
+    if not path.exists():
+        raise NoRunError(f"{name} does not exist; `fedcore list` shows the runs in {RUNS}/")
     check_run_dir(path)
     return path
+
+
+def copy_if_in_bucket(name: str) -> str:
+    """Copy a run from an ``s3://`` location to ./runs, and return its path; or else the name."""
+    if not name.startswith(S3):
+        return name
+    location = name.removeprefix(S3).strip("/")
+    return str(copy_from_bucket(name, RUNS / f"s3-{location.replace('/', '-')}"))
+
+
+def is_run_location(name: str) -> bool:
+    """Return whether a name is the path of a run directory, or an ``s3://`` location."""
+    return name.startswith(S3) or Path(name, EVENTS).exists()
 
 
 def find_model(run_dir: Path, *, best: bool) -> Path:
@@ -105,84 +111,8 @@ def find_model(run_dir: Path, *, best: bool) -> Path:
         raise ValueError(
             f"{run_dir} has not succeeded, so it has no finished model; see `fedcore why {run_dir}`"
         )
-    if not (model := run_dir / (BEST_MODEL if best else MODEL)).is_file():
-        advice = (
-            "leave out --best"
-            if (run_dir / MODEL).is_file()
-            else "`kubectl fedjob report JOB --model` copies it from a cluster"
-        )
-        raise ValueError(f"{model} does not exist; {advice}")
+    model = run_dir / (BEST_MODEL if best else MODEL)
+    if not model.is_file():
+        advice = "; leave out --best" if best else ""
+        raise ValueError(f"{model} does not exist{advice}")
     return model
-
-
-def follow(
-    run_dir: Path,
-    *,
-    log_format: Literal["text", "json"] = "text",
-    steps: Iterable[object] | None = None,
-    page: str | None = None,
-) -> RunSummary:
-    """Show a run until it ends, and return its summary.
-
-    A hub's job has its own ``steps`` instead of `while_running`, and ``page``.
-    """
-    tail = EventTail(run_dir, from_start=True)
-    job = load_job(run_dir / JOB)
-    past = tail.read()
-    page = page or next(
-        (f"{event.metrics}/" for event in reversed(past) if isinstance(event, Listening)), ""
-    )
-    extras = {"run_started": {"page": page}, "run_finished": {"run_dir": str(run_dir)}}
-    subtitle = " · ".join(describe_clients(job.spec.simulation))
-    evaluators = job.spec.workers.evaluators
-    with make_view(
-        job.metadata.name,
-        *job_size(job),
-        evaluators=evaluators,
-        subtitle=subtitle,
-        log_format=log_format,
-        extras=extras,
-    ) as view:
-        for event in past:
-            view.event(event)
-        for _ in steps or while_running(run_dir):
-            for event in tail.read():
-                view.event(event)
-            view.refresh()
-    return read_summary(run_dir)
-
-
-def job_size(job: FederatedJob) -> tuple[int, int, Quorum]:
-    """Return the rounds, workers and quorum with which a view of the job begins."""
-    return job.spec.rounds, job.spec.workers.replicas, job.spec.quorum
-
-
-def stop(run: str) -> int:
-    """Stop a run and wait for it to end. It can be resumed later. Return an exit code."""
-    run_dir = find_run(run)
-    process = find_process(run_dir)
-    if process is None:
-        print(f"{short(run_dir)} is not running", file=sys.stderr)
-        return 0
-    os.kill(process, signal.SIGTERM)
-    deadline = time.monotonic() + _STOP_SECONDS
-    for _ in while_running(run_dir):
-        if time.monotonic() > deadline:
-            print(
-                (
-                    f"error: process {process} is still running after {_STOP_SECONDS:.0f} s; stop "
-                    f"it with `kill -9 {process}`"
-                ),
-                file=sys.stderr,
-            )
-            return 1
-    print(f"Stopped {short(run_dir)}. `{resume_command(run_dir)}` continues it.")
-    return 0
-
-
-def while_running(run_dir: Path) -> Iterator[None]:
-    """Yield periodically while a run is in progress, and once more after it ends."""
-    while find_process(run_dir) is not None:
-        yield
-        time.sleep(_LOOK_SECONDS)
-    yield

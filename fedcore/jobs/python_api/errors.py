@@ -1,10 +1,4 @@
-"""Exceptions of runs from Python.
-
-Exception
-└── RunError            a run could not start or failed
-    └── TaskSourceError a task cannot be sent to the workers, because its source or a value that it
-    uses cannot be written to a file
-"""
+"""Exceptions of runs from Python: `TaskSourceError` is a `RunError`."""
 
 from __future__ import annotations
 
@@ -14,6 +8,4 @@ class RunError(Exception):
 
 
 class TaskSourceError(RunError):
-    """A task cannot be sent to the workers, because its source or a value that it uses cannot be
-    written to a file.
-    """
+    """The source of a task, or a value that it uses, cannot be written for the workers."""

@@ -1,76 +1,60 @@
-"""``fedcore.run`` and what it returns.
-
-It starts the command ``fedcore run``. Everything that `Run` reports is read from the run directory.
-"""
+"""``fedcore.run`` and what it returns: a `fedcore.jobs.interface.JobHandle` for notebooks."""
 
 from __future__ import annotations
 
-import ast
-import copy
 import json
-import os
 import re
-import shutil
-import subprocess
-import sys
-import tempfile
-import time
+import weakref
+from contextlib import ExitStack, contextmanager
 from html import escape
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
-from fedcore._util.files.project import project_digest
-from fedcore._util.files.sync import write_atomically
-from fedcore._util.text import printable
-from fedcore.integrations.flower.detection import is_flower_app
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.follow import ViewOptions, describe_unaffected, final_message, follow, stop_job
+from fedcore.jobs.interface import LogSelection
 from fedcore.jobs.local.job_files import find_job_file
-from fedcore.jobs.local.runs import current_summary, find_run, follow, stop
+from fedcore.jobs.local.runs import copy_if_in_bucket
+from fedcore.jobs.messenger import TerminalMessenger
+from fedcore.jobs.places import Place
 from fedcore.jobs.python_api.errors import RunError
+from fedcore.jobs.python_api.submission import PythonProject, submit_elsewhere, submit_locally
 from fedcore.jobs.python_api.task_module import MODULE, STRATEGY_MODULE, task_module
 from fedcore.protocol.events import VersionEvaluated
-from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.protocol.run_files import (
-    BEST_MODEL,
-    EVENTS,
-    JOB,
-    MODEL,
-    REPORT,
-    RESULTS,
-    TASK_CHECKSUM,
-)
-from fedcore.reporting.views.final_message import final_lines
+from fedcore.protocol.reasons import Phase
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS
+from fedcore.reporting.views.explanations import paragraphs
 from fedcore.reporting.views.terminal import align
 from fedcore.runs.csv_tables import Tables, metric_columns, with_all_columns
-from fedcore.runs.directory import RunDirectoryError, open_run_directory
-from fedcore.runs.event_reader import read_end, read_events
-from fedcore.runs.locks import find_process
-from fedcore.spec import API_VERSION, KIND
-from fedcore.spec.loading import (
-    Draft,
-    InvalidJobError,
-    Problem,
-    apply,
-    check_draft,
-    dump_job,
-    load_job,
-    read_job,
-)
-from fedcore.supervision.processes import COMMAND
-from fedcore.tasks.code_digest import hash_code, hash_imported_code
+from fedcore.runs.directory import RunDirectoryError
+from fedcore.runs.event_reader import read_events
+from fedcore.spec.loading import InvalidJobError, dump_job, load_job
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterator, Mapping, Sequence
 
-    from fedcore.spec import FederatedJob
+    from fedcore.jobs.interface import JobHandle, PlaceName
     from fedcore.strategy import Strategy, StrategyContext
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task, Weights
 
 Module = TypeVar("Module")
-_INVALID = 2
-_LOOK_SECONDS = 0.05
 
 
+@contextmanager
+def _as_run_error() -> Iterator[None]:
+    """Raise `RunError` for whatever a backend or the job's loader refuses."""
+    try:
+        yield
+    except (JobError, InvalidJobError) as error:
+        # Here, an assignment comes from an argument, not from --set.
+        problems = [problem.describe(override_prefix="") for problem in error.problems]
+        raise RunError("\n".join(problems) or str(error)) from None
+    except (RunDirectoryError, ValueError) as error:
+        raise RunError(str(error)) from None
+
+
+@_as_run_error()
 def run(
     task: Callable[[Context], Task] | str | Path | None = None,
     *,
@@ -83,12 +67,16 @@ def run(
     quorum: int | None = None,
     seed: int | None = None,
     parameters: Mapping[str, object] | None = None,
+    on: PlaceName = "local",
+    sites: Sequence[str] = (),
+    validation_sites: Sequence[str] = (),
+    namespace: str | None = None,
+    context: str | None = None,
     run_dir: Path | str | None = None,
     report: bool = True,
     wait: bool = True,
 ) -> Run:
-    """Train a model on this computer, with a coordinator and several workers, as ``fedcore run``
-    does.
+    """Train a model with a coordinator and several workers, as ``fedcore run`` does.
 
     See docs/guides/notebook.md.
 
@@ -97,8 +85,8 @@ def run(
     task : callable or str
         Function that takes a `fedcore.tasks.Context` and returns the task, or its import path as
         ``module:function``. If a notebook or script defines it, its source and everything it uses
-        are written to the run directory, from which the workers import it. The path of a job file
-        is accepted too.
+        are written to a module, from which the workers import it. The path of a job file is
+        accepted too.
     strategy : callable or str
         Subclass of `fedcore.strategy.Strategy`, a `fedcore.strategy.chain`, or its import path. It
         may be defined like the task.
@@ -117,16 +105,24 @@ def run(
         Random seed.
     parameters : mapping, optional
         Parameters of the task. It receives them as strings.
+    on : {"local", "hub", "kubernetes"}, default "local"
+        Where the job runs. A hub or a cluster gets the folder of the job file. Without one, it gets
+        the task's module, the modules of the current folder that this imports, and that folder's
+        requirements.txt. ``FEDCORE_HUB_DIR`` locates the hub, and ``KUBECONFIG`` the cluster.
+    sites : sequence of str, optional
+        The sites that train, at a hub or on a cluster. By default, all but the validation sites.
+    validation_sites : sequence of str, optional
+        The sites that only evaluate the model.
+    namespace, context : str, optional
+        The namespace and the kubeconfig context of a cluster. By default, the current ones.
     run_dir : path or str, optional
-        Directory for the run's files. A run in it continues if it was interrupted, has failed, or
-        is given more rounds.
-        The task's code may change only after a failure.
-        Default: ``runs/<UTC>-<job>``.
+        Directory for the files of a local run. A run that it contains continues; the task's code
+        may then have changed only after a failure. Default: ``runs/<UTC>-<job>``.
     report : bool
-        Whether to write report.html and plots at the end, which takes a few seconds.
+        Whether a local run writes report.html and plots at the end, which takes a few seconds.
     wait : bool
-        Whether to show the progress until the run has ended. Otherwise, call `Run.wait`. The run
-        stops if this process ends.
+        Whether to show the progress until the run has ended. Otherwise, call `Run.wait`. A local
+        run stops if this process ends.
 
     Returns
     -------
@@ -139,12 +135,14 @@ def run(
         There is neither a task nor a job, or ``task`` is a task instead of a function that creates
         one.
     RunError
-        The job is invalid or has failed, or ``run_dir`` contains a run of different code.
+        The job is invalid or has failed, its place cannot be reached, an argument does not apply
+        there, or ``run_dir`` contains a run of different code.
     KeyboardInterrupt
-        The run was interrupted, and can be resumed from its directory.
+        A local run has stopped, and can be resumed. At a hub or on a cluster, the job goes on.
     """
     if isinstance(task, (str, Path)) and ":" not in str(task):
-        task, job = None, task
+        job = task
+        task = None
     if task is None and job is None:
         raise TypeError("fedcore.run needs a task or a job")
     if not (task is None or isinstance(task, str) or callable(task)):
@@ -153,80 +151,114 @@ def run(
             f"a {kind} has the data of one worker; pass a function that takes a context and "
             f"returns the {kind} of that worker"
         )
-    entrypoint, files = (task, {}) if task is None or isinstance(task, str) else task_module(task)
-    own, own_files = (
-        (strategy, {})
-        if strategy is None or isinstance(strategy, str)
-        else task_module(strategy, STRATEGY_MODULE)
-    )
-    given = {
-        "spec.task.entrypoint": entrypoint,
-        "spec.strategy.entrypoint": own,
-        "spec.strategy.methods": None if methods is None else json.dumps(list(methods)),
+    if on == "local" and (sites or validation_sites):
+        raise RunError('sites need on="hub" or on="kubernetes"')
+    if on != "local" and (run_dir is not None or not report):
+        raise RunError('run_dir and report need on="local"')
+
+    files: dict[str, bytes] = {}
+    fields = {
+        "spec.task.entrypoint": _make_importable(task, MODULE, files),
+        "spec.strategy.entrypoint": _make_importable(strategy, STRATEGY_MODULE, files),
+        "spec.strategy.methods": None if methods is None else list(methods),
         "spec.workers.replicas": workers,
         "spec.rounds": rounds,
         "spec.workload.epochs": epochs,
         "spec.quorum.percent": quorum,
         "spec.seed": seed,
-        **{f'spec.task.parameters["{name}"]': value for name, value in (parameters or {}).items()},
     }
-    name = (
-        re.sub("[^a-z0-9]+", "-", getattr(task, "__name__", "python").lower())[:45].strip("-")
-        or "python"
-    )
-    folder, checked = _read_job(
-        job, name, {field: str(value) for field, value in given.items() if value is not None}
-    )
-    checksum = _task_checksum(checked.spec.task.worker_entrypoint, files, folder)
-    if run_dir is not None and not _may_be_corrected(Path(run_dir), has_own_module=bool(files)):
-        _check_same_task(Path(run_dir), checksum)
-    try:
-        directory = open_run_directory(
-            checked, None if run_dir is None else Path(run_dir), Path("runs")
-        )
-    except RunDirectoryError as error:
-        raise RunError(str(error)) from None
-    try:
-        for file, content in (files | own_files | {TASK_CHECKSUM: checksum.encode()}).items():
-            write_atomically(directory.path / file, content)
-    finally:
-        directory.close()
-    try:
-        started = Run(directory.path, _start(directory.path, folder, report=report))
-    except RunError:
-        if run_dir is None:
-            shutil.rmtree(directory.path)
-        raise
+    for name, value in (parameters or {}).items():
+        fields[f'spec.task.parameters["{name}"]'] = None if value is None else str(value)
+    function_name = getattr(task, "__name__", "").lower()
+    job_name = re.sub("[^a-z0-9]+", "-", function_name)[:45].strip("-") or "python"
+    if isinstance(job, (str, Path)):
+        job = find_job_file(Path(job))
+    project = PythonProject(job or {}, job_name, _to_assignments(fields), files)
+
+    connection = _Connection(on, namespace, context)
+    if on == "local":
+        handle = submit_locally(project, Path(run_dir) if run_dir else None, report=report)
+    else:
+        handle = submit_elsewhere(project, connection.backend, sites, validation_sites)
+    started = _wrap(handle, connection)
     return started.wait() if wait else started
 
 
-class Run:
-    """A run of a job on this computer.
+@_as_run_error()
+def list_runs(
+    on: PlaceName | None = None, *, namespace: str | None = None, context: str | None = None
+) -> list[Run]:
+    """Return the jobs of a place, as ``fedcore list`` shows them.
 
     Parameters
     ----------
-    run_dir : path or str
-        Its run directory, ``latest`` for the newest one in ``runs/``, or an ``s3://`` location,
-        which is copied to ``runs/``.
-    process : subprocess.Popen, optional
-        The process that carries out the run. Only `fedcore.run` passes it.
+    on : {"local", "hub", "kubernetes"}, optional
+        Where to look. By default, at this computer's hub and in ``runs/``.
+    namespace, context : str, optional
+        The namespace and the kubeconfig context of a cluster. By default, the current ones.
 
-    Attributes
+    Returns
+    -------
+    list of Run
+        The newest job of a place is its last.
+
+    Raises
+    ------
+    RunError
+        The place cannot be reached.
+    """
+    connection = _Connection(on, namespace, context)
+    return [_wrap(handle, connection) for handle in connection.backend.jobs()]
+
+
+class Run:
+    """A job on this computer, at a hub or on a cluster.
+
+    Its methods raise `RunError` if the job cannot be reached or refuses a change.
+
+    Parameters
     ----------
-    run_dir : Path
-        The run directory on this computer (docs/reference/run-directory.md).
+    name : path or str
+        A run directory, the name of a job, ``latest`` for the newest one, or an ``s3://`` location,
+        which is copied to ``runs/``.
+    on : {"local", "hub", "kubernetes"}, optional
+        Where to look. By default, in ``runs/`` and at this computer's hub.
+    namespace, context : str, optional
+        The namespace and the kubeconfig context of a cluster. By default, the current ones.
     """
 
+    @_as_run_error()
     def __init__(
-        self, run_dir: Path | str = "latest", process: subprocess.Popen[bytes] | None = None
+        self,
+        name: Path | str = "latest",
+        *,
+        on: PlaceName | None = None,
+        namespace: str | None = None,
+        context: str | None = None,
     ) -> None:
-        self.run_dir = find_run(str(run_dir), download=True) if process is None else Path(run_dir)
-        self._process = process  # holds the lifeline pipe; the run stops when it closes
+        self._connection = _Connection(on, namespace, context)
+        self._job = self._connection.backend.find(copy_if_in_bucket(str(name)))
 
+    @property
+    def name(self) -> str:
+        """The name by which `Run` and the commands find this job."""
+        return self._job.name
+
+    @property
+    @_as_run_error()
+    def run_dir(self) -> Path:
+        """The run directory (docs/reference/run-directory.md).
+
+        That of a job on a cluster is copied to ``runs/``, also for `rounds` and `weights`.
+        """
+        return self._job.files()
+
+    @_as_run_error()
     def wait(self) -> Run:
         """Show the progress until the run has ended.
 
-        An interrupt stops the run; it can be resumed from its directory.
+        An interrupt stops a local run, so that it can be resumed. At a hub or on a cluster, the job
+        goes on.
 
         Returns
         -------
@@ -239,42 +271,112 @@ class Run:
             The run has failed or was stopped.
         """
         try:
-            summary = follow(self.run_dir)
+            summary = follow(self._job, ViewOptions())
         except KeyboardInterrupt:
-            self.stop()
+            if self._job.place == "local":
+                self.stop()
+            else:
+                print(describe_unaffected(self._job))
             raise
+        message = final_message(self._job, summary)
         if summary.phase != Phase.SUCCEEDED:
-            raise RunError(str(self))
-        print(self)
+            raise RunError(message)
+        print(message)
         return self
 
+    @_as_run_error()
     def stop(self) -> None:
-        """Stop the run, and wait until it has ended. It can be resumed from its directory."""
-        stop(str(self.run_dir))
+        """Stop the run so that it can be resumed, and wait until it has stopped."""
+        print(stop_job(self._job))
+
+    @_as_run_error()
+    def resume(
+        self,
+        rounds: int | None = None,
+        *,
+        project: Path | str | None = None,
+        changes: Mapping[str, object] | None = None,
+        wait: bool = True,
+    ) -> Run:
+        """Continue the run from its latest checkpoint, as ``fedcore resume`` does.
+
+        Parameters
+        ----------
+        rounds : int, optional
+            New total number of rounds. A run that has succeeded needs more than it had.
+        project : path or str, optional
+            Folder with changed files.
+        changes : mapping, optional
+            New values of fields, such as ``{"spec.quorum.percent": 50}``.
+        wait : bool
+            Whether to show the progress until the run has ended.
+
+        Returns
+        -------
+        Run
+            This run.
+
+        Raises
+        ------
+        RunError
+            The run cannot continue in this way, or has failed.
+        """
+        assignments = _to_assignments(changes or {}) + _to_assignments({"spec.rounds": rounds})
+        self._job.resume(project=Path(project) if project else None, assignments=assignments)
+        return self.wait() if wait else self
+
+    @_as_run_error()
+    def why(self) -> str:
+        """Explain the state of the run and what to do about it, as ``fedcore why`` does.
+
+        Returns
+        -------
+        str
+            One or two paragraphs.
+        """
+        return paragraphs(self._job.explain())
+
+    @_as_run_error()
+    def logs(
+        self, role: Literal["coordinator", "worker"] | None = None, *, tail: int | None = None
+    ) -> str:
+        """Return the logs of the run's processes, as ``fedcore logs`` prints them.
+
+        Parameters
+        ----------
+        role : {"coordinator", "worker"}, optional
+            Whose logs to read. By default, those of all processes.
+        tail : int, optional
+            Number of recent lines of each process. By default, all.
+
+        Returns
+        -------
+        str
+            The lines, each with the name of its process in front.
+        """
+        return "\n".join(self._job.logs(LogSelection(role, tail=tail)))
 
     @property
+    @_as_run_error()
     def summary(self) -> dict[str, Any]:
-        """Result, metrics and counts, with the keys of summary.json."""
-        return current_summary(self.run_dir).to_json()
+        """Result, metrics and counts, with the keys of summary.json.
+
+        For a job on a cluster, only those that its status has.
+        """
+        return self._job.summary().to_json()
 
     @property
     def rounds(self) -> Rounds:
         """The rounds so far, each a dictionary with the columns of rounds.csv."""
-        tables, events = Tables(), list(read_events(self.run_dir / EVENTS))
-        rows = [row for event in events for row in tables.feed(event)]
-        rounds = Rounds(
-            with_all_columns(
-                [row.values for row in [*rows, *tables.incomplete()] if row.table == "rounds"]
-            )
-        )
-        rounds.main_metric = next(
-            (
-                event.main_metric
-                for event in reversed(events)
-                if isinstance(event, VersionEvaluated)
-            ),
-            None,
-        )
+        tables = Tables()
+        rows = []
+        rounds = Rounds()
+        for event in read_events(self.run_dir / EVENTS):
+            rows += tables.feed(event)
+            if isinstance(event, VersionEvaluated):
+                rounds.main_metric = event.main_metric
+        rows += tables.incomplete()
+        rounds += with_all_columns([row.values for row in rows if row.table == "rounds"])
         return rounds
 
     @property
@@ -296,12 +398,13 @@ class Run:
         RunError
             The run has not ended, or no evaluation had the main metric.
         """
-        if not (self.run_dir / BEST_MODEL).exists():
+        file = self.run_dir / BEST_MODEL
+        if not file.exists():
             raise RunError(
-                f"{self.run_dir} has no {BEST_MODEL}; it is written at the end of a run whose "
+                f"{file.parent} has no {BEST_MODEL}; it is written at the end of a run whose "
                 "task reports evaluation.metric"
             )
-        return _read_weights(self.run_dir / BEST_MODEL)
+        return _read_weights(file)
 
     def load_into(self, module: Module, *, partial: bool = False, best: bool = False) -> Module:
         """Copy the global model into a PyTorch module.
@@ -329,7 +432,8 @@ class Run:
         """
         from fedcore.tasks import to_state
 
-        to_state(module, self.best_weights if best else self.weights, partial=partial)  # type: ignore[arg-type]  # torch is not imported here
+        weights = self.best_weights if best else self.weights
+        to_state(module, weights, partial=partial)  # type: ignore[arg-type]  # torch is not imported here
         return module
 
     @property
@@ -353,23 +457,66 @@ class Run:
         str
             A FederatedJob in YAML.
         """
-        job = load_job(self.run_dir / JOB, [] if image is None else [("spec.workers.image", image)])
+        assignments = _to_assignments({"spec.workers.image": image})
+        job = load_job(self.run_dir / JOB, assignments)
+        manifest = dump_job(job, defaults=False)
         module = job.spec.task.worker_entrypoint.partition(":")[0]
-        file = self.run_dir / f"{MODULE}.py"
-        where = f" ({file})" if module == MODULE else ""
-        note = (
-            f"# The workers' image must contain the module {module}{where} and all that it needs.\n"
-        )
-        return ("" if module.startswith("fedcore.") else note) + dump_job(job, defaults=False)
+        if module.startswith("fedcore."):
+            return manifest
+        if module == MODULE:
+            module += f" ({self.run_dir / MODULE}.py)"
+        note = f"# The workers' image must contain the module {module} and all that it needs."
+        return f"{note}\n{manifest}"
 
     def __repr__(self) -> str:
-        page = self.run_dir / REPORT
-        return "\n".join(
-            final_lines(current_summary(self.run_dir), [], page if page.exists() else None)
-        )
+        return final_message(self._job, self._job.summary())
 
     def _repr_html_(self) -> str:
-        return f"<pre>{escape(repr(self))}</pre>{self.rounds._repr_html_()}"
+        html = f"<pre>{escape(repr(self))}</pre>"
+        # Showing a job must not start a copy from its cluster.
+        if self._job.place != "kubernetes":
+            html += self.rounds._repr_html_()
+        return html
+
+
+class _Connection:
+    """A backend that stays open for as long as a `Run` uses it."""
+
+    def __init__(self, on: PlaceName | None, namespace: str | None, context: str | None) -> None:
+        if on != "kubernetes" and (namespace or context):
+            raise RunError('namespace and context need on="kubernetes"')
+        stack = ExitStack()
+        weakref.finalize(self, stack.close)
+        place = Place(on, namespace, context)
+        self.backend = stack.enter_context(place.connect(TerminalMessenger()))
+
+
+def _wrap(job: JobHandle, connection: _Connection) -> Run:
+    wrapper = Run.__new__(Run)
+    vars(wrapper).update(_job=job, _connection=connection)
+    return wrapper
+
+
+def _make_importable(
+    definition: Callable[..., object] | str | Path | None, module: str, files: dict[str, bytes]
+) -> object:
+    """Return the entrypoint of a task or strategy, and add the files that it needs to ``files``."""
+    if not callable(definition):
+        return definition
+    entrypoint, module_files = task_module(definition, module)
+    files.update(module_files)
+    return entrypoint
+
+
+def _to_assignments(fields: Mapping[str, object]) -> tuple[tuple[str, str], ...]:
+    """Return the values that are not None as the text that ``--set`` would get."""
+    assignments = []
+    for path, value in fields.items():
+        if isinstance(value, (dict, list, tuple, bool)):
+            assignments.append((path, json.dumps(value)))
+        elif value is not None:
+            assignments.append((path, str(value)))
+    return tuple(assignments)
 
 
 class Rounds(list[dict[str, Any]]):
@@ -379,25 +526,24 @@ class Rounds(list[dict[str, Any]]):
     """The metric that is shown first."""
 
     def _table(self) -> list[list[str]]:
-        names = (
-            "round",
-            *metric_columns(self, self.main_metric),
-            "outcome",
-            "accepted",
-            "late",
-            "duration_s",
-        )
+        metrics = metric_columns(self, self.main_metric)
+        names = ("round", *metrics, "outcome", "accepted", "late", "duration_s")
         shown = [name for name in names if any(row[name] is not None for row in self)]
-        return [shown, *([_cell(row[name]) for name in shown] for row in self)]
+        table = [shown]
+        for row in self:
+            table.append([_cell(row[name]) for name in shown])  # noqa: PERF401
+        return table
 
     def __repr__(self) -> str:
         return align(self._table()) if self else "no rounds yet"
 
     def _repr_html_(self) -> str:
-        head, *rows = self._table()
-        cells = ["".join(f"<td>{escape(cell)}</td>" for cell in row) for row in rows]
-        names = "".join(f"<th>{escape(name)}</th>" for name in head)
-        return f"<table><tr>{names}</tr>{''.join(f'<tr>{row}</tr>' for row in cells)}</table>"
+        html = ""
+        for number, row in enumerate(self._table()):
+            tag = "td" if number else "th"
+            cells = "".join(f"<{tag}>{escape(cell)}</{tag}>" for cell in row)
+            html += f"<tr>{cells}</tr>"
+        return f"<table>{html}</table>"
 
 
 def _read_weights(path: Path) -> Weights:
@@ -407,134 +553,6 @@ def _read_weights(path: Path) -> Weights:
 
 
 def _cell(value: Any) -> str:
-    return "" if value is None else f"{value:.4g}" if isinstance(value, float) else str(value)
-
-
-def _read_job(
-    job: Mapping[str, Any] | str | Path | None, name: str, given: Mapping[str, str]
-) -> tuple[Path | None, FederatedJob]:
-    """Return the folder from which the job's task can be imported, if it has one, and the job with
-    the values that are given.
-    """
-    folder = None
-    try:
-        if isinstance(job, (str, Path)):
-            path = find_job_file(Path(job))
-            if is_flower_app(path):
-                raise RunError(
-                    f"{job} is a Flower app; run it with the command `fedcore run`, or write its "
-                    "job.yaml (docs/guides/flower.md)"
-                )
-            folder, draft = path.absolute().parent, read_job(path)
-        else:
-            data = {
-                "apiVersion": API_VERSION,
-                "kind": KIND,
-                "metadata": {"name": name},
-            } | copy.deepcopy(dict(job or {}))
-            data["spec"] = {"rounds": 10, "workers": {"replicas": 4}} | data.get("spec", {})
-            draft = Draft("job", data)
-        apply(draft, list(given.items()))
-        checked = check_draft(draft)
-        if (
-            checked.spec.task.initial_weights is not None
-        ):  # a relative path is resolved against the job file, which will be in the run directory
-            weights = (folder or Path()).absolute() / checked.spec.task.initial_weights
-            apply(draft, [("spec.task.initialWeights", str(weights))])
-            checked = check_draft(draft)
-    except InvalidJobError as error:
-        raise RunError(
-            "\n".join(problem.describe(override_prefix="") for problem in error.problems)
-        ) from None
-    return folder, checked
-
-
-def _task_checksum(entrypoint: str, files: Mapping[str, bytes], folder: Path | None) -> str:
-    """Return the digest of a task's code. The comments of a generated module do not count."""
-    try:
-        if not files:
-            return project_digest(hash_code(entrypoint, folder))
-        source = files[f"{MODULE}.py"]
-        return project_digest(
-            hash_imported_code(source, folder) | {MODULE: ast.unparse(ast.parse(source))}
-        )
-    except ValueError as error:
-        raise RunError(str(error)) from None
-
-
-def _may_be_corrected(run_dir: Path, *, has_own_module: bool) -> bool:
-    """Return whether a run has failed in a way that may need a change to the task's module, which
-    may also have the strategy.
-    """
-    end = read_end(run_dir)
-    return (
-        end is not None
-        and end.phase is Phase.FAILED
-        and not (has_own_module and end.reason == EndReason.STRATEGY_FAILED)
-    )
-
-
-def _check_same_task(run_dir: Path, checksum: str) -> None:
-    """Raise a `RunError` if the directory contains a run of different code."""
-    try:
-        started_with = (run_dir / TASK_CHECKSUM).read_text("ascii")
-    except OSError:
-        return
-    if started_with != checksum and (run_dir / EVENTS).exists():
-        raise RunError(
-            f"{run_dir} contains a run whose task had different code or values; undo the change, "
-            "or choose another directory"
-        )
-
-
-def _start(run_dir: Path, folder: Path | None, *, report: bool) -> subprocess.Popen[bytes]:
-    """Start ``fedcore run`` on the job in a run directory, and return when it has begun.
-
-    Raises
-    ------
-    RunError
-        It has refused the job.
-    """
-    searched = [
-        str(Path(entry).absolute())
-        for entry in ([] if folder is None else [str(folder)]) + sys.path
-    ]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(searched), "FEDCORE_LIFELINE_FD": "0"}
-    command = [*COMMAND, "run", str(run_dir / JOB), "--run-dir", str(run_dir), "--quiet"]
-    command += [] if report else ["--no-report"]
-    with tempfile.TemporaryFile() as errors, tempfile.NamedTemporaryFile() as problems:
-        environment["FEDCORE_PROBLEMS_FILE"] = problems.name
-        process = subprocess.Popen(
-            command,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=errors,
-            env=environment,
-            process_group=0,
-        )
-        try:
-            while process.poll() is None and not (
-                find_process(run_dir) == process.pid and (run_dir / EVENTS).exists()
-            ):
-                time.sleep(_LOOK_SECONDS)
-        except BaseException:
-            process.terminate()
-            raise
-        if process.poll() == _INVALID:
-            if encoded := problems.read():
-                refused = [Problem(**fields) for fields in json.loads(encoded)]
-                raise RunError(
-                    "\n".join(_describe_problem(problem, run_dir) for problem in refused)
-                )
-            errors.seek(0)
-            raise RunError(errors.read().decode(errors="replace").strip())
-    return process
-
-
-def _describe_problem(problem: Problem, run_dir: Path) -> str:
-    """Describe a problem without its line in the run's job file, which the user did not write."""
-    if problem.file != str(run_dir / JOB) or problem.line is None:
-        return str(problem)
-    if not problem.field:
-        return printable(problem.message)
-    return printable(f"{problem.field}: {problem.message}")
+    if isinstance(value, float):
+        return f"{value:.4g}"
+    return "" if value is None else str(value)

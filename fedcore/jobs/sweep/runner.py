@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.files.lock import lock_file
 from fedcore._util.process.ports import METRICS_PORT, RPC_PORT, reserve
 from fedcore._util.text import count, first_names
-from fedcore.jobs.local.resume_command import save_command
+from fedcore.jobs.local.launch import save_launch
 from fedcore.jobs.local.runner import Plan, run_job
 from fedcore.jobs.sweep.errors import SweepError
 from fedcore.jobs.sweep.grid import replace_spec
@@ -107,12 +107,10 @@ class Sweep:
         trial: Trial,
         launcher: Launcher,
         show: Callable[[Plan], AbstractContextManager[View]],
-        arguments: Sequence[str],
     ) -> RunSummary:
         """Start or resume a trial, and return its summary once it has succeeded or failed.
 
-        ``show`` returns the view of the run, and ``arguments`` are those with which ``fedcore run``
-        would start it.
+        ``show`` returns the view of the run.
 
         Raises
         ------
@@ -136,7 +134,7 @@ class Sweep:
                 write_json(directory.path / INPUTS, inputs)
             except (RunDirectoryError, OSError) as error:
                 raise SweepError(str(error)) from None
-            save_command(directory.path, arguments, self._job_dir)
+            save_launch(directory.path, self._job_dir)
             rpc = reserve(None, RPC_PORT)
             stack.callback(rpc.release)
             metrics = reserve(None, METRICS_PORT)

@@ -47,40 +47,38 @@ _MAX_ROWS = 30
 
 
 def final_lines(
-    summary: RunSummary,
-    next_commands: Sequence[str],
-    page: Path | None = None,
-    *,
-    first_line: str = "",
-    notes: Sequence[str] = (),
-    has_logs: bool = True,
+    summary: RunSummary, next_commands: Sequence[str], page: Path | None = None
 ) -> list[str]:
     """Return the lines of the message.
 
     Parameters
     ----------
     summary : RunSummary
-        The run.
+        The run. If it has no ``run_dir``, its files are on a cluster, and none are read.
     next_commands : sequence of str
         Commands to suggest.
     page : Path, optional
         The run's report, if there is one.
-    first_line : str
-        Replaces the line with the result and the counts.
-    notes : sequence of str
-        Sentences that follow the first line.
-    has_logs : bool
-        Whether the logs of the processes are in the run directory, unlike those of a cluster.
     """
-    run_dir = Path(summary.run_dir)
-    sentences = list(notes)
+    lines = [_result_line(summary)]
     if summary.message:
-        sentences.append(summary.message)
-    sentences += describe_caveats(summary)
+        lines.append(f"  {summary.message}")
+    lines += [f"  {sentence}" for sentence in describe_caveats(summary)]
+    if summary.run_dir:
+        lines += _findings(summary)
+        lines += _sources(summary)
+        lines += _intervals(summary)
+        lines += _files(summary, page)
+    else:
+        lines += _best_model(summary)
+    lines += [f"  Next    {command}" for command in next_commands]
+    return lines
 
-    lines = [first_line or _result_line(summary)]
-    lines += [f"  {sentence}" for sentence in sentences]
-    lines += _worker_warnings(run_dir / LOGS)
+
+def _findings(summary: RunSummary) -> list[str]:
+    """Return the warnings, errors and tables that are in the run directory."""
+    run_dir = Path(summary.run_dir)
+    lines = _worker_warnings(run_dir / LOGS)
     if summary.phase in {Phase.FAILED, Phase.INTERRUPTED}:
         lines += _task_error(run_dir / LOGS)
     if summary.phase == Phase.SUCCEEDED:
@@ -89,12 +87,6 @@ def final_lines(
     # A job without rounds only evaluates a model.
     if summary.rounds_target == 0:
         lines += _validation(run_dir)
-    lines += _sources(summary)
-    lines += _intervals(summary)
-    lines += _files(summary, page)
-    if has_logs and summary.phase != Phase.SUCCEEDED:
-        lines.append(f"  Logs    {short(run_dir / LOGS)}/")
-    lines += [f"  Next    {command}" for command in next_commands]
     return lines
 
 
@@ -134,6 +126,9 @@ def _files(summary: RunSummary, page: Path | None) -> list[str]:
     lines += _best_model(summary)
     data = [name for name in (ROUNDS, UPDATES, EVENTS, SUMMARY) if (run_dir / name).exists()]
     lines.append(f"  Data    {short(run_dir)}/  {'  '.join(data)}")
+    # A copy from a cluster or a bucket has no logs.
+    if summary.phase != Phase.SUCCEEDED and (run_dir / LOGS).exists():
+        lines.append(f"  Logs    {short(run_dir / LOGS)}/")
     return lines
 
 
@@ -142,13 +137,15 @@ def _best_model(summary: RunSummary) -> list[str]:
     if summary.best is None or summary.main_metric is None:
         return []
     run_dir = Path(summary.run_dir)
-    file = f"{short(run_dir / BEST_MODEL)}  " if (run_dir / BEST_MODEL).exists() else ""
+    file = ""
+    if summary.run_dir and (run_dir / BEST_MODEL).exists():
+        file = f"{short(run_dir / BEST_MODEL)}  "
     lines = [f"  Best    {file}{printable(summary.main_metric)} {describe_best(summary)}"]
     coverage = describe_best_coverage(summary)
     if coverage:
         lines.append(f"          This value {coverage}")
     is_earlier_round = summary.best.round != summary.rounds_completed
-    if is_earlier_round and any((run_dir / STATE).glob("*/personal.pt")):
+    if is_earlier_round and summary.run_dir and any((run_dir / STATE).glob("*/personal.pt")):
         lines.append(
             "          The personal layers of that round are not kept; personal.pt has those of "
             "the last round"
@@ -293,8 +290,8 @@ def headline(phase: str, reason: str, completed: int, duration_s: float) -> str:
     """Return the result and the duration."""
     rounds = count(completed, "round")
     duration = f"in {duration_s:.1f} s"
-    if phase == Phase.RUNNING:
-        return f"Running: {rounds} {duration} so far"
+    if phase in {Phase.RUNNING, "Queued"}:
+        return f"{phase}: {rounds} {duration} so far"
     if phase != Phase.SUCCEEDED:
         return f"✖ {describe_phase(phase, reason)} after {rounds} {duration}"
     if reason != EndReason.COMPLETED:

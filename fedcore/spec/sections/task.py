@@ -130,7 +130,7 @@ class TaskSpec(Model):
     are resolved against the job file. If unset, a worker initializes the model.
     """
     initial_weights_sha256: str | None = Field(None, max_length=64, pattern="^[0-9a-f]{64}$")
-    """SHA-256 that this file must have. Sites approve it with the job; ``fedcore submit`` fills it
+    """SHA-256 that this file must have. Sites approve it with the job; ``fedcore run`` fills it
     in."""
     dataset: str | None = Field(None, max_length=63, pattern=DATASET_NAME)
     """Name of the dataset in each site's policy. It can be left out if a site has only one, or its

@@ -96,7 +96,7 @@ class HeartStudy(ExitStack):
             self.run(
                 site, "site", "add-dataset", "heart", table, *(f"--format={one}" for one in formats)
             )
-        self.run("organizer", "hub", "admit", *(f"../{site}/{site}.reply" for site in FILES))
+        self.run("organizer", "admit", *(f"../{site}/{site}.reply" for site in FILES))
         self.start("organizer", "hub", "serve")
         for site in FILES:
             self.start(site, "site", "run")
@@ -128,7 +128,8 @@ def run_jobs(folder, data):
             study.complete(
                 f"heart-{kind}",
                 TRAINING,
-                "submit",
+                "run",
+                "--on=hub",
                 ROOT / "examples/heart-study" / kind,
                 *(f"--set={one}" for one in settings),
             )

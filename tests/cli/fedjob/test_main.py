@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import subprocess
 import sys
 
@@ -9,6 +10,7 @@ import pytest
 from typer.testing import CliRunner
 
 from fedcore import __version__
+from fedcore.cli.commands.inspection import parse_duration
 from fedcore.cli.fedjob import main
 from fedcore.cli.fedjob.completion import candidates
 
@@ -33,10 +35,10 @@ def test_version(invoke):
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [(None, None), ("90", 90), ("90s", 90), ("5m", 300), ("1h30m", 5400), ("0", 0)],
+    [(None, math.inf), ("90", 90), ("90s", 90), ("5m", 300), ("1h30m", 5400), ("0", 0)],
 )
 def test_durations(text, seconds):
-    assert main._seconds(text) == seconds
+    assert parse_duration(text) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "soon", "5 m", "m", "-1s", "1d"])
@@ -50,9 +52,11 @@ def test_no_durations(invoke, text):
     ("arguments", "said"),
     [
         (("frobnicate",), "No such command"),
-        (("why",), "Missing argument"),
-        (("watch", "mnist", "--log-format", "xml"), "choose text or json"),
-        (("logs", "mnist", "--role", "operator"), "choose coordinator or worker"),
+        (("why",), "name a job of the cluster"),
+        (("why", "mnist", "--on", "local"), "No such option"),
+        (("submit", "--simulate"), "it needs --on local"),
+        (("watch", "mnist", "--log-format", "xml"), "'text', 'json'"),
+        (("logs", "mnist", "--role", "operator"), "'coordinator', 'worker'"),
         (
             ("logs", "mnist", "--role", "coordinator", "--index", "1"),
             "the coordinator has no index",

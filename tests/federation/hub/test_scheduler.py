@@ -5,8 +5,12 @@ import shutil
 import pytest
 
 from bench.federation.processes import write_project
+from fedcore.federation.hub.jobs import HubJobStatus
 from fedcore.federation.hub.scheduler import BLOCKED_SECONDS, STALLED_SECONDS, HubRunner
 from fedcore.federation.offers import SiteReport
+from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.runs.event_tail import EventTail
+from fedcore.runs.summary import End, end_event
 from support.coordinator import until
 
 
@@ -62,7 +66,7 @@ def test_waiting_jobs_have_no_process_and_survive_a_restart(hub):
 @pytest.mark.slow
 def test_an_ended_job_is_offered_until_a_site_is_done_and_runs_only_if_resumed(hub, fedcore):
     job = hub.submit("one")
-    assert "has not ended" in fedcore("hub", "resume", "one", code=2)
+    assert "has not ended" in fedcore("resume", "one", code=2)
     fedcore("stop", "one")
     hub.wait_for(job, "Failed")
     assert "the organizer has stopped the job" in fedcore("watch", "one", code=130)
@@ -70,10 +74,38 @@ def test_an_ended_job_is_offered_until_a_site_is_done_and_runs_only_if_resumed(h
     hub.restart()
     assert not hub.poll("a")
     assert hub.poll("bc", one="ready")["one"].phase == "Failed"
-    fedcore("hub", "resume", "one", "--rounds", 3, "--detach")
+    fedcore("resume", "one", "--rounds", 3, "--detach")
     hub.runner.step()
     offer = hub.poll("a", one="done")["one"]
     assert (offer.phase, offer.restarts, offer.rounds) == ("Queued", 1, 3)
+
+
+def test_a_job_has_its_result_before_the_hub_has_written_its_last_files(hub, fedcore):
+    job = hub.submit("one")
+    job.write_status(HubJobStatus(phase="Running"))
+    assert fedcore("list").splitlines()[1].split()[1] == "Running"
+    end = End(Phase.SUCCEEDED, EndReason.COMPLETED, "")
+    EventTail(job.path).append_after(end_event(end, None).to_line())
+    assert fedcore("list").splitlines()[1].split()[1] == "Succeeded"
+    assert fedcore("why", "one").startswith(f"{job.id} succeeded")
+
+
+@pytest.mark.parametrize(
+    ("option", "message"),
+    [
+        ("--project=one", "its sites have approved them"),
+        ("--set=spec.seed=9", "different spec.seed"),
+        ("--set=spec.security.tls=false", "always uses TLS"),
+        ("--set=spec.workers.sites[0].name=d", "cannot change"),
+        ("--set=spec.study.purpose=", "spec.study.purpose: missing"),
+    ],
+)
+def test_a_change_that_the_hub_would_not_accept_resumes_nothing(hub, fedcore, option, message):
+    job = hub.submit("one")
+    job.stop()
+    request = job.read_request()
+    assert message in fedcore("resume", "one", option, code=2)
+    assert job.read_request() == request
 
 
 def test_a_damaged_or_deleted_job_does_not_affect_the_others(hub, fedcore):

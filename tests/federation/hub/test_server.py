@@ -103,8 +103,8 @@ def test_keys_change_while_the_hub_runs(hub, federation, fedcore):
     join_federation(federation.invitation, "a", Path("new/site.yaml"))
     with pytest.raises(RpcFaultError, match="no site with this name and key"):
         hub.poll("a", "new")
-    fedcore("hub", "admit", "--replace", "new/a.reply")
-    fedcore("hub", "remove", "c")
+    fedcore("admit", "--replace", "new/a.reply")
+    fedcore("revoke", "c")
     assert hub.poll("a", "new")
     for site in "ac":
         with pytest.raises(RpcFaultError, match="no site with this name and key"):
@@ -152,12 +152,12 @@ def test_the_organizer_sees_who_has_yet_to_approve(hub, fedcore):
     hub.poll("c", states="declined", notes="<script>Not\nnow\x9b")
     why, page = fedcore("why", "study"), hub.page()
     assert all(
-        line in why.splitlines()
+        f" {line}." in why
         for line in (
             "a is ready",
             "b has yet to approve",
             "c has declined",
-            r"c says: <script>Not now\x9b",
+            r'c says: "<script>Not now\x9b"',
         )
     )
     assert all("cannot run without c: with up to 4 sites" in text for text in (why, page))

@@ -51,7 +51,7 @@ def federation(tmp_path_factory):
 def submit(federation, fedcore):
     def submit(name, spec, *words, task=TASK):
         write_project(Path(name), spec, {"task.py": task, "schema.json": "[1, 0]"})
-        fedcore("submit", name, "--detach", *words)
+        fedcore("run", "--on=hub", name, "--detach", *words)
         return list_jobs(federation.hub.jobs)[-1]
 
     return submit
@@ -88,9 +88,9 @@ def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, s
     approve(federation, job, "b", metrics=False)
     told = (
         "is queued",
-        "b says: This site will not share loss, accuracy",
+        'b says: "This site will not share loss, accuracy',
         "c (validation) has yet to approve",
-        "Waiting for c\n",
+        "Waiting for c.",
     )
     until(lambda: all(map(fedcore("why", "network").__contains__, told)))
     approve(federation, job, "c")
@@ -197,10 +197,10 @@ def test_a_job_is_stopped_resumed_and_given_more_rounds(federation, fedcore, sub
         delivered(federation, site, job)
         assert federation.steward(site).job("again").why == "the job has ended: Interrupted"
     federation.steward("a").tell("again", STEWARD, "Our disk was full.")
-    until(lambda: "a says: Our disk was full." in fedcore("why", "again"))
-    assert "4 rounds" in fedcore("hub", "resume", "again")
-    assert "pass a higher --rounds" in fedcore("hub", "resume", "again", code=2)
-    fedcore("hub", "resume", "again", "--rounds", 5, "--detach")
+    until(lambda: 'a says: "Our disk was full."' in fedcore("why", "again"))
+    assert "4 rounds" in fedcore("resume", "again")
+    assert "pass a higher --rounds" in fedcore("resume", "again", code=2)
+    fedcore("resume", "again", "--rounds", 5, "--detach")
     approve(federation, job)
     for site in "abc":
         assert model(folder := delivered(federation, site, job)) == [5, 5]

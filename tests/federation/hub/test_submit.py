@@ -1,4 +1,4 @@
-"""What ``fedcore submit`` sends, and what it refuses before any site is asked."""
+"""What ``fedcore run --on hub`` sends, and what it refuses before any site is asked."""
 
 import hashlib
 from pathlib import Path
@@ -8,8 +8,10 @@ import pytest
 from safetensors.numpy import save_file
 
 from bench.federation.processes import write_project
+from fedcore import RunError, list_runs, run
 from fedcore.coordinator.input_files import StartupError, open_initial
 from fedcore.federation.hub.jobs import list_jobs
+from fedcore.jobs.python_api import runs
 from fedcore.shipping.archive import read_archive
 
 TASK = {"task.py": "raise SystemExit('only a site may import this')\ntask = None\n"}
@@ -26,13 +28,13 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
         ".fedcoreignore": "/a\n/b\n/c\n",
     }
     write_project(federation.folder, {}, TASK | files | {"requirements.txt": "polars\n"})
-    said = fedcore("submit", ".", "--detach", "--set", "metadata.name=study")
+    said = fedcore("run", "--on=hub", ".", "--detach", "--set", "metadata.name=study")
     assert "4 files: requirements.txt, rows.csv, schema.json, task.py" in said
     assert "look like data: rows.csv" in said
     assert "these metrics: loss, accuracy, roc_auc" in said
     assert "The hub is not running" in said
     Path("schema.json").write_text("[]")
-    fedcore("submit", "job.yaml", "--detach", "--set", "metadata.name=study")
+    fedcore("run", "--on=hub", "job.yaml", "--detach", "--set", "metadata.name=study")
     jobs = list_jobs(federation.hub.jobs)
     archives = [
         read_archive(job.archive.read_bytes(), job.read_request().project.sha256) for job in jobs
@@ -79,7 +81,7 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
 )
 def test_a_mistake_is_named_and_nothing_is_queued(federation, fedcore, spec, files, words, message):
     write_project(Path("study"), spec, TASK | files)
-    assert message in fedcore("submit", "study", "--detach", *words, code=2)
+    assert message in fedcore("run", "--on=hub", "study", "--detach", *words, code=2)
     assert not list(federation.hub.jobs.iterdir())
 
 
@@ -87,7 +89,7 @@ def test_the_example_tables_of_a_template_are_refused(fedcore):
     """study-join-accepts-a-job-that-cannot-start."""
     fedcore("init", "fit", "--template", "glm")
     assert "spec.task.parameters.table: this names the example tables" in fedcore(
-        "submit", "fit", "--detach", *STUDY, code=2
+        "run", "--on=hub", "fit", "--detach", *STUDY, code=2
     )
 
 
@@ -97,14 +99,14 @@ def test_a_script_is_sent_like_a_task(fedcore):
         {"task": {"script": {"path": "train.py"}}},
         {"train.py": "import net", "net.py": ""},
     )
-    assert "2 files: net.py, train.py" in fedcore("submit", "study", "--detach")
+    assert "2 files: net.py, train.py" in fedcore("run", "--on=hub", "study", "--detach")
 
 
 def test_a_site_that_has_not_replied_is_not_left_out_silently(fedcore):
     fedcore("init", "study")
-    fedcore("hub", "invite", "d")
-    assert "d has not joined" in fedcore("submit", "study", "--detach", *STUDY, code=2)
-    fedcore("submit", "study", "--detach", "--sites", "a,b,c", *STUDY)
+    fedcore("invite", "d")
+    assert "d has not joined" in fedcore("run", "--on=hub", "study", "--detach", *STUDY, code=2)
+    fedcore("run", "--on=hub", "study", "--detach", "--sites", "a,b,c", *STUDY)
 
 
 def test_a_large_start_file_is_pinned_and_stays_out_of_the_archive(federation, fedcore):
@@ -117,7 +119,7 @@ def test_a_large_start_file_is_pinned_and_stays_out_of_the_archive(federation, f
         {"w": np.random.default_rng(0).random(2**20, "f4")},
         start := Path("study/start.safetensors"),
     )
-    assert "1 file: task.py" in fedcore("submit", "study", "--detach")
+    assert "1 file: task.py" in fedcore("run", "--on=hub", "study", "--detach")
     (job,) = list_jobs(federation.hub.jobs)
     task, content = job.read_request().parse().spec.task, start.read_bytes()
     save_file({"w": np.zeros(1)}, start)
@@ -127,3 +129,23 @@ def test_a_large_start_file_is_pinned_and_stays_out_of_the_archive(federation, f
     )
     with pytest.raises(StartupError, match="but initialWeightsSha256 is"):
         open_initial(start, Path(), task.initial_weights_sha256)
+
+
+def test_a_task_from_a_notebook_takes_its_modules_along_and_nothing_else(
+    federation, fedcore, monkeypatch
+):
+    Path("helper.py").write_text("STEP = 1")
+    Path("patients.csv").write_text("")
+    generated = {"notebook_task.py": b"import helper\ndef task(context): return helper.STEP\n"}
+    monkeypatch.setattr(runs, "task_module", lambda *_: ("notebook_task:task", generated))
+    job = {"spec": {"study": {"purpose": "Testing", "contact": "Study office"}}}
+
+    with pytest.raises(RunError, match=r"^spec.workers.sites: e has not joined"):
+        run(print, job=job, on="hub", sites=["a", "b", "e"])
+    started = run(print, job=job, rounds=2, on="hub", wait=False)
+
+    (queued,) = list_jobs(federation.hub.jobs)
+    assert list(read_archive(queued.archive.read_bytes())) == ["helper.py", "notebook_task.py"]
+    assert (started.summary["phase"], started.summary["rounds_target"]) == ("Queued", 2)
+    assert [listed.name for listed in list_runs("hub")] == [started.name] == [queued.id]
+    assert "The hub is not running" in fedcore("why", started.name)

@@ -78,7 +78,11 @@ def test_the_digest_follows_the_code_and_not_the_job_file(project):
 
 def test_options_change_the_job(project):
     (config_map,), job = objects(
-        project / "job.yaml", "--name=other", "-n", "team", "--image=mine:1"
+        project / "job.yaml",
+        "--set=metadata.name=other",
+        "-n",
+        "team",
+        "--set=spec.workers.image=mine:1",
     )
     assert job["metadata"] == {"name": "other", "namespace": "team"}
     assert (config_map["metadata"]["name"][:14], config_map["metadata"]["namespace"]) == (
@@ -95,7 +99,9 @@ def test_set_changes_any_field_but_not_the_files(project):
         "spec.quorum={percent: 100}",
         "metadata.name=loses",
     )
-    config_maps, job = objects(project, *(f"--set={field}" for field in fields), "--name=mine")
+    config_maps, job = objects(
+        project, *(f"--set={field}" for field in fields), "--set=metadata.name=mine"
+    )
     spec = job["spec"]
     assert (spec["rounds"], spec["task"]["parameters"]["learningRate"], spec["quorum"]) == (
         7,

@@ -201,13 +201,11 @@ def test_an_interrupted_run_is_resumed_and_a_finished_one_refused(runs):
         "Interrupted",
     )
     assert "✖ Interrupted" in stopped.stdout
-    assert stopped.stdout.endswith(
-        "  Next    fedcore run job.yaml --no-report --rounds 6 --run-dir run\n"
-    )
+    assert stopped.stdout.endswith("  Next    fedcore resume run\n")
     assert runs.children() == []
 
     closed, target = stopped.summary["rounds_completed"], stopped.summary["rounds_target"]
-    resumed = runs.run("--rounds", "7", "--json")
+    resumed = runs.command("resume", "run", "--rounds", "7")
     assert resumed.exit_code == 0, resumed.stderr
     assert (resumed.summary["run_id"], resumed.summary["rounds_completed"]) == (
         stopped.summary["run_id"],
@@ -219,6 +217,9 @@ def test_an_interrupted_run_is_resumed_and_a_finished_one_refused(runs):
     assert [int(row["round"]) for row in resumed.rounds] == [1, 2, 3, 4, 5, 6, 7]
 
     refused = runs.run("--rounds", "7", "--json")
+    assert (refused.exit_code, refused.stdout) == (2, "")
+    assert "has completed its" in refused.stderr
+    refused = runs.command("resume", "run")
     assert (refused.exit_code, refused.stdout) == (2, "")
     assert "has completed its" in refused.stderr
 

@@ -8,8 +8,9 @@ pytestmark = pytest.mark.slow
 
 
 def test_a_run_is_listed_explained_watched_and_stopped(runs):
-    process = runs.start("--rounds", "1000")
-    runs.wait_for(process, "round_closed")
+    assert runs.run("--rounds", "1000", "--detach").stdout == "run\n"
+    watching = runs._start("watch", "run")
+    runs.wait_for(watching, "round_closed")
     second = runs.run()
     assert second.exit_code == 2
     assert "locked: another run is using it" in second.stderr
@@ -19,17 +20,17 @@ def test_a_run_is_listed_explained_watched_and_stopped(runs):
     assert told.stdout.startswith("run is running, and has completed "), told.stderr
     assert len(runs.children()) == 7, "the coordinator, and three workers with their watchdogs"
     assert "[worker-1] " in runs.command("logs", "run", "--role", "worker", "--index", "1").stdout
-    watching = runs._start("watch", "run")
-    runs.wait_for(watching, "round_closed")
+    assert runs.command("resume", "run").stderr.startswith("error: run has not ended")
+    assert runs.command("watch", "run", "--timeout", "0").exit_code == 124
 
     stopped = runs.command("stop", "run")
     assert stopped.stdout.startswith("Stopped run."), stopped.stderr
     watched = runs.finish(watching)
-    assert (runs.finish(process).exit_code, watched.exit_code) == (130, 130)
+    assert watched.exit_code == 130
     assert "✖ Interrupted" in watched.stdout
     assert runs.command("list", ".").stdout.splitlines()[1].split()[1] == "Interrupted"
-    assert "Continue it with `fedcore run job.yaml --no-report" in runs.command("why", "run").stdout
-    assert runs.command("stop", "run").stderr == "run is not running\n"
+    assert "Continue the job: `fedcore resume run`" in runs.command("why", "run").stdout
+    assert runs.command("stop", "run").stdout == "run is not running.\n"
 
 
 def test_a_missing_run_is_a_clear_error(runs):

@@ -194,6 +194,11 @@ def test_a_task_object_is_refused_with_what_to_pass():
         TypeError, match="pass a function that takes a context and returns the object"
     ):
         run(object())
+    for arguments in {"sites": ["a"]}, {"namespace": "team"}, {"on": "hub", "run_dir": "run"}:
+        with pytest.raises(RunError, match="need on="):
+            run("fedcore.tasks.mnist:numpy_task", **arguments)
+    with pytest.raises(RunError, match="choose local, hub or kubernetes"):
+        run("fedcore.tasks.mnist:numpy_task", on="cluster")
     with pytest.raises(RunError, match="/usr is not empty"):
         run("fedcore.tasks.mnist:numpy_task", run_dir="/usr")
 

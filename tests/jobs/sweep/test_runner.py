@@ -96,7 +96,7 @@ def test_code_that_changes_during_the_sweep_stops_it(open_sweep, tmp_path):
     with open_sweep() as sweep:
         (tmp_path / "constants.py").write_text("x = 1\n")
         with pytest.raises(SweepError, match=r"constants\.py changed during the sweep"):
-            sweep.run(sweep.trials[1], None, None, ())
+            sweep.run(sweep.trials[1], None, None)
 
 
 def test_a_directory_in_use_or_with_other_files_is_refused(open_sweep, tmp_path):

@@ -50,6 +50,7 @@ def test_a_run_that_succeeded(tmp_path, monkeypatch):
 
 
 def test_a_run_that_failed(tmp_path):
+    (tmp_path / "logs").mkdir()
     failed = {
         "phase": "Failed",
         "reason": "QuorumUnreachable",

@@ -14,7 +14,7 @@ import pytest
 from obstore.exceptions import GenericError
 from safetensors.numpy import load, save
 
-from fedcore.cli import runs
+from fedcore.cli.main import app
 from fedcore.coordinator import main, serving
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.job_file import read_job_input
@@ -404,7 +404,7 @@ def test_a_damaged_object_is_a_damaged_checkpoint(tmp_path, suffix, damage):
 def test_why_explains_a_run_that_has_not_ended(tmp_path, capsys):
     with Pod(tmp_path / "old").running() as worker:
         assert [answer(worker), answer(worker), worker.task()["round"]] == [0, 1, 2]
-    assert runs.why(URL) == 0
+    app(["why", URL], standalone_mode=False)
     said = " ".join(capsys.readouterr().out.split())
     assert said.startswith(
         f"{URL} has completed 1 of 2 rounds, and has not ended. Its coordinator last wrote"

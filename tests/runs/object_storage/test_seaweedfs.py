@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from bench.ports import free_port
-from fedcore.cli import runs
+from fedcore.cli.main import app
 from fedcore.jobs.local.runs import find_run
 from fedcore.protocol.run_files import EVENTS, MODEL, SUM, SUMMARY
 from fedcore.runs.object_storage.bucket import Bucket
@@ -65,7 +65,7 @@ def test_a_run_continues_on_another_machine_and_is_read_from_the_bucket(
     assert set(bucket.keys(PARTS)) == Manifest.read(bucket)[0].keys
 
     monkeypatch.chdir(tmp_path)
-    assert runs.why(url) == 0
+    app(["why", url], standalone_mode=False)
     assert "2 of 2 rounds" in " ".join(capsys.readouterr().out.split())
     copy = find_run(url, download=True)
     assert copy == find_run(url, download=True)

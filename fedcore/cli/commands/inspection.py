@@ -1,0 +1,250 @@
+"""The commands that show what jobs do, and what they have produced."""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from fedcore.cli.completion import complete_jobs
+from fedcore.cli.hints import HintingCommand
+from fedcore.cli.job_command import (
+    CLUSTER,
+    LOCAL,
+    AsJson,
+    JobCommand,
+    JobName,
+    LogFormat,
+    open_backend,
+    open_job,
+)
+from fedcore.jobs.errors import as_job_error
+
+_DURATION = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+)s?)?")
+
+app = typer.Typer()
+
+
+@app.command("list", cls=JobCommand, epilog="Example: [bold]fedcore list[/bold]")
+def list_jobs(
+    context: typer.Context,
+    folder: Annotated[
+        Path | None,
+        typer.Argument(rich_help_panel=LOCAL, help="Folder of run directories. Default: runs/."),
+    ] = None,
+) -> None:
+    """List the jobs, with their state and results."""
+    from fedcore.cli.job_output import print_jobs
+
+    if folder is not None:
+        context.obj["on"] = "local"
+    with open_backend(context) as backend:
+        if folder is not None:
+            backend = replace(backend, folder=folder)  # noqa: PLW2901
+        print_jobs(backend.jobs())
+
+
+def parse_duration(text: str | None) -> float:
+    """Return the seconds of a duration in kubectl's format, such as 90, 90s, 5m or 1h30m."""
+    if text is None:
+        return math.inf
+    match = _DURATION.fullmatch(text)
+    if match is None or not text:
+        raise typer.BadParameter(
+            f'invalid duration "{text}"; use a value such as 90s, 5m, 1h30m', param_hint="--timeout"
+        )
+    hours, minutes, seconds = map(int, match.groups("0"))
+    return hours * 3600 + minutes * 60 + seconds
+
+
+@app.command(cls=JobCommand, epilog="Example: [bold]fedcore watch[/bold]")
+def watch(
+    context: typer.Context,
+    job: JobName = None,
+    *,
+    opens_page: Annotated[
+        bool, typer.Option("--open", help="Also show the job's live page in a browser.")
+    ] = False,
+    timeout: Annotated[
+        str | None,
+        typer.Option(metavar="DURATION", help="Stop watching after this long, such as 90s or 1h."),
+    ] = None,
+    log_format: LogFormat = "text",
+) -> None:
+    """Show the live progress of a job.
+
+    Follows the job until it ends. Ctrl-C stops watching without affecting it.
+
+    Exit codes: the same as for run, and 124 if --timeout has expired.
+    """
+    from fedcore.cli.job_output import watch_job
+    from fedcore.jobs.follow import ViewOptions
+
+    seconds = parse_duration(timeout)
+    options = ViewOptions(log_format=log_format)
+    with open_job(context, job, log_format) as handle:
+        raise typer.Exit(watch_job(handle, options, opens_page=opens_page, timeout_seconds=seconds))
+
+
+@app.command(
+    cls=JobCommand,
+    epilog="Examples: [bold]fedcore why[/bold]  ·  [bold]fedcore why s3://bucket/run[/bold]",
+)
+def why(context: typer.Context, job: JobName = None) -> None:
+    """Explain the state of a job and what to do about it."""
+    from fedcore.jobs.local.backend import explain_bucket
+    from fedcore.jobs.local.download import S3
+    from fedcore.reporting.views.explanations import paragraphs
+    from fedcore.reporting.views.terminal import wrapped
+
+    if job is not None and job.startswith(S3):
+        remarks = explain_bucket(job.rstrip("/"))
+    else:
+        with open_job(context, job) as handle:
+            remarks = handle.explain()
+    print(wrapped(paragraphs(remarks)))
+
+
+@app.command(
+    cls=JobCommand,
+    epilog="Example: [bold]fedcore logs latest --role worker --index 3 --tail 20 -f[/bold]",
+)
+def logs(
+    context: typer.Context,
+    job: JobName = None,
+    *,
+    role: Annotated[
+        Literal["coordinator", "worker"] | None,
+        typer.Option(
+            metavar="coordinator|worker", help="Show only the coordinator or only the workers."
+        ),
+    ] = None,
+    index: Annotated[
+        list[int] | None, typer.Option(min=0, help="Show only this worker. Repeatable.")
+    ] = None,
+    tail: Annotated[
+        int | None,
+        typer.Option(min=0, help="Number of recent lines to show per process. Default: all."),
+    ] = None,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep streaming until the job ends.")
+    ] = False,
+    previous: Annotated[
+        bool,
+        typer.Option(
+            "--previous",
+            "-p",
+            rich_help_panel=CLUSTER,
+            help="Show only the previous attempt, for example to see why it ended.",
+        ),
+    ] = False,
+) -> None:
+    """Print the logs of a job's coordinator and workers.
+
+    Each line starts with the name of its process or pod. A cluster keeps the logs of the current
+    attempt and the one before it.
+    """
+    from fedcore.jobs.interface import LogSelection
+
+    if index and role == "coordinator":
+        raise typer.BadParameter("the coordinator has no index", param_hint="--index")
+    if previous and follow:
+        raise typer.BadParameter("cannot be combined with --follow", param_hint="--previous")
+    selection = LogSelection(role, tuple(index or ()), tail, follow, previous)
+    with open_job(context, job) as handle:
+        for line in handle.logs(selection):
+            print(line, flush=follow)
+
+
+@app.command(
+    cls=JobCommand,
+    epilog=(
+        "Examples: [bold]fedcore report[/bold]  ·  [bold]fedcore report runs/fit runs/validation "
+        "--study study.html[/bold]"
+    ),
+)
+def report(
+    context: typer.Context,
+    jobs: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="JOB",
+            help="Run directories, s3:// locations, or names of jobs. Default: the newest.",
+            autocompletion=complete_jobs,
+        ),
+    ] = None,
+    study: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Write a study report. Default for several jobs: study.html."
+        ),
+    ] = None,
+    title: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="Title of the study report.")
+    ] = None,
+    run_dir: Annotated[
+        Path | None,
+        typer.Option(
+            rich_help_panel=CLUSTER,
+            help="Directory for the copy of the job's files. Default: runs/<UTC>-<job>.",
+        ),
+    ] = None,
+) -> None:
+    """Write the report of a job, or of a whole study.
+
+    For one job, it writes report.html and the plots, and once the job has ended, also its tables
+    and summary. For several, it writes one document with their methods, results and protections.
+    The files of a job on a cluster or in a bucket, with its models, are copied to runs/ first.
+
+    Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 no job
+    found, 4 cluster unreachable or access denied.
+    """
+    from fedcore.cli.report import report_job, report_study
+    from fedcore.jobs.local.runs import copy_if_in_bucket
+
+    with as_job_error():
+        names = [copy_if_in_bucket(name) for name in jobs or ()]
+    if len(names) <= 1 and not study and not title:
+        with open_job(context, names[0] if names else None) as handle:
+            raise typer.Exit(report_job(handle, run_dir))
+    if run_dir is not None:
+        raise typer.BadParameter("cannot be used for a study report", param_hint="--run-dir")
+    with open_backend(context) as backend:
+        run_dirs = [backend.find(name).files() for name in names or ["latest"]]
+    raise typer.Exit(report_study(run_dirs, study or Path("study.html"), title or "Study report"))
+
+
+@app.command(
+    cls=HintingCommand,
+    epilog=(
+        "Examples: [bold]fedcore compare runs/a runs/b[/bold]  ·  [bold]fedcore compare runs/* "
+        "--html compared.html[/bold]  ·  [bold]fedcore compare runs/a latest --json[/bold]"
+    ),
+)
+def compare(
+    *,
+    runs: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="RUN", help="Two or more run directories; latest is the newest one in runs/."
+        ),
+    ],
+    json: AsJson = False,
+    html: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Also write an HTML page with plots.")
+    ] = None,
+) -> None:
+    """Compare the results, times and settings of runs.
+
+    Runs whose jobs differ only in spec.seed share a column, with the mean and standard deviation of
+    those that succeeded.
+
+    Exit codes: 0 compared, 1 the page could not be written, 2 a run was not found.
+    """
+    from fedcore.cli.compare import compare as compare_now
+
+    raise typer.Exit(compare_now(runs, as_one_object=json, html=html))

@@ -1,0 +1,199 @@
+"""The commands that use a finished model."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fedcore.cli.commands.train import detach_locally, start_launcher
+from fedcore.cli.hints import HintingCommand
+from fedcore.cli.job_command import (
+    LOCAL,
+    Assignments,
+    Best,
+    Detach,
+    JobCommand,
+    open_backend,
+    split_names,
+)
+from fedcore.cli.repeated_options import parse_assignments
+
+app = typer.Typer()
+_Model = Annotated[
+    str,
+    typer.Argument(
+        metavar="RUN",
+        help="Run directory, job on your hub, a site's job folder, model.safetensors, or latest.",
+    ),
+]
+
+
+@app.command(
+    cls=JobCommand,
+    epilog="Examples: [bold]fedcore evaluate latest --data new-patients.csv[/bold]  ·  "
+    "[bold]fedcore evaluate my-job --sites hospital-d[/bold]",
+)
+def evaluate(
+    context: typer.Context,
+    finished: Annotated[
+        str, typer.Argument(metavar="JOB", help="Run directory, name of a job, or latest.")
+    ],
+    *,
+    data: Annotated[
+        Path | None,
+        typer.Option(exists=True, rich_help_panel=LOCAL, help="Evaluate on this table or folder."),
+    ] = None,
+    sites: Annotated[
+        str,
+        typer.Option(metavar="NAME,NAME", help="Evaluate at these sites, by default of your hub."),
+    ] = "",
+    best: Best = False,
+    project: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FOLDER",
+            help="Folder with the task's code. Default: the folder that the run used.",
+        ),
+    ] = None,
+    assignments: Assignments = None,
+    run_dir: Annotated[
+        Path | None,
+        typer.Option(
+            rich_help_panel=LOCAL, help="Output directory. Default: runs/<UTC>-<job>-validation."
+        ),
+    ] = None,
+    detach: Detach = False,
+) -> None:
+    """Evaluate a finished model on other data.
+
+    Runs a job that trains nothing. With --sites, it waits until each site has approved or declined.
+    Your own task or script must choose to evaluate all rows; see docs/guides/validation.md.
+
+    Exit codes: the same as for run.
+    """
+    names = split_names(sites)
+    if (data is None) != bool(names):
+        raise typer.BadParameter("choose one of them", param_hint="--data / --sites")
+    if names and (run_dir or context.obj["on"] == "local"):
+        raise typer.BadParameter(
+            "cannot be combined with --run-dir or --on local", param_hint="--sites"
+        )
+    overrides = tuple(parse_assignments(assignments))
+    if data is not None and detach:
+        detach_locally(context)
+    launcher = None if data is None else start_launcher()
+
+    from fedcore.cli.job_output import print_detached, watch_job
+    from fedcore.cli.run import run_here
+    from fedcore.jobs.evaluation_project import evaluation_project
+    from fedcore.jobs.follow import ViewOptions
+    from fedcore.jobs.interface import RunRequest
+    from fedcore.jobs.local.plan import RunOptions
+    from fedcore.jobs.local.runs import is_run_location
+
+    if data is not None and launcher is not None:
+        os.environ["FEDCORE_DATA"] = str(data.absolute())
+        with evaluation_project(finished, project, best=best, ships=False) as (file, code):
+            options = RunOptions(overrides, run_dir)
+            raise typer.Exit(run_here(file, code, options, launcher, ViewOptions()))
+
+    context.obj["on"] = context.obj["on"] or "hub"
+    with open_backend(context) as backend:
+        # Only the backend finds the jobs of a cluster, or of a hub in another directory.
+        is_elsewhere = context.obj["on"] == "kubernetes" or context.obj["hub_dir"]
+        if is_elsewhere and not is_run_location(finished):
+            finished = str(backend.find(finished).files())
+        with evaluation_project(finished, project, best=best, ships=True, sites=sites) as (file, _):
+            job = backend.submit(RunRequest(file, overrides, names))
+        if detach:
+            raise typer.Exit(print_detached(job))
+        raise typer.Exit(watch_job(job, ViewOptions()))
+
+
+@app.command(
+    cls=HintingCommand,
+    epilog=(
+        "Example: [bold]fedcore predict latest new-patients.csv --keep patient_id -o "
+        "risks.csv[/bold]"
+    ),
+)
+def predict(
+    run: _Model,
+    table: Annotated[
+        Path, typer.Argument(metavar="TABLE", help="CSV or Parquet file, or a folder of them.")
+    ],
+    *,
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            "--output", "-o", help="CSV or Parquet file to write. Default: standard output."
+        ),
+    ] = None,
+    keep: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="COLUMN", help="Copy a column, such as an ID, to the output. Repeatable."
+        ),
+    ] = None,
+    best: Best = False,
+    unknown_categories: Annotated[
+        str,
+        typer.Option(
+            metavar="error|missing",
+            help="Refuse unknown categories, or treat them as missing values.",
+        ),
+    ] = "error",
+    absent_columns: Annotated[
+        str,
+        typer.Option(
+            metavar="error|missing",
+            help="Refuse a table that lacks a column, or treat its values as missing.",
+        ),
+    ] = "error",
+) -> None:
+    """Apply a finished model to a table.
+
+    Works for regressions, boosting and table networks, with the same preprocessing as in training.
+
+    Exit codes: 0 written, 2 there is no such model, or the table does not fit it.
+    """
+    from fedcore.cli.predict import predict as predict_now
+
+    raise typer.Exit(
+        predict_now(
+            run,
+            table,
+            output,
+            best=best,
+            keep=keep or (),
+            unknown=unknown_categories,
+            absent=absent_columns,
+        )
+    )
+
+
+@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore export latest -o risk-model[/bold]")
+def export(
+    run: _Model,
+    *,
+    output: Annotated[
+        Path,
+        typer.Option(
+            "--output", "-o", metavar="FOLDER", help="Output folder. It must be new or empty."
+        ),
+    ] = Path("exported-model"),
+    best: Best = False,
+) -> None:
+    """Export a model for use without FedCore.
+
+    The folder contains a regression, boosting model or table network in a standard format, its
+    preprocessing, predict.py and a model card.
+
+    Exit codes: 0 written, 2 there is no such model, or the folder cannot be written.
+    """
+    from fedcore.cli.predict import export as export_now
+
+    raise typer.Exit(export_now(run, output, best=best))

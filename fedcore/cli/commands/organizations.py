@@ -1,0 +1,210 @@
+"""The commands for the organizer of a federation, and those that describe a site's data."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from fedcore.cli.hints import HintingCommand
+from fedcore.cli.hub import INVITATION, print_invitation, print_sites
+from fedcore.cli.job_command import CLUSTER, AsJson, JobCommand, open_backend, split_names
+from fedcore.protocol.privacy_delta import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
+
+app = typer.Typer()
+
+
+class _SitesCommand(JobCommand):
+    default_place = "hub"
+
+    def invoke(self, ctx: Any) -> Any:
+        if ctx.params.get("on") == "local":
+            raise typer.BadParameter("only a hub or a cluster has sites", ctx, param_hint="--on")
+        return super().invoke(ctx)
+
+
+_Invitation = Annotated[
+    Path, typer.Option(rich_help_panel=CLUSTER, help="File with the invitation.")
+]
+
+
+@app.command(cls=_SitesCommand, epilog="Example: [bold]fedcore sites[/bold]")
+def sites(context: typer.Context) -> None:
+    """List the sites and their fingerprints."""
+    with open_backend(context) as backend:
+        print_sites(backend)
+
+
+@app.command(cls=_SitesCommand, epilog="Example: [bold]fedcore invite hospital-d[/bold]")
+def invite(
+    context: typer.Context,
+    names: Annotated[str, typer.Argument(metavar="NAME,NAME", help="Names of the sites.")],
+    *,
+    invitation: _Invitation = INVITATION,
+    address: Annotated[
+        str | None,
+        typer.Option(
+            metavar="URL",
+            rich_help_panel=CLUSTER,
+            help="Address at which sites reach the gateway. Default: its gateway.host.",
+        ),
+    ] = None,
+    ca_file: Annotated[
+        Path | None,
+        typer.Option(
+            rich_help_panel=CLUSTER,
+            help="CA that issued the gateway's certificate, if it is not a public CA.",
+        ),
+    ] = None,
+    gateway_namespace: Annotated[
+        str, typer.Option(rich_help_panel=CLUSTER, help="Namespace in which FedCore is installed.")
+    ] = "fedcore-system",
+) -> None:
+    """Write the invitation with which sites join.
+
+    The sites that have joined do not need it.
+    """
+    invited = split_names(names)
+    gateway = {}
+    if context.obj["on"] == "kubernetes":
+        gateway = {"address": address, "ca_file": ca_file, "gateway_namespace": gateway_namespace}
+    with open_backend(context) as backend:
+        written = backend.invite(invited, invitation, **gateway)
+
+    # The replies have to be admitted at the same place.
+    options = []
+    for name in ("on", "hub_dir", "namespace", "context", "kubeconfig", "invitation"):
+        source = context.get_parameter_source(name)
+        if source is not None and source.name == "COMMANDLINE":
+            options += [f"--{name.replace('_', '-')}", str(context.obj.get(name, invitation))]
+    command = f"{context.obj['program']} {shlex.join(['admit', *options])}"
+    print_invitation(written, invitation, invited, command)
+
+
+@app.command(cls=_SitesCommand, epilog="Example: [bold]fedcore admit hospital-d.reply[/bold]")
+def admit(
+    context: typer.Context,
+    replies: Annotated[
+        list[Path],
+        typer.Argument(metavar="REPLY", help="Reply files written by fedcore site join."),
+    ],
+    *,
+    replace: Annotated[
+        bool, typer.Option("--replace", help="Accept a site's new key, and lock out its old one.")
+    ] = False,
+    invitation: _Invitation = INVITATION,
+) -> None:
+    """Admit sites by accepting their replies.
+
+    Compare each fingerprint with its site by phone. Nothing has to be restarted.
+    """
+    with open_backend(context) as backend:
+        # A hub remembers its invitations, but a cluster does not.
+        if context.obj["on"] == "kubernetes":
+            backend.admit(replies, replace=replace, invitation=invitation)
+        else:
+            backend.admit(replies, replace=replace)
+        print_sites(backend)
+
+
+@app.command(cls=_SitesCommand, epilog="Example: [bold]fedcore revoke hospital-d[/bold]")
+def revoke(
+    context: typer.Context, name: Annotated[str, typer.Argument(help="Name of the site.")]
+) -> None:
+    """Lock a site out of all jobs.
+
+    Jobs that can do without the site continue, and the others wait.
+    """
+    with open_backend(context) as backend:
+        backend.revoke(name)
+        print_sites(backend)
+
+
+@app.command(
+    cls=HintingCommand,
+    epilog=(
+        "Examples: [bold]fedcore stats patients.csv[/bold]  ·  [bold]fedcore stats latest "
+        "--schema schema.json[/bold]"
+    ),
+)
+def stats(
+    *,
+    paths: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="PATH", help="Table files, or the run directory of a statistics job."
+        ),
+    ],
+    schema: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Also write a schema file, which tasks use to encode tables."
+        ),
+    ] = None,
+    outcome: Annotated[
+        list[str] | None,
+        typer.Option(metavar="COLUMN", help="Column to predict, which the schema does not encode."),
+    ] = None,
+    person: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COLUMN", help="Column that identifies a person. Default: each row is a person."
+        ),
+    ] = None,
+    min_count: Annotated[
+        int,
+        typer.Option(
+            min=1,
+            help="Suppress statistics that cover fewer people than this; 1 suppresses nothing.",
+        ),
+    ] = 10,
+    json: AsJson = False,
+) -> None:
+    """Summarize the columns of tables.
+
+    Shows categories, means and quantiles of your own tables, or of all sites' tables after a
+    statistics job.
+
+    Exit codes: 0 shown, 2 a path has no statistics.
+    """
+    from fedcore.cli.stats import stats as show_stats
+
+    raise typer.Exit(
+        show_stats(
+            paths,
+            person=person,
+            min_count=min_count,
+            as_json=json,
+            schema=schema,
+            outcome=outcome or (),
+        )
+    )
+
+
+@app.command(cls=HintingCommand, epilog="Example: [bold]fedcore privacy patients.ledger[/bold]")
+def privacy(
+    *,
+    ledger: Annotated[
+        Path,
+        typer.Argument(
+            metavar="LEDGER",
+            help="A worker's --privacy-ledger, or state/WORKER.ledger in a run directory.",
+        ),
+    ],
+    delta: Annotated[
+        float,
+        typer.Option(min=MIN_DELTA, max=MAX_DELTA, help="Delta at which epsilon is computed."),
+    ] = DEFAULT_DELTA,
+    json: AsJson = False,
+) -> None:
+    """Show the privacy budget that a dataset has spent.
+
+    Lists the epsilon of each run with differential privacy, and the total.
+
+    Exit codes: 0 shown, 2 the ledger cannot be read.
+    """
+    from fedcore.cli.privacy import show_ledger
+
+    raise typer.Exit(show_ledger(ledger, delta, as_json=json))

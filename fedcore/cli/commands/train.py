@@ -1,0 +1,438 @@
+"""The commands that create, start, stop and continue jobs."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from fedcore._util.process.launcher import Launcher, importing, limit_threads
+from fedcore.cli.hints import ARGUMENTS, HintingCommand
+from fedcore.cli.init import DEFAULT, TRAINERS_HINT, templates
+from fedcore.cli.job_command import (
+    CLUSTER,
+    LOCAL,
+    AsJson,
+    Assignments,
+    Detach,
+    JobCommand,
+    JobName,
+    LogFormat,
+    open_backend,
+    open_job,
+    split_names,
+)
+from fedcore.cli.repeated_options import parse_assignments, parse_each
+
+PRELOAD = (
+    "fedcore.cli.main",
+    "fedcore.cli.process_command",
+    "fedcore.cli.warm_up",
+    "fedcore.reporting.views.live_page",
+    "fedcore.coordinator.config",
+    "fedcore.coordinator.main",
+    "fedcore.federation.coordinator_api",
+    "fedcore.client.options",
+    "fedcore.worker.main",
+    "fedcore.worker.worker",
+    "fedcore.reporting.baseline_comparison",
+    "fedcore.tasks.entrypoint_check",
+    "numpy.random",
+)
+"""What the processes of a local run import."""
+
+app = typer.Typer()
+_FORK_HELP = "Start faster by importing FedCore and PyTorch only once. Has no effect on macOS."
+_SIMULATE_HELP = (
+    "Simulate up to 100,000 workers, with a process for each core instead of each worker."
+)
+
+
+def start_launcher(*, fork: bool = True) -> Launcher:
+    """Start the fork server. Call this first, so that its imports run beside those of a command."""
+    limit_threads(os.environ)
+    return Launcher(PRELOAD if fork else ())
+
+
+def detach_locally(context: typer.Context) -> None:
+    """Repeat this command in the background and exit, unless this is that repetition."""
+    from fedcore.cli.job_output import print_detached
+    from fedcore.jobs.local.backend import LocalJob
+    from fedcore.jobs.local.launch import ANSWER_VARIABLE, start_in_background
+    from fedcore.jobs.messenger import TerminalMessenger
+
+    if ANSWER_VARIABLE not in os.environ:
+        messenger = TerminalMessenger()
+        arguments = [context.info_name, *context.meta[ARGUMENTS]]
+        run_dir = start_in_background(arguments, messenger, detach=True)
+        raise typer.Exit(print_detached(LocalJob(run_dir, messenger)))
+
+
+def _assign(texts: list[str] | None, **shortcuts: int | None) -> tuple[tuple[str, str], ...]:
+    """Return the assignments of ``--set``, and of the options that are short for one."""
+    assignments = parse_assignments(texts)
+    paths = {"workers": "spec.workers.replicas", "rounds": "spec.rounds", "seed": "spec.seed"}
+    for option, value in shortcuts.items():
+        if value is not None:
+            assignments.append((paths[option], str(value)))
+    return tuple(assignments)
+
+
+@app.command(
+    cls=HintingCommand,
+    epilog=(
+        "Example: [bold]fedcore init my-project && fedcore run my-project/job.yaml[/bold]\n\n"
+        "Templates:\n\n"
+    )
+    + "\n\n".join(f"[bold]{name}[/bold]  {text}" for name, text in templates().items())
+    + f"\n\n{TRAINERS_HINT}",
+)
+def init(
+    *,
+    path: Annotated[
+        str, typer.Argument(help="New or empty folder for the project. The job is named after it.")
+    ],
+    template: Annotated[
+        str, typer.Option("--template", "-t", help="Template to start from; see the list below.")
+    ] = DEFAULT,
+    directory: Annotated[
+        Path | None,
+        typer.Option("--directory", "-C", help="Parent directory. Default: the current one."),
+    ] = None,
+) -> None:
+    """Create a project from a template.
+
+    The project is ready to run. It contains a job.yaml, the code of its task, a Dockerfile and a
+    README.
+    """
+    from fedcore.cli.init import init as init_now
+
+    raise typer.Exit(init_now(path, directory or Path(), template))
+
+
+@app.command(
+    cls=HintingCommand,
+    epilog=(
+        "Examples: [bold]fedcore validate job.yaml[/bold]  ·  [bold]fedcore validate --resolved "
+        "job.yaml[/bold]  ·  [bold]fedcore validate examples/*.yaml[/bold]"
+    ),
+)
+def validate(
+    *,
+    jobs: Annotated[
+        list[Path],
+        typer.Argument(
+            metavar="JOB.yaml", help="Job files, or folders of projects or Flower apps."
+        ),
+    ],
+    assignments: Assignments = None,
+    resolved: Annotated[
+        bool, typer.Option(help="Print each job with all defaults and the source of each value.")
+    ] = False,
+    trial: Annotated[
+        bool,
+        typer.Option(
+            "--try", help="Also create the task of worker 0 and train one batch or epoch."
+        ),
+    ] = False,
+) -> None:
+    """Check job files without running them.
+
+    Lists all errors, each with its file and line.
+
+    Exit codes: 0 all files are valid, 2 there are errors.
+    """
+    from fedcore.cli.validate import validate as validate_now
+
+    raise typer.Exit(
+        validate_now(jobs, parse_assignments(assignments), resolved=resolved, trial=trial)
+    )
+
+
+@app.command(
+    cls=JobCommand,
+    epilog=(
+        "Examples: [bold]fedcore run job.yaml --workers 8 --set spec.quorum.percent=100[/bold]  ·  "
+        "[bold]fedcore run my-project --on hub --validation-sites hospital-d[/bold]  ·  "
+        "[bold]fedcore run my-project --on kubernetes -n team[/bold]"
+    ),
+)
+def run(
+    context: typer.Context,
+    *,
+    job: Annotated[
+        Path | None,
+        typer.Argument(
+            metavar="PROJECT",
+            help=(
+                "Job file, or a folder containing job.yaml or a Flower app. Default: the current "
+                "folder, or a built-in MNIST example."
+            ),
+        ),
+    ] = None,
+    workers: Annotated[
+        int | None, typer.Option(help="Number of workers (spec.workers.replicas).")
+    ] = None,
+    rounds: Annotated[int | None, typer.Option(help="Number of rounds (spec.rounds).")] = None,
+    seed: Annotated[int | None, typer.Option(help="Random seed (spec.seed).")] = None,
+    assignments: Assignments = None,
+    sites: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME,NAME", help="Sites that train. Default: all except the validation sites."
+        ),
+    ] = "",
+    validation_sites: Annotated[
+        str, typer.Option(metavar="NAME,NAME", help="Sites that only evaluate the model.")
+    ] = "",
+    detach: Detach = False,
+    json: AsJson = False,
+    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Do not show progress.")] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-v", help="Print every event.")] = False,
+    log_format: LogFormat = "text",
+    simulate: Annotated[
+        bool, typer.Option("--simulate", rich_help_panel=LOCAL, help=_SIMULATE_HELP)
+    ] = False,
+    fork: Annotated[
+        bool, typer.Option(envvar="FEDCORE_FORK", rich_help_panel=LOCAL, help=_FORK_HELP)
+    ] = True,
+    run_dir: Annotated[
+        Path | None,
+        typer.Option(
+            envvar="FEDCORE_RUN_DIR",
+            rich_help_panel=LOCAL,
+            help="Output directory. A run that it contains continues. Default: runs/<UTC>-<job>.",
+        ),
+    ] = None,
+    job_dir: Annotated[Path | None, typer.Option(hidden=True, rich_help_panel=LOCAL)] = None,
+    port: Annotated[
+        int | None,
+        typer.Option(
+            envvar="FEDCORE_PORT",
+            min=1,
+            max=65535,
+            rich_help_panel=LOCAL,
+            help="Port that the workers connect to. Default: 8470, or another free port.",
+        ),
+    ] = None,
+    metrics_port: Annotated[
+        int | None,
+        typer.Option(
+            envvar="FEDCORE_METRICS_PORT",
+            min=1,
+            max=65535,
+            rich_help_panel=LOCAL,
+            help="Port of the live page and the metrics. Default: 9464, or another free port.",
+        ),
+    ] = None,
+    kill: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="WORKER@ROUND",
+            rich_help_panel=LOCAL,
+            help="Kill a process once, for example worker-2@3 or coordinator@4. Repeatable.",
+        ),
+    ] = None,
+    slow: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="WORKER=FACTOR",
+            rich_help_panel=LOCAL,
+            help="Slow down a worker: with worker-1=4, it takes four times as long. Repeatable.",
+        ),
+    ] = None,
+    tracker: Annotated[
+        list[str] | None,
+        typer.Option(
+            envvar="FEDCORE_TRACKERS",
+            metavar="NAME",
+            rich_help_panel=LOCAL,
+            help=(
+                "Send metrics to tensorboard, mlflow or your own MODULE:CLASS. Repeatable, or "
+                "comma-separated."
+            ),
+        ),
+    ] = None,
+    report: Annotated[
+        bool, typer.Option(rich_help_panel=LOCAL, help="Write plots and report.html at the end.")
+    ] = True,
+    replace: Annotated[
+        bool,
+        typer.Option(
+            "--replace",
+            rich_help_panel=CLUSTER,
+            help="Delete a job of the same name first. Its volume is kept by default.",
+        ),
+    ] = False,
+    dry_run: Annotated[
+        bool,
+        typer.Option(
+            "--dry-run",
+            rich_help_panel=CLUSTER,
+            help="Print the objects as YAML, without contacting the cluster.",
+        ),
+    ] = False,
+) -> None:
+    """Run a job, and follow it until it ends.
+
+    On this computer, everything that the run produces goes to its run directory, and Ctrl-C stops
+    it. A hub or a cluster gets a snapshot of the project, and Ctrl-C does not affect the job.
+
+    Exit codes: 0 succeeded, 1 failed, 2 not started, 3 too few workers, 4 cluster unreachable or
+    access denied, 130 interrupted or stopped.
+    """
+    if quiet and verbose:
+        raise typer.BadParameter("choose one of them", param_hint="--quiet / --verbose")
+    if (detach or dry_run) and (json or verbose):
+        raise typer.BadParameter("the job is not followed", param_hint="--json / --verbose")
+    is_local = context.obj["on"] in {None, "local"}
+    if is_local and (sites or validation_sites):
+        raise typer.BadParameter("sites need --on hub or --on kubernetes")
+    overrides = _assign(assignments, workers=workers, rounds=rounds, seed=seed)
+
+    if not is_local:
+        from fedcore.cli.job_output import print_detached, watch_job
+        from fedcore.jobs.follow import ViewOptions
+        from fedcore.jobs.interface import RunRequest
+
+        request = RunRequest(
+            job or Path(), overrides, split_names(sites), split_names(validation_sites), replace
+        )
+        with open_backend(context, log_format) as backend:
+            if dry_run:
+                print(backend.manifests(request), end="")
+                return
+            handle = backend.submit(request)
+            if detach:
+                raise typer.Exit(print_detached(handle))
+            view_options = ViewOptions(quiet, verbose, log_format)
+            raise typer.Exit(watch_job(handle, view_options, as_json=json))
+
+    if detach:
+        detach_locally(context)
+    launcher = start_launcher(fork=fork)
+    with importing():
+        from fedcore.cli.run import run_here
+        from fedcore.jobs.follow import ViewOptions
+        from fedcore.jobs.local.plan import RunOptions
+        from fedcore.runs import trackers
+        from fedcore.supervision.fault_injection import parse_kill, parse_slow
+
+    options = RunOptions(
+        overrides,
+        run_dir,
+        port,
+        metrics_port,
+        kills=parse_each("--kill", parse_kill, kill),
+        slows=parse_each("--slow", parse_slow, slow),
+        trackers=trackers.split_names(tracker or ()),
+        log_format=log_format,
+        report=report,
+        simulate=simulate,
+    )
+    view_options = ViewOptions(quiet, verbose, log_format)
+    raise typer.Exit(run_here(job, job_dir, options, launcher, view_options, as_json=json))
+
+
+@app.command(cls=JobCommand, epilog="Example: [bold]fedcore stop[/bold]")
+def stop(context: typer.Context, job: JobName = None) -> None:
+    """Stop a job so that it can be resumed, and wait until it has stopped."""
+    from fedcore.jobs.follow import stop_job
+
+    with open_job(context, job) as handle:
+        print(stop_job(handle))
+
+
+@app.command(cls=JobCommand, epilog="Example: [bold]fedcore resume latest --rounds 50[/bold]")
+def resume(
+    context: typer.Context,
+    job: JobName = None,
+    *,
+    rounds: Annotated[int | None, typer.Option(min=1, help="New total number of rounds.")] = None,
+    project: Annotated[
+        Path | None,
+        typer.Option(metavar="FOLDER", help="Continue with the files in this folder."),
+    ] = None,
+    assignments: Assignments = None,
+    detach: Detach = False,
+) -> None:
+    """Continue a job from its latest checkpoint.
+
+    Works for jobs that have stopped or failed. To continue one that has succeeded, increase
+    --rounds. Sites have to approve a change. Exit codes: the same as for run.
+    """
+    from fedcore.cli.job_output import print_detached, watch_job
+    from fedcore.jobs.follow import ViewOptions
+
+    changes = _assign(assignments, rounds=rounds)
+    with open_job(context, job, detach=detach) as handle:
+        handle.resume(project=project, assignments=changes)
+        if detach:
+            raise typer.Exit(print_detached(handle))
+        is_local = handle.place == "local"
+        raise typer.Exit(watch_job(handle, ViewOptions(), stops_on_interrupt=is_local))
+
+
+@app.command(
+    cls=HintingCommand,
+    epilog=(
+        "Example: [bold]fedcore sweep job.yaml --grid spec.workload.epochs=1,5 --grid "
+        "spec.task.parameters.learningRate=0.01,0.1[/bold]"
+    ),
+)
+def sweep(
+    context: typer.Context,
+    *,
+    job: Annotated[
+        Path, typer.Argument(metavar="JOB.yaml", help="Job file, or a folder containing job.yaml.")
+    ],
+    grid: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATH=VALUE,VALUE",
+            help="Values to try for a field of the job. Repeatable; all combinations are run.",
+        ),
+    ] = None,
+    seeds: Annotated[
+        int,
+        typer.Option(
+            min=1,
+            max=1000,
+            help="Number of seeds for each combination, counting up from spec.seed.",
+        ),
+    ] = 3,
+    assignments: Assignments = None,
+    simulate: Annotated[bool, typer.Option("--simulate", help=_SIMULATE_HELP)] = False,
+    fork: Annotated[bool, typer.Option(envvar="FEDCORE_FORK", help=_FORK_HELP)] = True,
+    sweep_dir: Annotated[
+        Path | None,
+        typer.Option(
+            help=(
+                "Output directory. Its finished runs are kept, and others are resumed. Default: "
+                "sweeps/<job>."
+            )
+        ),
+    ] = None,
+) -> None:
+    """Run a job with several settings and seeds.
+
+    Afterwards, fedcore compare shows the mean and standard deviation of the results for each
+    setting.
+
+    Exit codes: 0 all runs succeeded, 1 some did not, 2 not started, 130 interrupted (repeat the
+    command to resume).
+    """
+    launcher = start_launcher(fork=fork)
+    with importing():
+        from fedcore.cli.sweep import SweepOptions
+        from fedcore.cli.sweep import sweep as sweep_now
+        from fedcore.jobs.sweep.grid import parse_axis
+
+    axes = parse_each("--grid", parse_axis, grid)
+    overrides = tuple(parse_assignments(assignments))
+    options = SweepOptions(
+        context.meta[ARGUMENTS], job, axes, seeds, overrides, simulate, sweep_dir
+    )
+    raise typer.Exit(sweep_now(options, launcher))

@@ -1,0 +1,183 @@
+"""What local runs and the jobs of a hub have in common: a run directory on this machine."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from abc import ABC, abstractmethod
+from datetime import UTC, datetime
+from http.client import HTTPException
+from typing import TYPE_CHECKING
+from urllib.request import ProxyHandler, build_opener
+
+from fedcore._util.text import count, first_names, natural_order
+from fedcore.jobs.errors import FAILED, JobError
+from fedcore.protocol.events import Listening
+from fedcore.protocol.progress_response import Progress
+from fedcore.protocol.reasons import Phase
+from fedcore.protocol.run_files import EVENTS, LOGS
+from fedcore.reporting.caveats import describe_caveats
+from fedcore.reporting.shared_phrases import describe_progress
+from fedcore.reporting.views.durations import span
+from fedcore.reporting.views.explanations import ASK_SITES, AdvisedCommand, Remark
+from fedcore.reporting.views.final_message import explain_end, short
+from fedcore.reporting.views.live_state import LiveState
+from fedcore.runs.event_reader import read_events
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from fedcore.jobs.interface import LogSelection, Messenger
+    from fedcore.runs.summary import RunSummary
+    from fedcore.spec import FederatedJob
+
+_LOOK_SECONDS = 0.25
+_ANSWER_SECONDS = 10.0
+_STOP_SECONDS = 120.0
+
+
+class DirectoryJob(ABC):
+    """The methods of a `fedcore.jobs.interface.JobHandle` that only read a run directory."""
+
+    def __init__(self, run_dir: Path, messenger: Messenger) -> None:
+        self._run_dir = run_dir.absolute()
+        self._messenger = messenger
+
+    @property
+    def name(self) -> str:
+        """The path of the run directory."""
+        return short(self._run_dir)
+
+    @abstractmethod
+    def definition(self) -> FederatedJob:
+        """Return the job."""
+
+    @abstractmethod
+    def summary(self) -> RunSummary:
+        """Return the job's phase and its results so far."""
+
+    @abstractmethod
+    def _is_active(self) -> bool:
+        """Return whether files may still change, as they do for a while after the job's end."""
+
+    def _can_resume(self) -> bool:
+        return True
+
+    def files(self) -> Path:
+        """Return the run directory."""
+        return self._run_dir
+
+    def command(self, verb: str, *arguments: str) -> str:
+        """Return the shell command that applies a verb to this job."""
+        return shlex.join(["fedcore", verb, short(self._run_dir), *arguments])
+
+    def explain(self) -> list[Remark]:
+        """Return the job's state, what blocks it, and how to continue it."""
+        summary = self.summary()
+        done = describe_progress(summary)
+        if summary.phase == Phase.RUNNING:
+            spec = self.definition().spec
+            advice = AdvisedCommand.WORKER_LOGS.advice(self.command)
+            if spec.workers.sites:
+                advice = ASK_SITES
+            obstacles = [Remark(sentence, (advice,)) for sentence in self._find_obstacles()]
+            return [Remark(f"{self.name} is running, and has completed {done}"), *obstacles]
+        if not summary.has_ended:
+            return [Remark(f"{self.name} is queued, and has completed {done}")]
+
+        if summary.phase == Phase.INTERRUPTED:
+            remarks = [Remark(f"{self.name} was interrupted after {done}")]
+        else:
+            end = (summary.phase, summary.reason, summary.message)
+            remarks = [explain_end(self.name, *end, done, summary.duration_s, self.command)]
+        remarks += map(Remark, describe_caveats(summary))
+        if summary.phase != Phase.SUCCEEDED and self._can_resume():
+            remarks.append(Remark("", (AdvisedCommand.RESUME.advice(self.command),)))
+        return remarks
+
+    def logs(self, selection: LogSelection) -> Iterator[str]:
+        """Yield lines of the processes' logs, each with the name of its process in front."""
+        folder = self._run_dir / LOGS
+        offsets: dict[Path, int] = {}
+        for _ in self._poll(follow=selection.follow):
+            for file in sorted(folder.glob("*.log"), key=lambda file: natural_order(file.stem)):
+                if not _is_selected(file.stem, selection):
+                    continue
+                with file.open("rb") as log:
+                    log.seek(offsets.get(file, 0))
+                    added = log.read()
+                if selection.follow:  # hold back a partial line until it is complete
+                    added = added[: added.rfind(b"\n") + 1]
+                lines = added.decode(errors="replace").splitlines()
+                if selection.tail is not None and file not in offsets:
+                    lines = lines[max(len(lines) - selection.tail, 0) :]
+                offsets[file] = offsets.get(file, 0) + len(added)
+                for line in lines:
+                    yield f"[{file.stem}] {line}"
+        if not offsets:
+            names = first_names([file.stem for file in folder.glob("*.log")], 12) or "none"
+            raise JobError(f"{short(folder)} has no such log; it has {names}", FAILED)
+
+    def _poll(self, *, follow: bool) -> Iterator[None]:
+        """Yield once, and with ``follow`` periodically before that, while the job is active."""
+        while follow and self._is_active():
+            yield
+            time.sleep(_LOOK_SECONDS)
+        yield
+
+    def _wait_until_inactive(self, advice: str) -> None:
+        deadline = time.monotonic() + _STOP_SECONDS
+        for _ in self._poll(follow=True):
+            if time.monotonic() > deadline:
+                message = f"{self.name} has not stopped after {_STOP_SECONDS:.0f} s; {advice}"
+                raise JobError(message, FAILED)
+
+    def _check_has_ended(self) -> None:
+        if not self.summary().has_ended:
+            raise JobError(f"{self.name} has not ended; `{self.command('why')}` explains its state")
+
+    def _metrics_address(self) -> str:
+        """Return where the latest coordinator serves its metrics and its live page."""
+        starts = list(read_events(self._run_dir / EVENTS, Listening))
+        return starts[-1].metrics if starts else ""
+
+    def _find_obstacles(self) -> Iterator[str]:
+        """Yield what blocks a running job."""
+        spec = self.definition().spec
+        state = LiveState.begin(
+            spec.rounds, spec.workers.replicas, spec.quorum, evaluators=spec.workers.evaluators
+        )
+        for event in read_events(self._run_dir / EVENTS):
+            state.feed(event)
+        # The events lack the steps of secure aggregation, so ask the coordinator too.
+        progress = _read_progress(self._metrics_address())
+        now = datetime.now(UTC)
+        yield from state.problems(now, absent=progress is None)
+        if progress is None:
+            yield "The coordinator is not responding, so it is unknown who else is missing"
+            return
+        if progress.missing and state.opened is not None:
+            waited = span((now - state.opened).total_seconds())
+            yield (
+                f"Round {progress.round} has {count(progress.accepted, 'update')} "
+                f"({progress.required} required) after {waited}"
+            )
+        for worker in progress.missing:
+            yield worker.sentence
+
+
+def _is_selected(process: str, selection: LogSelection) -> bool:
+    role, _, index = process.partition("-")
+    if selection.role not in {None, role}:
+        return False
+    return not selection.indexes or index in map(str, selection.indexes)
+
+
+def _read_progress(address: str) -> Progress | None:
+    opener = build_opener(ProxyHandler({}))  # the coordinator is on this machine
+    try:
+        with opener.open(f"{address}/progress", timeout=_ANSWER_SECONDS) as response:
+            return Progress.model_validate_json(response.read())
+    except (OSError, ValueError, HTTPException):
+        return None

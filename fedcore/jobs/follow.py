@@ -1,0 +1,125 @@
+"""Show a job's progress and its end, wherever it runs, for the commands and for `fedcore.Run`."""
+
+from __future__ import annotations
+
+import math
+import time
+from contextlib import nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal
+
+from fedcore.jobs.errors import TIMED_OUT, JobError
+from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.protocol.run_files import REPORT
+from fedcore.reporting.views.choose_view import make_view
+from fedcore.reporting.views.final_message import final_lines
+from fedcore.reporting.views.live_state import describe_clients
+from fedcore.reporting.views.plain_view import SilentView
+from fedcore.reporting.views.worker_status import WorkerState
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from contextlib import AbstractContextManager
+
+    from fedcore.jobs.interface import JobHandle
+    from fedcore.jobs.local.runner import View
+    from fedcore.protocol.events import Event
+    from fedcore.runs.summary import RunSummary
+    from fedcore.spec import FederatedJob
+
+
+@dataclass(frozen=True, slots=True)
+class ViewOptions:
+    """How much of a job's progress is shown, and in which form."""
+
+    quiet: bool = False
+    verbose: bool = False
+    log_format: Literal["text", "json"] = "text"
+
+
+def open_view(
+    job: FederatedJob, options: ViewOptions, page: str, run_dir: str, *, on_cluster: bool = False
+) -> AbstractContextManager[View]:
+    """Return the view of a job. Its lines name the live ``page`` and ``run_dir``, unless empty."""
+    if options.quiet:
+        return nullcontext(SilentView())
+    spec = job.spec
+    return make_view(
+        job.name,
+        spec.rounds,
+        spec.workers.replicas,
+        spec.quorum,
+        evaluators=spec.workers.evaluators,
+        subtitle=" · ".join(describe_clients(spec.simulation)),
+        # The status of a job on a cluster does not say which workers have a task.
+        registered=WorkerState.READY if on_cluster else WorkerState.IDLE,
+        verbose=options.verbose,
+        log_format=options.log_format,
+        extras={"run_started": {"page": page}, "run_finished": {"run_dir": run_dir}},
+    )
+
+
+def follow(
+    job: JobHandle, options: ViewOptions, page: str = "", timeout_seconds: float = math.inf
+) -> RunSummary:
+    """Show a job until it ends or stops, and return its summary.
+
+    Raises
+    ------
+    JobError
+        The time is up, or the job can no longer be read.
+    """
+    events = _events_until(job, time.monotonic() + timeout_seconds)
+    # A job may wait long for its sites. It gets a table once there is something to show.
+    first = next(filter(None, events), None)
+    if first is not None:
+        run_dir = job.summary().run_dir
+        on_cluster = job.place == "kubernetes"
+        with open_view(job.definition(), options, page, run_dir, on_cluster=on_cluster) as view:
+            view.event(first)
+            for event in events:
+                if event is None:
+                    view.refresh()
+                else:
+                    view.event(event)
+    return job.summary()
+
+
+def _events_until(job: JobHandle, deadline: float) -> Iterator[Event | None]:
+    for event in job.events(follow=True):
+        yield event
+        is_late = event is None and time.monotonic() >= deadline
+        if is_late and not job.summary().has_ended:
+            raise JobError(f"--timeout expired; {job.name} continues", TIMED_OUT)
+
+
+def final_message(job: JobHandle, summary: RunSummary, *next_commands: str) -> str:
+    """Return a job's result, where its files are, and the command that helps next."""
+    if summary.reason == EndReason.INTERRUPTED:
+        next_commands = (job.command("resume"),)
+    elif summary.phase == Phase.FAILED:
+        next_commands = (job.command("why"),)
+    elif not summary.run_dir and not job.definition().spec.coordinator.checkpoint.ephemeral:
+        next_commands = (job.command("report"),)
+    page = Path(summary.run_dir, REPORT)
+    has_page = summary.run_dir and page.exists()
+    return "\n".join(final_lines(summary, next_commands, page if has_page else None))
+
+
+def stop_job(job: JobHandle) -> str:
+    """Stop a job, and return a sentence on what has become of it."""
+    if job.summary().has_ended:
+        return f"{job.name} is not running."
+    job.stop()
+    if job.summary().phase == Phase.SUCCEEDED:
+        return f"{job.name} has just succeeded."
+    return f"Stopped {job.name}. `{job.command('resume')}` continues it."
+
+
+def describe_unaffected(job: JobHandle) -> str:
+    """Say that a job goes on, although the user has stopped watching it."""
+    return (
+        f"The job goes on. `{job.command('watch')}` follows it, and `{job.command('stop')}` stops "
+        "it."
+    )

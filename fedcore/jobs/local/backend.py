@@ -1,0 +1,187 @@
+"""Jobs on this machine. Each job is a process of ``fedcore run``."""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Final
+
+from fedcore.jobs.directory_job import DirectoryJob
+from fedcore.jobs.errors import JobError, as_job_error
+from fedcore.jobs.local.download import download
+from fedcore.jobs.local.launch import read_launch, start_in_background
+from fedcore.jobs.local.runs import RUNS, current_summary, find_run
+from fedcore.protocol.run_files import EVENTS, HUB_REQUEST, JOB
+from fedcore.reporting.caveats import describe_caveats
+from fedcore.reporting.shared_phrases import describe_progress
+from fedcore.reporting.views.durations import span
+from fedcore.reporting.views.explanations import Remark
+from fedcore.reporting.views.final_message import explain_end
+from fedcore.reporting.write_report import read_summary
+from fedcore.runs.event_reader import read_end
+from fedcore.runs.event_tail import EventTail
+from fedcore.runs.locks import find_process
+from fedcore.spec.loading import InvalidJobError, load_job
+from fedcore.tasks.job_disclosure_level import ANALYSES
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+    from contextlib import AbstractContextManager
+
+    from fedcore.jobs.interface import JobHandle, Messenger, RunRequest
+    from fedcore.protocol.events import Event
+    from fedcore.runs.summary import RunSummary
+    from fedcore.spec import FederatedJob
+
+
+@dataclass(frozen=True)
+class LocalBackend:
+    """The runs in a folder. See `fedcore.jobs.interface.Backend`."""
+
+    messenger: Messenger
+    detach: bool = False
+    """Whether the runs that this process starts or resumes go on when it ends."""
+    folder: Path = RUNS
+
+    def submit(
+        self,
+        request: RunRequest,
+        options: Sequence[str] = (),
+        environment: Mapping[str, str] | None = None,
+    ) -> JobHandle:
+        """Start a job, with further options of ``fedcore run`` and environment variables."""
+        if request.sites or request.validation_sites:
+            raise JobError("a run on this computer has no sites; run the job at a hub or a cluster")
+        arguments = ["run", str(request.path), *options, *_set_options(request.assignments)]
+        run_dir = start_in_background(
+            arguments, self.messenger, detach=self.detach, environment=environment
+        )
+        return LocalJob(run_dir, self.messenger, detach=self.detach)
+
+    def jobs(self) -> list[JobHandle]:
+        """Return all runs, the one that was written last at the end."""
+        logs = sorted(self.folder.glob(f"*/{EVENTS}"), key=os.path.getmtime)
+        return [LocalJob(log.parent, self.messenger, detach=self.detach) for log in logs]
+
+    @as_job_error()
+    def find(self, name: str) -> JobHandle:
+        """Return a run, given its path, its name in ./runs, or ``latest``."""
+        run_dir = find_run(name, at_hub=False)
+        if (run_dir / HUB_REQUEST).exists():
+            raise JobError(f"{name} is the job of a hub; use --on hub")
+        return LocalJob(run_dir, self.messenger, detach=self.detach)
+
+
+class LocalJob(DirectoryJob):
+    """A run on this machine. See `fedcore.jobs.interface.JobHandle`."""
+
+    place: Final = "local"
+
+    def __init__(self, run_dir: Path, messenger: Messenger, *, detach: bool = False) -> None:
+        super().__init__(run_dir, messenger)
+        self._detach = detach
+
+    def definition(self) -> FederatedJob:
+        """Return the job with which the run was last started."""
+        try:
+            return load_job(self._run_dir / JOB)
+        except InvalidJobError as error:
+            raise JobError(f"the job of {self.name} cannot be read: {error}") from None
+
+    def summary(self) -> RunSummary:
+        """Return the run's phase and its results so far."""
+        return current_summary(self._run_dir)
+
+    def events(self, *, follow: bool) -> Iterator[Event | None]:
+        """Yield the events so far, and with ``follow`` all others until the process exits."""
+        tail = EventTail(self._run_dir, from_start=True)
+        for _ in self._poll(follow=follow):
+            yield from tail.read()
+            if follow:
+                yield None
+
+    def live_page(self) -> AbstractContextManager[str]:
+        """Yield the address of the coordinator's page, or nothing if none is running."""
+        address = self._metrics_address()
+        return nullcontext(f"{address}/" if address and self._is_active() else "")
+
+    def stop(self) -> None:
+        """Interrupt the run, and wait until its process has exited."""
+        process = find_process(self._run_dir)
+        if process is None:
+            return
+        with suppress(ProcessLookupError):
+            os.kill(process, signal.SIGTERM)
+        self._wait_until_inactive(f"end it with `kill -9 {process}`")
+
+    @as_job_error()
+    def resume(
+        self, *, project: Path | None = None, assignments: Sequence[tuple[str, str]] = ()
+    ) -> None:
+        """Run the stored job again in its directory, with the data and the options that it had."""
+        launch = read_launch(self._run_dir)
+        if launch is None:
+            raise JobError(
+                f"{self.name} was not started by `fedcore run`; continue it where it was started"
+            )
+        self._check_has_ended()
+        self._wait_until_inactive("try again later")  # it may be writing its report
+
+        arguments = ["run", str(self._run_dir / JOB), f"--run-dir={self._run_dir}"]
+        arguments += [*launch.options, *_set_options(assignments)]
+        code = project or launch.project
+        if code is not None and Path(code).is_dir():
+            arguments.append(f"--job-dir={Path(code).resolve()}")
+        # A built-in analysis needs no code, and the folder of its validation was temporary.
+        elif project or (
+            code and not self.definition().spec.task.worker_entrypoint.startswith(ANALYSES)
+        ):
+            raise JobError(f"{code} is not a folder; name that of the code with --project")
+        start_in_background(
+            arguments,
+            self._messenger,
+            detach=self._detach,
+            environment=launch.environment,
+            directory=launch.directory if Path(launch.directory).is_dir() else None,
+        )
+
+    def _is_active(self) -> bool:
+        return find_process(self._run_dir) is not None
+
+    def _can_resume(self) -> bool:
+        return read_launch(self._run_dir) is not None
+
+
+@as_job_error()
+def explain_bucket(url: str) -> list[Remark]:
+    """Explain a run in a bucket, without copying its models."""
+    now = datetime.now(UTC)
+    with TemporaryDirectory() as name:
+        written_at = download(url, Path(name), models=False).written_at or now
+        summary = read_summary(Path(name))
+        has_end = read_end(Path(name)) is not None
+    done = describe_progress(summary)
+    if has_end:
+        end = (summary.phase, summary.reason, summary.message)
+        remark = explain_end(url, *end, done, summary.duration_s, _command_without_directory)
+        return [remark, *map(Remark, describe_caveats(summary))]
+    # Only the time of the last commit shows whether its coordinator is running.
+    ago = span(max((now - written_at).total_seconds(), 0))
+    sentences = (
+        f"{url} has completed {done}, and has not ended. Its coordinator last wrote {ago} ago, "
+        "and does so twice a minute while it runs"
+    )
+    return [Remark(sentences, ("if it has stopped, resume the job where it was started",))]
+
+
+def _command_without_directory(verb: str, *arguments: str) -> str:
+    return " ".join(["fedcore", verb, "RUN_DIR", *arguments])
+
+
+def _set_options(assignments: Sequence[tuple[str, str]]) -> list[str]:
+    return [f"--set={path}={value}" for path, value in assignments]

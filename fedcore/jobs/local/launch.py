@@ -1,0 +1,168 @@
+"""Start ``fedcore run`` in the background, and record what is needed to start it again."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import threading
+import time
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import TYPE_CHECKING, Any
+
+from fedcore._util.files.sync import write_atomically
+from fedcore.jobs.errors import JobError
+from fedcore.protocol.run_files import COMMAND_LINE, EVENTS
+from fedcore.spec.loading import Problem
+from fedcore.supervision.processes import COMMAND
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from fedcore.jobs.interface import Messenger
+
+ANSWER_VARIABLE = "FEDCORE_ANSWER_FILE"
+"""Is set for a run in the background. It names the file in which the run says how it has begun."""
+_SAVED_VARIABLES = ("FEDCORE_DATA", "PYTHONPATH")
+_LOOK_SECONDS = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class Launch:
+    """How a run was started, apart from its job."""
+
+    directory: str
+    """The working directory."""
+    project: str | None
+    """The folder of the task's code; None if that is the run directory, or there is none."""
+    options: Sequence[str]
+    """The options of ``fedcore run`` that also apply when it is resumed."""
+    environment: Mapping[str, str]
+    """The variables that locate data and code. Those that were not set are empty."""
+
+
+def save_launch(run_dir: Path, project: Path | None, options: Sequence[str] = ()) -> None:
+    """Record in a run directory how this process has started the run."""
+    # The run directory may be moved, so it is not named.
+    is_elsewhere = project is not None and project != run_dir.resolve()
+    launch = Launch(
+        directory=str(Path.cwd()),
+        project=str(project) if is_elsewhere else None,
+        options=options,
+        environment={name: os.environ.get(name, "") for name in _SAVED_VARIABLES},
+    )
+    with suppress(OSError):  # the run reports a full disk itself
+        write_atomically(run_dir / COMMAND_LINE, json.dumps(asdict(launch), indent=1))
+
+
+def read_launch(run_dir: Path) -> Launch | None:
+    """Return how a run was started, or None unless ``fedcore run`` has started it."""
+    try:
+        return Launch(**json.loads((run_dir / COMMAND_LINE).read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return None
+
+
+def read_project_folder(run_dir: Path) -> Path | None:
+    """Return the folder that had the code of a local run, or None if it is unknown."""
+    if any(run_dir.glob("notebook_*.py")):
+        return run_dir
+    launch = read_launch(run_dir)
+    if launch is None or launch.project is None:
+        return None
+    return Path(launch.project)
+
+
+def start_in_background(
+    arguments: Sequence[str],
+    messenger: Messenger,
+    *,
+    detach: bool,
+    environment: Mapping[str, str] | None = None,
+    directory: str | None = None,
+) -> Path:
+    """Start a command that carries out a run, and return the run directory once it has begun.
+
+    Parameters
+    ----------
+    arguments : sequence of str
+        The words after ``fedcore``.
+    messenger : Messenger
+        Gets what the command prints before the run begins.
+    detach : bool
+        Whether the run goes on when this process ends.
+    environment : mapping, optional
+        Variables to change. An empty one is removed.
+    directory : str, optional
+        The working directory.
+
+    Raises
+    ------
+    JobError
+        The command has refused the job.
+    """
+    variables = dict(os.environ)
+    for name, value in (environment or {}).items():
+        variables[name] = value
+        if not value:
+            del variables[name]
+    if not detach:
+        variables["FEDCORE_LIFELINE_FD"] = "0"  # the run stops when its stdin is closed
+
+    with TemporaryDirectory() as folder, Path(folder, "stderr").open("w+") as stderr:
+        answer_file = Path(folder, "answer")
+        process = subprocess.Popen(
+            [*COMMAND, *arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=stderr,
+            cwd=directory,
+            env=variables | {ANSWER_VARIABLE: str(answer_file)},
+            start_new_session=True,
+        )
+        threading.Thread(target=_reap, args=[process], daemon=True).start()
+        try:
+            answer = _await_answer(process, answer_file)
+        except BaseException:
+            process.terminate()
+            raise
+        printed = Path(stderr.name).read_text(errors="replace").strip()
+
+    if "problems" in answer:
+        problems = [Problem(**fields) for fields in answer["problems"]]
+        raise JobError(answer["message"], problems=problems)
+    if "run_dir" not in answer:
+        raise JobError(printed.removeprefix("error: "))
+    for line in printed.splitlines():
+        messenger.say(line)
+    return Path(answer["run_dir"])
+
+
+def answer_starter(**answer: object) -> None:
+    """Tell `start_in_background`, if that has started this process, how the run has begun.
+
+    The answer is either ``run_dir``, or the ``message`` and the ``problems`` of a refusal.
+    """
+    if ANSWER_VARIABLE in os.environ:
+        write_atomically(Path(os.environ[ANSWER_VARIABLE]), json.dumps(answer))
+
+
+def _await_answer(process: subprocess.Popen[bytes], file: Path) -> dict[str, Any]:
+    """Return the answer once the run has its event log, or the process has exited."""
+    while True:
+        has_exited = process.returncode is not None
+        answer: dict[str, Any] = json.loads(file.read_bytes()) if file.exists() else {}
+        # Other commands recognize a run directory by its event log.
+        has_begun = "run_dir" in answer and Path(answer["run_dir"], EVENTS).exists()
+        if has_begun or has_exited:
+            return answer
+        time.sleep(_LOOK_SECONDS)
+
+
+def _reap(process: subprocess.Popen[bytes]) -> None:
+    """Wait for a process, and keep its stdin open until then."""
+    with process:
+        process.wait()

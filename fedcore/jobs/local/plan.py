@@ -1,0 +1,166 @@
+"""Check a job and the options for a run on this machine, and reserve what the run needs."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import psutil
+
+from fedcore._util.process.ports import METRICS_PORT, RPC_PORT, PortInUseError, reserve
+from fedcore._util.text import count
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.local.bucket import open_working_copy
+from fedcore.jobs.local.job_files import read_project
+from fedcore.jobs.local.launch import save_launch
+from fedcore.jobs.local.runner import Plan
+from fedcore.jobs.local.runs import RUNS
+from fedcore.jobs.local.validation import check_draft_and_entrypoint, data_directory
+from fedcore.runs.directory import RunDirectoryError, open_run_directory
+from fedcore.runs.trackers import TrackerError, find_trackers
+from fedcore.simulation.job import simulate
+from fedcore.spec.loading import InvalidJobError
+from fedcore.supervision.fault_injection import problems
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from fedcore._util.process.launcher import Launcher
+    from fedcore.spec import FederatedJob
+    from fedcore.supervision.fault_injection import Kill, Slow
+
+
+@dataclass(frozen=True, slots=True)
+class RunOptions:
+    """The options of ``fedcore run`` on this machine."""
+
+    overrides: Sequence[tuple[str, str]] = ()
+    run_dir: Path | None = None
+    port: int | None = None
+    metrics_port: int | None = None
+    kills: Sequence[Kill] = ()
+    slows: Sequence[Slow] = ()
+    trackers: Sequence[str] = ()
+    log_format: str = "text"
+    report: bool = True
+    simulate: bool = False
+    """Train the workers as simulated clients, in one process per core."""
+
+    def lasting_arguments(self) -> list[str]:
+        """Return the options that a resumed run keeps. Faults are not injected again."""
+        arguments = [f"--tracker={name}" for name in self.trackers]
+        arguments.append(f"--log-format={self.log_format}")
+        for flag, port in {"--port": self.port, "--metrics-port": self.metrics_port}.items():
+            if port is not None:
+                arguments.append(f"{flag}={port}")
+        if not self.report:
+            arguments.append("--no-report")
+        return arguments
+
+
+@contextmanager
+def open_plan(
+    file: Path, job_dir: Path | None, options: RunOptions, launcher: Launcher
+) -> Iterator[Plan]:
+    """Yield the plan of a run, whose ports and directory are reserved within the block.
+
+    ``job_dir`` is the folder of the task's code, if it has one.
+
+    Raises
+    ------
+    JobError
+        The job or an option is invalid, or a port or the directory cannot be used.
+    """
+    if job_dir is not None:
+        launcher.keep_visible(job_dir)
+    try:
+        job = load_local_job(file, job_dir, options, launcher)
+    except InvalidJobError as error:
+        message = f"{count(len(error.problems), 'problem')} in {file}; nothing was started"
+        raise JobError(message, problems=error.problems) from None
+    workers = job.spec.workers
+    impossible_faults = problems(
+        options.kills, options.slows, workers.replicas, job.spec.rounds, workers.evaluators
+    )
+    if impossible_faults:
+        raise JobError(f"{'; '.join(impossible_faults)}; nothing was started")
+
+    with ExitStack() as stack:
+        try:
+            find_trackers(options.trackers)
+            rpc = reserve(options.port, RPC_PORT)
+            stack.callback(rpc.release)
+            metrics = reserve(options.metrics_port, METRICS_PORT)
+            stack.callback(metrics.release)
+            url = job.spec.coordinator.checkpoint.url
+            if url is None:
+                directory = open_run_directory(job, options.run_dir, RUNS)
+            else:
+                directory = open_working_copy(job, url, options.run_dir, RUNS)
+        except TrackerError as error:
+            message = f"--tracker (or FEDCORE_TRACKERS): {error}; nothing was started"
+            raise JobError(message) from None
+        except (PortInUseError, RunDirectoryError) as error:
+            raise JobError(f"{error}; nothing was started") from None
+        stack.callback(directory.close)
+        save_launch(directory.path, job_dir, options.lasting_arguments())
+        yield Plan(
+            job,
+            job_dir,
+            directory,
+            rpc.port,
+            metrics.port,
+            kills=options.kills,
+            slows=options.slows,
+            trackers=options.trackers,
+            log_format=options.log_format,
+        )
+
+
+def load_local_job(
+    path: Path, job_dir: Path | None, options: RunOptions, launcher: Launcher
+) -> FederatedJob:
+    """Read a job, apply the options, and check it and its task for a run on this machine.
+
+    Raises
+    ------
+    InvalidJobError
+        The job is invalid, or its task cannot be created.
+    """
+    draft = read_project(path, options.overrides, simulated=options.simulate)
+    if options.simulate:
+        simulate(draft, usable_cores())
+    job = check_draft_and_entrypoint(draft, job_dir, data_directory(), launcher)
+    if job.spec.task.script is not None:
+        problem = _find_data_problem(job.spec.task.script.args, data_directory())
+        if problem:
+            draft.add(("spec", "task", "script", "args"), problem)
+            raise InvalidJobError(draft.problems)
+    if not job.spec.workers.sites:
+        return job
+    # Sites are remote; in a local run, every worker slot is a local process.
+    workers = job.spec.workers.model_copy(update={"sites": ()})
+    return job.model_copy(update={"spec": job.spec.model_copy(update={"workers": workers})})
+
+
+def _find_data_problem(arguments: Sequence[str], data: Path | None) -> str:
+    """Return why ``data`` cannot replace ``{data}`` in a script's arguments, or an empty string."""
+    for argument in arguments:
+        if "{data}" in argument and data is None:
+            return f'"{argument}" needs the path of your data, but FEDCORE_DATA is not set'
+        if "{data}/" in argument and data is not None and data.is_file():
+            return (
+                f'"{argument}" needs a folder, but {data} is a file; to pass this file, use '
+                '"{data}" alone'
+            )
+    return ""
+
+
+def usable_cores() -> int:
+    """Return the number of cores that this process may run on."""
+    process = psutil.Process()
+    if hasattr(process, "cpu_affinity"):  # macOS has none
+        return len(process.cpu_affinity())
+    return psutil.cpu_count() or 1

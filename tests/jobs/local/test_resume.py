@@ -1,0 +1,60 @@
+"""What ``fedcore resume`` starts for a run on this machine. test_run.py resumes a real one."""
+
+from pathlib import Path
+
+import pytest
+
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.local import backend
+from fedcore.jobs.local.launch import save_launch
+from fedcore.jobs.local.plan import RunOptions
+from fedcore.reporting.views.explanations import paragraphs
+from fedcore.supervision.fault_injection import parse_kill
+from support.messenger import Transcript
+
+
+@pytest.fixture
+def run_dir(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("run").mkdir()
+    Path("run/events.jsonl").touch()
+    return tmp_path / "run"
+
+
+def test_a_moved_run_keeps_its_data_code_and_options_but_not_its_faults(
+    run_dir, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("FEDCORE_DATA", "training.csv")
+    options = RunOptions(kills=[parse_kill("worker-1@2")], trackers=["mlflow"], report=False)
+    save_launch(run_dir, tmp_path, options.lasting_arguments())
+    moved = run_dir.rename(tmp_path / "moved")
+    monkeypatch.setenv("FEDCORE_DATA", "other.csv")
+    monkeypatch.chdir(moved)
+    starts = []
+    monkeypatch.setattr(
+        backend, "start_in_background", lambda words, _, **how: starts.append((words, how))
+    )
+
+    backend.LocalJob(moved, Transcript()).resume(assignments=[("spec.rounds", "9")])
+
+    ((words, how),) = starts
+    assert words == [
+        "run",
+        f"{moved}/job.yaml",
+        f"--run-dir={moved}",
+        "--tracker=mlflow",
+        "--log-format=text",
+        "--no-report",
+        "--set=spec.rounds=9",
+        f"--job-dir={tmp_path}",
+    ]
+    assert (how["directory"], how["environment"]["FEDCORE_DATA"]) == (str(tmp_path), "training.csv")
+
+
+def test_a_copy_from_elsewhere_is_neither_resumed_nor_advised_to_be(run_dir):
+    job = backend.LocalJob(run_dir, Transcript())
+    assert "resume" not in paragraphs(job.explain())
+    with pytest.raises(JobError, match="continue it where it was started"):
+        job.resume()
+    save_launch(run_dir, None)
+    assert "`fedcore resume run`" in paragraphs(job.explain())
