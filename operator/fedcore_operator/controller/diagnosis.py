@@ -27,6 +27,7 @@ from fedcore_operator.api.conditions import (
     reason_of,
 )
 from fedcore_operator.api.job import Job
+from fedcore_operator.controller.admission import pod_refusal
 from fedcore_operator.controller.continuation import resumption
 from fedcore_operator.controller.deadlines import next_deadline
 from fedcore_operator.controller.pending_pods import (
@@ -56,14 +57,14 @@ def diagnose(
     status: Status, job: StoredJob, observed: Observation, settings: OperatorSettings, now: datetime
 ) -> Status:
     """Return the status with its reason, its problems, its next deadline and its resumption."""
-    blockers = list(_refusal(status))
+    blockers = list(_refusal(status, job, settings))
     if not isinstance(job, Job):
         return _with_problems(status, blockers, [])
 
     had_ended = is_finished(job.status)
     job = replace(job, status=status)
     past: list[JobProblem] = []
-    if is_finished(status) and had_ended:
+    if had_ended and is_finished(status):
         # The pods may be gone by now, so only the status still knows what was wrong with them.
         past += [problem for problem in status.problems if problem.role is not None]
     elif not is_true(status, ConditionType.COMPLETE):
@@ -136,15 +137,17 @@ def _merge(problems: Iterable[JobProblem]) -> list[JobProblem]:
 # -- what holds up the job now ---------------------------------------------------------------------
 
 
-def _refusal(status: Status) -> Iterator[JobProblem]:
+def _refusal(status: Status, job: StoredJob, settings: OperatorSettings) -> Iterator[JobProblem]:
     """Yield why the operator does not do what the spec asks."""
     accepted = condition(status, ConditionType.ACCEPTED)
     # The resumption says why a job cannot continue.
     if accepted is None or accepted.status == "True" or accepted.reason == Reason.CANNOT_CONTINUE:
         return
-    # These come from the surroundings of a job, and so can arise without a change to it.
-    is_external = accepted.reason in {Reason.JOB_FORBIDDEN, Reason.NAME_CONFLICT}
-    if status.start_time is None or is_finished(status) or is_external:
+    # A name that is taken, or settings that forbid the spec in force, hold up the job itself.
+    is_held_up = accepted.reason == Reason.NAME_CONFLICT
+    if isinstance(job, Job) and pod_refusal(job, settings):
+        is_held_up = True
+    if is_held_up or status.start_time is None or is_finished(status):
         yield JobProblem(reason=accepted.reason, message=accepted.message)
     else:
         yield JobProblem(reason=Reason.CHANGE_REFUSED, message=accepted.message)

@@ -66,7 +66,9 @@ def coordinator_problem(
     for lost in observed.pods.attempts(None):
         if is_lost(lost, now) and pod in (None, lost):
             return process_problem(None, Reason.NODE_UNRESPONSIVE, f"{lost.name} may still run")
-    if pod is None and is_forbidden(status):
+    # Only if the pod is overdue: an edit alone may be forbidden, and then it is created as usual.
+    problem = _why_pending(None, entry, observed, now)
+    if pod is None and problem is None and is_forbidden(status):
         name = names.pod_name(job, None, entry.attempt)
         return process_problem(None, Reason.JOB_FORBIDDEN, f"{name} is not created")
     if pod is not None and pod.ready:
@@ -79,7 +81,7 @@ def coordinator_problem(
             ".egress, or create a NetworkPolicy of your own for this pod"
         )
         return process_problem(None, Reason.BUCKET_UNAVAILABLE, message)
-    return _why_pending(None, entry, observed, now)
+    return problem
 
 
 def pending_workers(

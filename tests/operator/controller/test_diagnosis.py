@@ -122,6 +122,16 @@ def test_a_job_whose_coordinator_cannot_be_scheduled_is_not_running():
     )
 
 
+def test_a_forbidden_edit_is_told_apart_from_a_forbidden_job():
+    run = Run().train()
+    assert run.change(profile="absent").reason == "ChangeRefused"
+    assert "keeps the previous settings" in run.why()
+    run.cluster.edit(lambda spec: spec.pop("profile"))
+    run.cluster.settings = run.cluster.settings.model_copy(update={"operator_namespace": "ns"})
+    assert run.settle().reason == "JobForbidden"
+    assert "gets no new pods" in run.why()
+
+
 def test_a_job_that_has_succeeded_shows_its_reason_and_no_leftover_workers():
     run = Run().train()
     run.kill_for_memory("worker-1-1")
