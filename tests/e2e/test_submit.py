@@ -186,6 +186,7 @@ def test_a_strategy_that_failed_in_round_3_is_fixed_and_goes_on_with_the_command
         STRATEGY.replace('raise KeyError("typo")', "pass").replace('["sum"] + 1}', '["sum"] + 100}')
     )
     command = shlex.split(re.findall("`kubectl fedjob (.*?)`", fedjob("why", "fixed"))[0])
+    command[command.index(".")] = str(folder)  # the advice is to run it in the project's folder
     refused = fedjob.ended(fedjob.start(*command, "--set=spec.task.parameters.start=1"), 2)[1]
     assert "spec.task.parameters is immutable" in refused
     assert len(shipped(job)) == 1
