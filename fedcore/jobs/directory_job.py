@@ -76,11 +76,9 @@ class DirectoryJob(ABC):
         """Return the job's state, what blocks it, and how to continue it."""
         summary = self.summary()
         done = describe_progress(summary)
+        read_logs = AdvisedCommand.WORKER_LOGS.advice(self.command)
         if summary.phase == Phase.RUNNING:
-            spec = self.definition().spec
-            advice = AdvisedCommand.WORKER_LOGS.advice(self.command)
-            if spec.workers.sites:
-                advice = ASK_SITES
+            advice = ASK_SITES if self.definition().spec.workers.sites else read_logs
             obstacles = [Remark(sentence, (advice,)) for sentence in self._find_obstacles()]
             return [Remark(f"{self.name} is running, and has completed {done}"), *obstacles]
         if not summary.has_ended:
@@ -91,7 +89,10 @@ class DirectoryJob(ABC):
         else:
             end = (summary.phase, summary.reason, summary.message)
             remarks = [explain_end(self.name, *end, done, summary.duration_s, self.command)]
-        remarks += map(Remark, describe_caveats(summary))
+        # The logs of a site's workers stay at the site.
+        has_worker_logs = any(self._run_dir.glob(f"{LOGS}/worker-*.log"))
+        caveat_advice = (read_logs,) if has_worker_logs else ()
+        remarks += [Remark(caveat, caveat_advice) for caveat in describe_caveats(summary)]
         if summary.phase != Phase.SUCCEEDED and self._can_resume():
             remarks.append(Remark("", (AdvisedCommand.RESUME.advice(self.command),)))
         return remarks
