@@ -13,10 +13,14 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_metrics
 
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.kubernetes.backend import KubernetesBackend
+from fedcore.jobs.kubernetes.kubectl import Target
 from fedcore.protocol.auth.certificates import authority
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
 from support.ipv6 import has_ipv6
 from support.kubelet_volume import write_volume
+from support.messenger import Transcript
 from support.programs import program
 from tests.cluster.commands import wait_until
 from tests.cluster.errors import ClusterError
@@ -412,3 +416,36 @@ def test_a_user_who_may_only_create_jobs_gets_no_further(place, namespace):
             assert name in message
         assert job.get("pods")["items"] == []
         assert operator.stop() == 0, operator.log()
+
+
+def test_a_stopped_job_takes_an_accepted_change_and_keeps_nothing_of_a_refused_one(
+    place, namespace, monkeypatch
+):
+    monkeypatch.setenv("PATH", place.cluster.environment()["PATH"])
+    target = Target(namespace, kubeconfig=place.cluster.kubeconfig)
+    spec = {"workers": {"replicas": 1}, "coordinator": {"checkpoint": {"claimName": "runs"}}}
+    more_rounds = ("spec.rounds", "9")
+    containers = "spec.workers.template.spec.containers"
+    with place.operator("resumes") as operator, KubernetesBackend(target, Transcript()) as backend:
+        operator.wait_ready()
+        job = apply_job(place.cluster, namespace, "resumed", spec)
+        job.wait("pods", lambda status: status.workers.started)
+        handle = backend.find("latest")
+        handle.stop()
+        assert job.pods() == []
+        stopped = job.get("fj", job.name)["spec"]
+
+        with pytest.raises(JobError, match=r"spec\.seed is immutable") as raised:
+            handle.resume(assignments=[("spec.seed", "1")])
+        assert raised.value.exit_code == 2
+        with pytest.raises(JobError, match=r"does not continue .*hostname"):
+            handle.resume(assignments=[more_rounds, ("spec.workers.template.spec.hostname", "a")])
+        assert job.get("fj", job.name)["spec"] == stopped
+
+        memory = (containers, "[{name: worker, resources: {limits: {memory: 8Gi}}}]")
+        handle.resume(assignments=[more_rounds, memory])
+        job.wait("pods", lambda status: status.workers.started)
+        (pod,) = [pod for pod in job.pods() if "-worker-" in pod["metadata"]["name"]]
+        assert pod["spec"]["containers"][0]["resources"]["limits"]["memory"] == "8Gi"
+        assert handle.definition().spec.rounds == 9
+        job.kubectl("delete", "fj", job.name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -144,9 +145,13 @@ class KubernetesJob:
         self.name = source.name
 
     def definition(self) -> FederatedJob:
-        """Return the job as it is stored."""
+        """Return the job with the spec that the operator has last accepted, if any."""
+        job = self._source.get_last()
+        accepted_spec = take_snapshot(job).status.accepted_spec
+        if accepted_spec is not None:
+            job = {**job, "spec": json.loads(accepted_spec)}
         try:
-            return check_draft(stored_draft(self._source.get()))
+            return check_draft(stored_draft(job))
         except InvalidJobError as error:
             message = f"job {self.name} is invalid; `{self.command('why')}` has details"
             raise JobError(message, problems=error.problems) from None
@@ -155,7 +160,7 @@ class KubernetesJob:
         """Return what the job's status says."""
         if self._retained is not None:
             return read_summary(self.files())
-        return summarize_status(take_snapshot(self._source.get()), datetime.now(UTC))
+        return summarize_status(take_snapshot(self._source.get_last()), datetime.now(UTC))
 
     def events(self, *, follow: bool) -> Iterator[Event | None]:
         """Yield the events that the status implies, and None whenever a view should redraw."""

@@ -31,8 +31,12 @@ def suspend(source: JobSource) -> None:
     JobError
         The job was not found, access is denied, or its pods do not stop.
     """
-    if take_snapshot(source.get()).end is not None:
+    before = take_snapshot(source.get())
+    if before.end is not None:
         return
+    resumption = before.status.resumption
+    if resumption is not None and resumption.reason != "Possible" and not before.suspend:
+        _confirm(source, resumption.message, "Stop it anyway?")
     patch = '--patch={"spec": {"suspend": true}}'
     source.kubectl.run("patch", source.resource, "--type=merge", patch)
     if source.wait_until(_has_stopped, _STOP_SECONDS) is None:
@@ -41,6 +45,15 @@ def suspend(source: JobSource) -> None:
             f"`{source.command('why')}` has details",
             UNREACHABLE,
         )
+
+
+def _confirm(source: JobSource, warning: str, question: str) -> None:
+    """Pass on the operator's warning, if any, and raise `JobError` if the user then says no."""
+    if not warning:
+        return
+    source.messenger.say(f"warning: {warning}")
+    if not source.messenger.confirm(question):
+        raise JobError(f"job {source.name} was not changed")
 
 
 def _has_stopped(snapshot: Snapshot) -> bool:
@@ -66,11 +79,12 @@ def resume(source: JobSource, job: dict[str, Any], changed: Submission) -> None:
         The job is running, access is denied, or the API server or the operator refuses.
     """
     before = take_snapshot(job)
-    spec = dict(changed.job["spec"])
+    _check_resumable(source, before)
+    spec = {**changed.job["spec"], "suspend": False}
     if before.end is not None:
         observed_count = before.status.observed_resume_count or 0
         spec["resumeCount"] = max(spec.get("resumeCount", 0), observed_count) + 1
-    elif not before.suspend and spec == job["spec"]:
+    elif not before.suspend and changed.job["spec"] == job["spec"]:
         raise JobError(
             f"job {source.name} has not ended and is not suspended; `{source.command('why')}` "
             "explains its state"
@@ -83,20 +97,22 @@ def resume(source: JobSource, job: dict[str, Any], changed: Submission) -> None:
         # One that exists already is from an earlier upload of the same files.
         create(source.kubectl, owned_by(job, config_map))
 
-    # A suspended job gets its changes first, so that it does not start without them if they are
-    # refused.
-    steps = [spec]
-    if spec.get("suspend"):
-        steps.append({**spec, "suspend": False})
-    current = job
-    for step in steps:
-        if step == current["spec"]:
-            continue
-        current = _replace_spec(source, current, step)
-        refusal = _await_refusal(source, current["metadata"]["generation"])
-        if refusal:
-            raise JobError(refusal + _undo(source, current, job["spec"]))
-    source.messenger.say(f"job {source.name} continues up to round {take_snapshot(current).rounds}")
+    edited = _replace_spec(source, job, spec)
+    refusal = _await_refusal(source, edited["metadata"]["generation"])
+    if refusal:
+        raise JobError(refusal + _undo(source, edited, job["spec"]))
+    source.messenger.say(f"job {source.name} continues up to round {take_snapshot(edited).rounds}")
+
+
+def _check_resumable(source: JobSource, snapshot: Snapshot) -> None:
+    """Pass on what the operator has already said against resuming a job."""
+    resumption = snapshot.status.resumption
+    if resumption is None or not is_at_rest(snapshot):
+        return
+    if resumption.reason == "Impossible":
+        raise JobError(f"job {source.name} cannot be resumed: {resumption.message}")
+    if resumption.reason == "NotAdvised":
+        _confirm(source, resumption.message, "Resume it anyway?")
 
 
 def _replace_spec(

@@ -68,8 +68,10 @@ class JobSource:
         self.resource = f"federatedjobs.fedcore.dev/{name}"
         """The job as an argument of kubectl."""
         self.core_path = f"/api/v1/namespaces/{kubectl.namespace}"
+        self.ended_job: dict[str, Any] | None = None
+        """The job as `follow` has seen it end."""
         self._program = program
-        self._denied_kinds: set[str] = set()
+        self._has_noted_denial = False
 
     def command(self, verb: str, *arguments: str) -> str:
         """Return the shell command that applies a verb to the job."""
@@ -82,10 +84,9 @@ class JobSource:
     def lists(self) -> dict[str, tuple[str, dict[str, str]]]:
         """Return the path and the query that list the job and its pods."""
         jobs_path = _fedcore_path(self.kubectl, "federatedjobs")
-        core = self.core_path
         return {
             "jobs": (jobs_path, {"fieldSelector": f"metadata.name={self.name}"}),
-            "pods": (f"{core}/pods", {"labelSelector": f"fedcore.dev/job={self.name}"}),
+            "pods": (f"{self.core_path}/pods", {"labelSelector": f"fedcore.dev/job={self.name}"}),
         }
 
     def find(self) -> dict[str, Any] | None:
@@ -105,6 +106,13 @@ class JobSource:
             raise self.not_found()
         return job
 
+    def get_last(self) -> dict[str, Any]:
+        """Return the FederatedJob, or its final state if its TTL has just deleted it."""
+        job = self.find() or self.ended_job
+        if job is None:
+            raise self.not_found()
+        return job
+
     def not_found(self) -> JobError:
         """Return the error for a job that does not exist, with the names of those that do."""
         names = [job["metadata"]["name"] for job in list_objects(self.kubectl, "federatedjobs")]
@@ -116,9 +124,7 @@ class JobSource:
 
     def read(self) -> Snapshot:
         """Return a snapshot of the job with its pods."""
-        job = self.get()
-        pods = self._list_if_allowed("pods", labelSelector=f"fedcore.dev/job={self.name}")
-        return take_snapshot(job, pods)
+        return take_snapshot(self.get(), self._list_pods())
 
     def wait_until(self, is_done: Callable[[Snapshot], bool], seconds: float) -> Snapshot | None:
         """Return the first snapshot that meets a condition, or None after some time."""
@@ -142,17 +148,21 @@ class JobSource:
         with closing(_JobWatcher(self, snapshot)) as watcher:
             while not is_at_rest(snapshot):
                 snapshot = watcher.next_snapshot()
+                if snapshot.end is not None:
+                    self.ended_job = watcher.last_job
                 yield snapshot
 
-    def _list_if_allowed(self, kind: str, **query: str) -> list[dict[str, Any]]:
+    def _list_pods(self) -> list[dict[str, Any]]:
+        """Return the job's pods, or none if the user may see only the job."""
+        path, query = self.lists()["pods"]
         try:
-            return self.kubectl.http.items(f"{self.core_path}/{kind}", **query)
+            return self.kubectl.http.items(path, **query)
         except ApiError as error:
             if error.code != _FORBIDDEN:
                 raise
-            if kind not in self._denied_kinds:
-                self._denied_kinds.add(kind)
-                self.messenger.say(f"note: cannot read {kind}, {error}")
+            if not self._has_noted_denial:
+                self._has_noted_denial = True
+                self.messenger.say(f"note: cannot read pods, {error}")
             return []
 
 
@@ -173,7 +183,7 @@ class _JobWatcher:
         """Kind of object, type of the change, and its content."""
         self._objects: dict[str, dict[str, Any]] = {}
         """The objects of each kind that has been listed, by uid."""
-        self._last_job: dict[str, Any] | None = None
+        self.last_job: dict[str, Any] | None = None
         """The job's latest state, which is kept when it is deleted."""
         self._error: JobError | None = None
         """Why the job cannot be read at the moment."""
@@ -206,9 +216,9 @@ class _JobWatcher:
         is_all_listed = len(self._objects) == len(self._kinds)
         if not (has_changed and is_all_listed):
             return self._snapshot
-        if self._last_job is not None:
+        if self.last_job is not None:
             pods = self._objects["pods"].values()
-            self._snapshot = take_snapshot(self._last_job, pods)
+            self._snapshot = take_snapshot(self.last_job, pods)
         # With ttlSecondsAfterFinished: 0, a job ends and is deleted at the same time.
         is_deleted = self._snapshot.uid not in self._objects["jobs"]
         if is_deleted and self._snapshot.end is None:
@@ -240,7 +250,7 @@ class _JobWatcher:
         if kind == "jobs":
             self._error = None
             # By uid, because another job may have taken the name.
-            self._last_job = self._objects[kind].get(self._snapshot.uid, self._last_job)
+            self.last_job = self._objects[kind].get(self._snapshot.uid, self.last_job)
 
     def _keep_watching(self, kind: str) -> None:
         delay = _FIRST_DELAY_SECONDS

@@ -1,6 +1,6 @@
 """Submit, replace, stop and resume a job before the operator's model.
 
-tests/e2e/test_fedjob.py adds the rules of a real API server.
+tests/e2e/test_process.py adds the rules of a real API server.
 """
 
 import copy
@@ -153,12 +153,28 @@ def test_a_refused_change_is_undone_and_starts_no_pod(submit, namespace, how):
     assert job.summary().phase == "Running"
 
 
+def test_an_ephemeral_job_is_stopped_only_after_a_question_and_not_resumed(
+    submit, namespace, notes
+):
+    job = submit(("spec.coordinator.checkpoint.ephemeral", "true"))
+    notes.confirm = lambda _: False
+    with pytest.raises(JobError, match="was not changed"):
+        job.stop()
+    assert notes[-1].startswith("warning: it has no checkpoint volume")
+    assert namespace.cluster.pods
+    notes.confirm = lambda _: True
+    job.stop()
+    with pytest.raises(JobError, match="cannot be resumed: it has no checkpoint volume"):
+        job.resume()
+    assert namespace.cluster.job["spec"]["suspend"]
+
+
 def test_new_files_keep_the_stored_job(submit, namespace, notes, tmp_path):
     job = submit(("spec.rounds", "7"))
     first = job.definition().spec.project.sha256
     namespace.fail()
     job.stop()
-    assert not job.definition().spec.suspend, "it had ended"
+    assert not namespace.cluster.job["spec"].get("suspend"), "it had ended"
     with (tmp_path / "mnist/task.py").open("a") as file:
         file.write("fixed = True\n")
     job.resume(project=tmp_path / "mnist")
