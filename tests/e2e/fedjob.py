@@ -46,6 +46,8 @@ class Fedjob:
             "PYTHONPATH": str(REPOSITORY),
             **variables,
         }
+        for name in ("DISPLAY", "WAYLAND_DISPLAY"):  # so that no browser opens
+            environment.pop(name, None)
         environment["TMPDIR"] = str(self.folder)  # one that is killed leaves its folder
         environment["PATH"] = f"{self.folder}{os.pathsep}{environment['PATH']}"
         pipe = subprocess.PIPE

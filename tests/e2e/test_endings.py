@@ -401,16 +401,14 @@ def test_a_job_that_runs_is_reported_from_its_coordinator(jobs, fedjob, tmp_path
         lambda: says(jobs["stuck"], "stuck-coordinator-1", "run_started"),
     )
     told = fedjob("report", "stuck", f"--run-dir={tmp_path / 'stuck'}")
-    assert told.startswith("Starting: 0 rounds of "), told
-    assert (
-        "The job was Starting when this was copied" in (tmp_path / "stuck/report.html").read_text()
-    )
+    assert told.startswith("Running: 0 rounds "), told
+    assert "It was still running at" in (tmp_path / "stuck/report.html").read_text()
     assert '"event":"run_started"' in (tmp_path / "stuck/events.jsonl").read_text()
 
 
 def test_the_live_page_of_a_job_is_opened_until_ctrl_c(jobs, fedjob):
-    opening = fedjob.start("open", "stuck", "--no-browser")
-    address = opening.stdout.readline().split()[2]
+    opening = fedjob.start("watch", "stuck", "--open")
+    address = opening.stderr.readline().split()[2]
     with urlopen(address, timeout=30) as page:
         assert b"<title>FedCore</title>" in page.read()
     with urlopen(f"{address}news", timeout=30) as answer:
@@ -447,7 +445,9 @@ def test_logs_are_those_of_the_pods_each_line_with_its_name(jobs, fedjob):
     spent = next(one.index for one in jobs["spent"].status().worker_indexes if one.gave_up)
     which = ("logs", "spent", "--role=worker", f"--index={spent}")
     assert fedjob(*which, "--previous") == f"[spent-worker-{spent}-1] it does not work\n"
-    assert fedjob(*which, "--attempt=2") == f"[spent-worker-{spent}-2] it does not work\n"
+    assert fedjob(*which).splitlines() == [
+        f"[spent-worker-{spent}-{attempt}] it does not work" for attempt in (1, 2)
+    ]
 
 
 @pytest.mark.parametrize(
@@ -455,12 +455,12 @@ def test_logs_are_those_of_the_pods_each_line_with_its_name(jobs, fedjob):
     [
         (["why", "god"], 2, 'job "god" not found in namespace'),
         (
-            ["logs", "good", "--attempt=7"],
+            ["logs", "good", "--index=7"],
             2,
             "job good has no such pod; its pods are good-coordinator-1",
         ),
         (["logs", "wrong"], 2, "job wrong has no pods"),
-        (["watch", "stuck", "--timeout=1s"], 124, "--timeout expired; job stuck continues"),
+        (["watch", "stuck", "--timeout=1s"], 124, "--timeout expired; stuck continues"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )

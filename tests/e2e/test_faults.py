@@ -184,18 +184,16 @@ def test_a_job_continues_after_failure_and_success_and_its_model_outlives_it(
     assert job.wait_end() == "QuorumUnreachable", operator.log()
     assert "kubectl fedjob resume again" in " ".join(fedjob("why", "again").split())
     apply_slow_job(cluster, namespace, "again", {**spec, "workers": workers})
-    fedjob("resume", "again")
+    fedjob("resume", "again", "--detach")
     assert job.wait_end() == "Completed", fedjob("logs", "again")
-    fedjob("resume", "again", "--rounds=6")
+    fedjob("resume", "again", "--rounds=6", "--detach")
     assert (job.wait_end(), calm.wait_end()) == ("Completed", "Completed"), fedjob("logs", "again")
     assert (job.status().result.rounds, job.status().coordinator.attempt) == (6, 3)
     assert (
         "no checkpoint volume" in fedjob.ended(fedjob.start("resume", "calm", "--rounds=7"), 2)[1]
     )
     job.kubectl("delete", "fj", "again", "--cascade=foreground")
-    assert "Succeeded: 6 rounds" in fedjob(
-        "report", "again", "--model", f"--run-dir={tmp_path / 'run'}"
-    )
+    assert "Succeeded: 6 rounds" in fedjob("report", "again", f"--run-dir={tmp_path / 'run'}")
     assert (
         hashlib.sha256((tmp_path / "run/model.safetensors").read_bytes()).hexdigest()
         == calm.status().result.sha256
@@ -312,10 +310,10 @@ def test_a_coordinator_lost_five_times_counts_nothing_twice(
 
 def assert_reported(fedjob, *, status_of, claim_of):
     """Of a job that has ended: the whole from its claim, by a pod that is gone afterwards; without
-    a claim what the status holds.
+    a claim nothing.
     """
     run_dir = fedjob.folder / "hit"
-    told = fedjob("report", claim_of.name, "--model", f"--run-dir={run_dir}")
+    told = fedjob("report", claim_of.name, f"--run-dir={run_dir}")
     assert told.startswith(f"✔ Succeeded: {SLOW_ROUNDS} rounds in "), told
     assert f"{LOSSES} coordinator restarts" in told
     assert str(run_dir / "report.html") in told
@@ -331,9 +329,9 @@ def assert_reported(fedjob, *, status_of, claim_of):
             not claim_of.get("pods", "--selector=app.kubernetes.io/name=fedcore-report")["items"]
         ),
     )
-    told = fedjob("report", status_of.name, f"--run-dir={fedjob.folder / 'status'}")
-    assert told.startswith(f"✔ Succeeded: {SLOW_ROUNDS} rounds in "), told
-    assert "only the last five rounds" in (fedjob.folder / "status/report.html").read_text()
+    _, error = fedjob.ended(fedjob.start("report", status_of.name), 2)
+    assert "were deleted with its coordinator's pod" in error
+    assert fedjob("watch", status_of.name).startswith(f"✔ Succeeded: {SLOW_ROUNDS} rounds in ")
 
 
 @pytest.mark.long

@@ -332,7 +332,7 @@ def limited(apiserver, namespace, folder):
         (["watch", NAME, "--context=nowhere"], 2, 'context "nowhere" not found'),
         (["logs", NAME, "--kubeconfig=/nonexistent"], 2, "file /nonexistent not found"),
         (["logs", NAME], 2, "job mnist has no pods; `kubectl fedjob why mnist"),
-        (["watch", NAME, "--timeout=0s"], 124, "--timeout expired; job mnist continues"),
+        (["watch", NAME, "--timeout=0s"], 124, "--timeout expired; mnist continues"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
@@ -361,20 +361,8 @@ def test_completion_knows_commands_flags_and_jobs(job, fedjob, namespace):
             program, env=environment, capture_output=True, text=True, timeout=180, check=True
         ).stdout.splitlines()
 
-    assert [line.split("\t")[0] for line in completed("")] == [
-        "submit",
-        "resume",
-        "evaluate",
-        "watch",
-        "open",
-        "why",
-        "logs",
-        "report",
-        "invite",
-        "admit",
-        "sites",
-        ":4",
-    ]
+    verbs = "submit list watch why logs stop resume report evaluate sites invite admit revoke"
+    assert {line.split("\t")[0] for line in completed("")} == {*verbs.split(), ":4"}
     assert completed("why", "-n", namespace, "mn") == ["mnist", ":4"]
     assert completed("why", "-n", namespace[:-1]) == [namespace, ":4"]
     assert completed("why", "--context", "fedcore-t") == ["fedcore-test", ":4"]
@@ -404,12 +392,12 @@ def children_of(pid):
 
 def test_sites_are_listed_with_their_workers_and_what_they_refuse(job, fedjob):
     cluster, namespace = job.cluster, job.namespace
-    assert fedjob("sites") == f"Namespace {namespace} has no FederatedSites.\n"
+    assert fedjob("sites").split() == ["SITE", "STATE", "FINGERPRINT"]
     kind = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedSite"}
     for name, more in (
         ("bank", {"notAfter": "2026-01-31"}),
         ("hospital", {}),
-        ("lab", {"suspended": True}),
+        ("lab", {}),
     ):
         spec = {"publicKey": f"ed25519:{'a' * 43}=", **more}
         cluster.apply({**kind, "metadata": {"name": name}, "spec": spec}, namespace=namespace)
@@ -433,13 +421,16 @@ def test_sites_are_listed_with_their_workers_and_what_they_refuse(job, fedjob):
         f"--namespace={namespace}",
     )
     job.write({"progress": {"sites": "2"}})
-    assert [line.split() for line in fedjob("sites").splitlines()] == [
-        ["SITE", "STATE", "LAST", "SEEN", "VERSION", "WORKERS"],
-        ["bank", "expired", "never", "-", "-"],
-        ["hospital", "admitted", "never", "1.2", "mnist", "1/2"],
-        ["lab", "suspended", "never", "-", "-"],
-        ["hospital", "refuses", "other:", "not", "approved"],
+    assert "its sites are bank, hospital, lab" in fedjob.ended(fedjob.start("revoke", "lap"), 2)[1]
+    lines = fedjob("revoke", "lab").splitlines()
+    assert [line.split()[:2] for line in lines[1:4]] == [
+        ["bank", "expired"],
+        ["hospital", "admitted"],
+        ["lab", "suspended"],
     ]
+    assert lines[5] == (
+        "hospital: never seen; version 1.2; refuses other: not approved; 1/2 workers in mnist"
+    )
 
 
 def test_a_reply_cannot_replace_a_key_or_lift_a_suspension_unnoticed(fedjob, tmp_path):

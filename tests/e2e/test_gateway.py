@@ -158,8 +158,9 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
             )
             for name, options in study.write_tables(tables).items()
         }
-        for line in fedjob("admit", *(f"{name}/{name}.reply" for name in said)).splitlines()[1:-1]:
-            fingerprint, name = line.strip().split("  ")
+        table = fedjob("admit", *(f"{name}/{name}.reply" for name in said)).splitlines()
+        for line in table[1 : 1 + len(said)]:
+            name, _, fingerprint = line.split(maxsplit=2)
             assert fingerprint in said[name]
         *machines, pod = (tmp_path / name for name in said)
         sites = [
@@ -216,7 +217,7 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
             assert "Training alone vs. federated training" not in report
             assert "alone" in execute("cat heart-network-*/report.json")
 
-        fedjob("report", "heart-regression", "--model", f"--run-dir={tmp_path / 'fit'}")
+        fedjob("report", "heart-regression", f"--run-dir={tmp_path / 'fit'}")
         fedjob("evaluate", str(tmp_path / "fit"), "--sites=hospital-a,hospital-b", "--detach")
         job = Job(cluster, namespace, "heart-regression-validation")
         for console, _ in sites[:2]:

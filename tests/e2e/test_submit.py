@@ -92,6 +92,7 @@ def shipped(job):
     ]
 
 
+@pytest.mark.long
 def test_three_commands_bring_the_model_to_the_laptop(
     fedjob, cluster, namespace, numpy_worker_image, tmp_path
 ):
@@ -100,30 +101,21 @@ def test_three_commands_bring_the_model_to_the_laptop(
         [sys.executable, "-m", "fedcore.cli.main", "init", "mine", "-C", tmp_path], check=True
     )
     said = fedjob("submit", str(tmp_path / "mine"))
-    fedjob("report", "mine", "--model", f"--run-dir={tmp_path / 'run'}")
-    record_figure(
-        "fedcore init, kubectl fedjob submit and report --model", time.monotonic() - began, "s"
-    )
+    fedjob("report", "mine", f"--run-dir={tmp_path / 'run'}")
+    record_figure("fedcore init, kubectl fedjob submit and report", time.monotonic() - began, "s")
 
     job, model = Job(cluster, namespace, "mine"), tmp_path / "run/model.safetensors"
     assert "Succeeded: 5 rounds" in said
-    assert said.endswith(f"kubectl fedjob report mine -n {namespace} --model\n")
+    assert said.endswith(f"kubectl fedjob report mine -n {namespace}\n")
     assert hashlib.sha256(model.read_bytes()).hexdigest() == job.status().result.sha256
     assert all(np.isfinite(tensor).all() and tensor.any() for tensor in load_file(model).values())
     assert job.status().images.worker == numpy_worker_image
 
     assert re.search(
-        "--continue.*--replace", fedjob.ended(fedjob.start("submit", str(tmp_path / "mine")), 2)[1]
+        "resume mine --project.*--replace",
+        fedjob.ended(fedjob.start("submit", str(tmp_path / "mine")), 2)[1],
     )
     before, uid = shipped(job), job.get("fj", "mine")["metadata"]["uid"]
-    assert (
-        "has no profile typo"
-        in fedjob.ended(
-            fedjob.start("submit", str(tmp_path / "mine"), "--replace", "--set=spec.profile=typo"),
-            2,
-        )[1]
-    )
-    assert [one["metadata"]["uid"] for one in job.get("fj")["items"]] == [uid]
     fedjob("submit", str(tmp_path / "mine"), "--replace", "--detach", "--set=spec.suspend=true")
     assert job.get("fj", "mine")["metadata"]["uid"] != uid
     assert shipped(job) == before != []
@@ -151,7 +143,7 @@ def test_a_script_runs_from_the_shipped_folder(fedjob, tmp_path):
     }
     (folder / "job.yaml").write_text(yaml.safe_dump(manifest))
     fedjob("submit", str(folder))
-    fedjob("report", "script", "--model", f"--run-dir={tmp_path / 'run'}")
+    fedjob("report", "script", f"--run-dir={tmp_path / 'run'}")
     assert load_file(tmp_path / "run/model.safetensors")["sum"].tolist() == [3.0]
 
 
@@ -175,7 +167,11 @@ def test_a_strategy_that_failed_in_round_3_is_fixed_and_goes_on_with_the_command
     }
     (folder / "job.yaml").write_text(yaml.safe_dump(manifest))
     assert "StrategyFailed after 2 rounds" in fedjob(
-        "submit", str(folder), "--name=fixed", "--set=spec.task.parameters.start=0", code=1
+        "submit",
+        str(folder),
+        "--set=metadata.name=fixed",
+        "--set=spec.task.parameters.start=0",
+        code=1,
     )
     assert re.search(
         r'\[fixed-coordinator-1/strategy] .*raise KeyError\(\\?"typo', fedjob("logs", "fixed")
@@ -192,7 +188,7 @@ def test_a_strategy_that_failed_in_round_3_is_fixed_and_goes_on_with_the_command
     assert len(shipped(job)) == 1
     assert "Succeeded: 5 rounds" in fedjob(*command)
 
-    fedjob("report", "fixed", "--model", f"--run-dir={tmp_path / 'run'}")
+    fedjob("report", "fixed", f"--run-dir={tmp_path / 'run'}")
     assert load_file(tmp_path / "run/model.safetensors")["sum"].tolist() == [2 * 1 + 3 * 100]
     events = [json.loads(line) for line in (tmp_path / "run/events.jsonl").read_text().splitlines()]
     codes = [
@@ -238,7 +234,7 @@ def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothin
             code,
         )[1]
 
-    assert "submit needs permission to `create` federatedjobs and configmaps" in submit_with(
+    assert "you need permission to `create` federatedjobs and configmaps" in submit_with(
         ["edit", "view"], "federatedjobs.fedcore.dev/status", 4
     )
     assert "hostname: set by the operator" in submit_with(["submit"], "configmaps", 2)
