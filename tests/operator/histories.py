@@ -45,7 +45,7 @@ LOST_AFTER = timedelta(seconds=30)
 def is_spoiled(spec):
     """Return whether a spec has one of the mistakes that `History.spoil_spec` makes."""
     workers = spec["workers"]
-    pod = workers["template"]["spec"]
+    pod = spec["coordinator"]["template"]["spec"]
     return spec["quorum"]["minWorkers"] == 900 or bool(workers["data"]) or "typo" in pod
 
 
@@ -380,14 +380,14 @@ class History:
         """Make an edit that the validators, the operator's settings or the API server refuse."""
         mistake = self._choose("invalid", "forbidden", "typo")
         if mistake == "typo" and self._is_stopped():
-            self.cluster.edit(lambda spec: spec["workers"]["template"]["spec"].update(typo=1))
+            self.cluster.edit(lambda spec: spec["coordinator"]["template"]["spec"].update(typo=1))
         elif mistake == "forbidden":
             self.cluster.edit(lambda spec: spec["workers"].update(data=[FORBIDDEN_DATA]))
         else:
             self.cluster.edit(lambda spec: spec["quorum"].update(minWorkers=900))
 
     def repair_spec(self):
-        self.spec["workers"]["template"]["spec"].pop("typo", None)
+        self.spec["coordinator"]["template"]["spec"].pop("typo", None)
         self.spec["workers"]["data"] = []
         self.cluster.edit(lambda spec: spec["quorum"].update(minWorkers=1))
 

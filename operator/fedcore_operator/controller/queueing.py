@@ -66,7 +66,8 @@ def admit(status: Status, job: Job, observed: Observation, now: datetime) -> Sta
         for entry, pod in current_workers(status, job, observed)
         if pod is not None and entry.index < job.spec.workers.trainers
     ]
-    if not any(has_node):
+    # A job that was scaled down until its sites are a quorum has nothing to wait for.
+    if gang_size(job) and not any(has_node):
         return status
     message = f"{status.gang_scheduler} has found room for a quorum"
     status = set_condition(

@@ -195,6 +195,13 @@ def test_the_minimum_follows_scaling():
     assert (job.minimum("worker-0-1"), job.bind(*WORKERS[:2]).phase) == (2, "Starting")
 
 
+def test_a_job_that_is_scaled_down_to_its_sites_leaves_the_queue():
+    job = Queue({**SITES, "workers.sites": [{"name": "bank", "indexes": "0"}]})
+    assert job.cluster.status.phase == "Queued"
+    job.edit(lambda spec: spec["workers"].update(replicas=1))
+    assert job.pods == ["coordinator-1"]
+
+
 def test_a_job_that_resumes_or_continues_is_queued_again_in_a_new_group():
     job = Queue()
     groups = {job.group("worker-0-1")}
