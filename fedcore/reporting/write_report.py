@@ -134,27 +134,16 @@ def write_report(run_dir: Path, summary: RunSummary, notes: Sequence[str] = ()) 
     ImportError
         matplotlib is not installed.
     """
-    try:
-        job = (run_dir / JOB).read_text("utf-8", "replace")
-    except OSError:
-        job = ""
-    return write_pages(run_dir, summary, read_history(run_dir), job=job, notes=notes)
-
-
-def write_pages(
-    run_dir: Path,
-    summary: RunSummary,
-    history: RunHistory,
-    *,
-    job: str = "",
-    notes: Sequence[str] = (),
-) -> Path:
-    """Write the plots and the page from a history."""
     from fedcore.reporting.html_page import render
     from fedcore.reporting.plots import draw
     from fedcore.reporting.report_page import report_page
     from fedcore.reporting.strategy_files import result_files, results_section
 
+    try:
+        job = (run_dir / JOB).read_text("utf-8", "replace")
+    except OSError:
+        job = ""
+    history = read_history(run_dir)
     pictures = draw(history)
     results = [results_section(result_files(run_dir))]
     disclosure = _read_disclosure(run_dir, summary.epsilon)

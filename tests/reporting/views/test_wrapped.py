@@ -8,7 +8,7 @@ from fedcore.reporting.views.terminal import wrapped
 def test_a_command_is_not_broken_across_lines(monkeypatch):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     monkeypatch.setenv("COLUMNS", "40")
-    command = "`kubectl fedjob submit /home/me/project --continue --name project -n team`"
+    command = "`kubectl fedjob resume project --project /home/me/my-own-project -n team`"
     assert wrapped(f"Continue with {command} when it is fixed.").splitlines() == [
         "Continue with",
         command,
