@@ -45,8 +45,8 @@ LOST_AFTER = timedelta(seconds=30)
 def is_spoiled(spec):
     """Return whether a spec has one of the mistakes that `History.spoil_spec` makes."""
     workers = spec["workers"]
-    pod = spec["coordinator"]["template"]["spec"]
-    return spec["quorum"]["minWorkers"] == 900 or bool(workers["data"]) or "typo" in pod
+    has_typo = any("typo" in spec[part]["template"]["spec"] for part in ("coordinator", "workers"))
+    return spec["quorum"]["minWorkers"] == 900 or bool(workers["data"]) or has_typo
 
 
 def _phase(pod):
@@ -380,14 +380,16 @@ class History:
         """Make an edit that the validators, the operator's settings or the API server refuse."""
         mistake = self._choose("invalid", "forbidden", "typo")
         if mistake == "typo" and self._is_stopped():
-            self.cluster.edit(lambda spec: spec["coordinator"]["template"]["spec"].update(typo=1))
+            part = self._choose("coordinator", "workers")
+            self.cluster.edit(lambda spec: spec[part]["template"]["spec"].update(typo=1))
         elif mistake == "forbidden":
             self.cluster.edit(lambda spec: spec["workers"].update(data=[FORBIDDEN_DATA]))
         else:
             self.cluster.edit(lambda spec: spec["quorum"].update(minWorkers=900))
 
     def repair_spec(self):
-        self.spec["coordinator"]["template"]["spec"].pop("typo", None)
+        for part in ("coordinator", "workers"):
+            self.spec[part]["template"]["spec"].pop("typo", None)
         self.spec["workers"]["data"] = []
         self.cluster.edit(lambda spec: spec["quorum"].update(minWorkers=1))
 

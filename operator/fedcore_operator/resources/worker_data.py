@@ -50,6 +50,10 @@ def distinct_workers(job: Job) -> tuple[int, ...]:
     ranges = [parse_indexes(entry.indexes) for entry in workers.data]
     # Entries may name workers that the job gets only when it is scaled up.
     indexes = set(range(workers.replicas)).union(*ranges) - workers.site_slots
+    # A job that has only sites gets pods of its template when it is scaled up, and that edit has no
+    # dry run.
+    if workers.template and not indexes:
+        return (workers.replicas,)
     lowest: dict[tuple[bool, ...], int] = {}
     for index in sorted(indexes):
         has_entry = tuple(index in covered for covered in ranges)

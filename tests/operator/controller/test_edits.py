@@ -160,3 +160,11 @@ def test_a_job_goes_on_with_a_new_authority(has_ended):
         assert pod["metadata"]["annotations"][SIGNATURE_ANNOTATION] == "second"
         assert cluster.secrets[secret_of(pod)]["stringData"] == {"key": "second"}
     assert end(cluster, rounds=6).status.result.rounds == 6
+
+
+def test_a_worker_template_is_tried_while_all_workers_are_at_sites():
+    at_sites = {"replicas": 3, "sites": SITES}
+    cluster = started(workers=at_sites)
+    stop(cluster)
+    status = change(cluster, workers=workers("2Gi", typo=1) | at_sites)
+    assert condition(status, "Accepted").reason == "InvalidPodTemplate"
