@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -18,7 +17,7 @@ from fedcore.jobs.kubernetes.port_forward import PageForwarder
 from fedcore.jobs.kubernetes.resume import resume, suspend
 from fedcore.jobs.kubernetes.run_copy import copy_run
 from fedcore.jobs.kubernetes.sites import NamespaceSites, admitted_sites
-from fedcore.jobs.kubernetes.snapshot import take_snapshot
+from fedcore.jobs.kubernetes.snapshot import spec_in_effect, take_snapshot
 from fedcore.jobs.kubernetes.status_events import events_between
 from fedcore.jobs.kubernetes.status_summary import summarize_status
 from fedcore.jobs.kubernetes.submit import prepare, prepare_change, stored_draft, submit
@@ -147,9 +146,7 @@ class KubernetesJob:
     def definition(self) -> FederatedJob:
         """Return the job with the spec that the operator has last accepted, if any."""
         job = self._source.get_last()
-        accepted_spec = take_snapshot(job).status.accepted_spec
-        if accepted_spec is not None:
-            job = {**job, "spec": json.loads(accepted_spec)}
+        job = {**job, "spec": spec_in_effect(job)}
         try:
             return check_draft(stored_draft(job))
         except InvalidJobError as error:

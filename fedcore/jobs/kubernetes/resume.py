@@ -98,10 +98,13 @@ def resume(source: JobSource, job: dict[str, Any], changed: Submission) -> None:
         create(source.kubectl, owned_by(job, config_map))
 
     edited = _replace_spec(source, job, spec)
-    refusal = _await_refusal(source, edited["metadata"]["generation"])
-    if refusal:
+    after = _await_verdict(source, edited["metadata"]["generation"])
+    accepted = after.condition("Accepted")
+    assert accepted is not None
+    if accepted.status != "True":
+        refusal = f"job {source.name} does not continue ({accepted.reason}): {accepted.message}"
         raise JobError(refusal + _undo(source, edited, job["spec"]))
-    source.messenger.say(f"job {source.name} continues up to round {take_snapshot(edited).rounds}")
+    source.messenger.say(f"job {source.name} continues up to round {after.rounds}")
 
 
 def _check_resumable(source: JobSource, snapshot: Snapshot) -> None:
@@ -134,8 +137,8 @@ def _replace_spec(
     return dict(json.loads(output))
 
 
-def _await_refusal(source: JobSource, generation: int) -> str:
-    """Return why the operator refuses a generation of the job, or nothing if it accepts it."""
+def _await_verdict(source: JobSource, generation: int) -> Snapshot:
+    """Return the job once the operator has accepted or refused a generation of it."""
 
     def is_decided(snapshot: Snapshot) -> bool:
         accepted = snapshot.condition("Accepted")
@@ -148,11 +151,7 @@ def _await_refusal(source: JobSource, generation: int) -> str:
             f"`{source.command('why')}` has details",
             UNREACHABLE,
         )
-    accepted = snapshot.condition("Accepted")
-    assert accepted is not None
-    if accepted.status == "True":
-        return ""
-    return f"job {source.name} does not continue ({accepted.reason}): {accepted.message}"
+    return snapshot
 
 
 def _undo(source: JobSource, job: dict[str, Any], earlier_spec: dict[str, Any]) -> str:

@@ -5,6 +5,7 @@ Unknown fields are ignored.
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -129,7 +130,7 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
     The spec is read field by field, because a job that the operator refuses has to be shown too.
     """
     metadata = job["metadata"]
-    spec = job["spec"]
+    spec = spec_in_effect(job)
     workers = spec.get("workers") or {}
     coordinator = spec.get("coordinator") or {}
     quorum = spec.get("quorum") or {}
@@ -148,7 +149,8 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         created=parse_time(metadata["creationTimestamp"]),
         deleting="deletionTimestamp" in metadata,
         generation=int(metadata.get("generation") or 0),
-        suspend=bool(spec.get("suspend")),
+        # A suspension takes effect even if the rest of its edit is refused.
+        suspend=bool(job["spec"].get("suspend")),
         replicas=replicas,
         evaluators=int(workers.get("evaluators") or 0),
         rounds=int(spec.get("rounds") or default_rounds(spec)),
@@ -167,6 +169,14 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         pods=summarize_pods(pods, metadata["uid"]),
         sites=Workers.model_construct(replicas=replicas, sites=sites).site_names or None,
     )
+
+
+def spec_in_effect(job: Mapping[str, Any]) -> Any:
+    """Return the spec that the operator has last accepted, or the job's if it has accepted none."""
+    accepted_spec = (job.get("status") or {}).get("acceptedSpec")
+    if accepted_spec is None:
+        return job["spec"]
+    return json.loads(accepted_spec)
 
 
 def default_rounds(spec: Mapping[str, Any]) -> int:

@@ -1,5 +1,7 @@
 """What a job's status tells about its result."""
 
+import json
+
 import pytest
 
 from fedcore.jobs.kubernetes.status_summary import summarize_status
@@ -56,3 +58,10 @@ def test_a_failure_has_its_counts_but_not_the_metrics_of_an_earlier_model():
 def test_a_job_that_has_not_ended(raw, phase, reason, exit_code):
     summary = summarize(raw)
     assert (summary.phase, summary.reason, summary.exit_code) == (phase, reason, exit_code)
+
+
+def test_a_refused_edit_is_not_shown_except_for_its_suspension():
+    accepted = json.dumps(job()["spec"])
+    edit = {"rounds": 50, "workers": {"replicas": 9}, "suspend": True}
+    shown = snapshot(running(spec=edit, acceptedSpec=accepted))
+    assert (shown.rounds, shown.replicas, shown.suspend) == (20, 4, True)
