@@ -162,6 +162,17 @@ class PrivacyBudget:
             spent=round(self.epsilon, 4),
         )
 
+    def check_ledger(self, charged_round: int | None) -> None:
+        """Raise `AccountingError` if the ledger lacks a round that the worker has trained."""
+        if charged_round is None:
+            return
+        with open_ledger(self._path) as ledger:
+            if all(charge.round < charged_round for charge in ledger.charges):
+                raise AccountingError(
+                    f"the privacy ledger {self._path} lacks round {charged_round}, which this "
+                    "worker has trained; restore the file or its volume"
+                )
+
     def charge(self, round_number: int, epochs: float) -> PrivateSteps | None:
         """Charge a round of at most the planned epochs, and return its steps.
 
@@ -330,8 +341,11 @@ class PrivacyBudget:
                 )
         if self._options.epsilon_ceiling is not None:
             # Match by job if the worker knows it, because the coordinator chooses the run ID.
+            # Match by run too, because a run that is restored from its bucket belongs to a new job.
             this_job = self._job or self._run
-            charges = [charge for charge in charges if (charge.job or charge.run) == this_job]
+            charges = [
+                charge for charge in charges if charge.job == this_job or charge.run == self._run
+            ]
         return compute_epsilon([*charges, *self._remaining_reserve(charges)], self._plan.delta)
 
 

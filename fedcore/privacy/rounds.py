@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from fedcore.engine.round import Round
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState
-    from fedcore.protocol.messages import Hello, ReportContent
+    from fedcore.protocol.messages import Hello, ReportContent, TaskOrder
 
 _MAX_NAMES = 5
 
@@ -48,6 +48,8 @@ class PrivateRounds(Feature):
         self._protocol = protocol
         self.epsilon: float | None = None
         """The largest epsilon that a worker has reported as spent."""
+        self._charged_rounds: dict[str, int] = {}
+        """The last round for which each worker has reported an epsilon, by `_ledger_owner`."""
 
     def admit(self, hello: Hello) -> Hello | Fault:
         """Refuse a worker that adds no noise."""
@@ -62,10 +64,23 @@ class PrivateRounds(Feature):
         if current.number == 1:
             current.evaluate_base = False
 
-    def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:  # noqa: ARG002 - the signature of the hook
+    def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:
         """Track the spent budget, which a rejected or stale update uses up too."""
-        if content.epsilon is not None:
-            self.epsilon = max(self.epsilon or 0.0, content.epsilon)
+        if content.epsilon is None:
+            return
+        self.epsilon = max(self.epsilon or 0.0, content.epsilon)
+        # Simulated clients have a ledger each, so their worker's rounds say nothing about it.
+        if self.state.spec.simulation is None:
+            self._charged_rounds[self._ledger_owner(worker)] = round_number
+
+    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+        """Set ``charged``, so that a worker that has lost its ledger does not count from zero."""
+        charged = self._charged_rounds.get(self._ledger_owner(worker))
+        return order.model_copy(update={"charged": charged})
+
+    def _ledger_owner(self, worker: Worker) -> str:
+        # Not the index, which may pass to another site or worker with a ledger of its own.
+        return self.state.spec.workers.display_name(worker.index, worker.name)
 
     def check_open(self, current: Round) -> EndRequest | None:
         """Stop training if too few workers have budget left for the round's quorum."""
@@ -111,8 +126,9 @@ class PrivateRounds(Feature):
 
     def save(self) -> dict[str, Any]:
         """Save the spent budget."""
-        return {"epsilon": self.epsilon}
+        return {"epsilon": self.epsilon, "charged_rounds": dict(self._charged_rounds)}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Read the spent budget."""
         self.epsilon = saved.get("epsilon")
+        self._charged_rounds = dict(saved.get("charged_rounds", {}))

@@ -120,6 +120,7 @@ class PrivateTaskRunner(TaskRunner):
         Decline if the budget is spent.
         """
         with _exit_on_accounting_error():
+            self._budget.check_ledger(order.charged)
             # The task draws its noise through `steps`, which is None if the budget is spent.
             steps = self._budget.charge(order.round, ordered_epochs(order))
         if steps is None:
@@ -151,6 +152,7 @@ class PrivateTaskRunner(TaskRunner):
     def _evaluate_task(self, weights: Weights, order: TaskOrder, version: int) -> ClientMetrics:
         values = self._evaluate_records(weights, version)
         with _exit_on_accounting_error():
+            self._budget.check_ledger(order.charged)
             metrics = self._budget.release_metrics(
                 version, base_id(order), values, self._eval_patients
             )

@@ -550,6 +550,9 @@ class TaskOrder(Message):
     has_state: bool | None = None
     """True if the worker has stored a client state with its update of the round ``counted``; see
     `UpdateReport.has_state`."""
+    charged: int | None = None
+    """With differential privacy: the last round for which the worker has reported an epsilon. A
+    ledger without that round is not the one that the worker has used, or an old copy of it."""
     stall_seconds: int | None = Field(None, ge=1, lt=2**31)
     """For train, evaluate and finish: ``task.stallSeconds``, if the job sets it."""
     layout_only: bool = False

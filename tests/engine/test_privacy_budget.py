@@ -123,3 +123,13 @@ def test_a_worker_that_stays_away_does_not_keep_a_job_without_budget_running(bot
     decline(job, 0, 2)
     job.wait(60)
     assert job.engine.end.reason == "PrivacyBudgetSpent"
+
+
+def test_a_worker_is_told_the_last_round_that_its_ledger_must_have(job, bottle):
+    decline(job, 3, 1)
+    train(job, 1, range(3))
+    assert [job.task(index).charged for index in range(4)] == [1, 1, 1, None]
+    restarted = bottle(privacy={"epsilon": 3}, saved=EngineState.model_validate(job.versions[1]))
+    for index in range(4):
+        restarted.register(index, private=True)
+    assert [restarted.task(index).charged for index in range(4)] == [1, 1, 1, None]

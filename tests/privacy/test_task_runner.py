@@ -330,3 +330,26 @@ def test_the_error_of_a_skipped_record_stays_in_the_log_and_fails_a_trial(
     monkeypatch.setattr(trial, "import_entrypoint", lambda _options: Skipping)
     with pytest.raises(TrialFailedError, match=r"training failed: ValueError.*seventy"):
         trial._try_training(options(state_dir=tmp_path), welcome(), None, 1.0)
+
+
+@pytest.mark.parametrize("rounds_in_ledger", [0, 1])
+def test_a_ledger_that_lacks_a_reported_round_is_refused(tmp_path, rounds_in_ledger):
+    runner = PrivateTaskRunner(numpy_task, welcome(), options(state_dir=tmp_path), tmp_path)
+    file, _ = runner.initialize(TaskOrder(kind="init"))
+    for number in range(1, rounds_in_ledger + 1):
+        runner.train(TaskOrder(kind="train", round=number), file, Activity(1))
+    runner.evaluate(TaskOrder(kind="evaluate", charged=rounds_in_ledger or None), file)
+    with pytest.raises(WorkerExitError, match=r"lacks round 2.*restore"):
+        runner.train(TaskOrder(kind="train", round=3, charged=2), file, Activity(1))
+    (ledger,) = tmp_path.glob("*.ledger")
+    assert len(read_ledger(ledger)) == rounds_in_ledger
+
+
+def test_a_run_that_is_restored_as_a_new_job_keeps_what_it_has_spent(tmp_path):
+    def budget(job):
+        dataset = options(privacy_ledger=tmp_path / "ledger", epsilon_ceiling=8, job=job)
+        return open_budget(budget_options(dataset), welcome(), 100, 10)
+
+    original = budget("original")
+    original.charge(1, 1)
+    assert budget("restored").epsilon == original.epsilon > 0
