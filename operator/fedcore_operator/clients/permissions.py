@@ -49,7 +49,7 @@ JOB_PERMISSIONS = (
     # Nothing else: even the response to an empty patch or to a deletion can contain a whole Secret.
     Permission("", "secrets", ("create",)),
     Permission("policy", "poddisruptionbudgets", _MANAGE),
-    Permission("scheduling.x-k8s.io", "podgroups", _MANAGE),
+    Permission("scheduling.x-k8s.io", "podgroups", ("get", "list", "create", "update", "delete")),
     Permission("networking.k8s.io", "networkpolicies", _MANAGE),
     Permission("events.k8s.io", "events", ("list", "create")),
 )

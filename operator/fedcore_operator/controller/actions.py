@@ -134,10 +134,12 @@ def _surplus_pods(
 
         for pod in pods:
             if pod.has_old_authority and not pod.terminated:
+                # It cannot talk to pods that have the keys of the current authority.
                 is_surplus = True
             elif is_finished(status):
                 is_surplus = is_due_for_cleanup(status, job, pod, now)
             elif not is_active(status, job):
+                # A suspended job keeps only terminated pods, for their logs.
                 is_surplus = not pod.terminated
             else:
                 is_surplus = pod.attempt < current_attempt and pod not in ended_before[-1:]

@@ -50,6 +50,7 @@ def judge_spec(
     job: Job | RejectedJob, observed: Observation, settings: OperatorSettings
 ) -> DryRunResult | None:
     """Return the verdict on the job's current spec; None if there is nothing new to say."""
+    # A job that has ended for good is only judged again after an edit.
     is_over = is_finished(job.status) and not asks_to_continue(job)
     if is_over and job.status.observed_generation == job.generation:
         return None

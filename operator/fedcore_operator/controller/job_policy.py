@@ -126,8 +126,9 @@ def _mount_problems(data: Sequence[DataEntry]) -> Iterator[str]:
             "jobs.projects.allow=always"
         )
         workers = set(parse_indexes(data[position].indexes))
+        # The volumes of the same workers that contain this one.
         outer = [
-            other
+            path
             for other, path in mounts.items()
             if path in mount.parents and workers & set(parse_indexes(data[other].indexes))
         ]
@@ -135,7 +136,7 @@ def _mount_problems(data: Sequence[DataEntry]) -> Iterator[str]:
             yield f"{forbidden}, data must be mounted at or below {' or '.join(_DATA_DIRS)}"
         elif outer:
             # The container runtime follows links in the outer volume, which may lead anywhere.
-            yield f"{forbidden}, a volume must not be mounted inside another ({mounts[outer[0]]})"
+            yield f"{forbidden}, a volume must not be mounted inside another ({outer[0]})"
 
 
 def _bucket_problems(job: Job, profile: Profile) -> Iterator[str]:

@@ -152,8 +152,12 @@ class JobCache:
         else:
             children[uid] = _without_managed_fields(raw)
 
+    def discard_child(self, key: JobKey, uid: str) -> None:
+        """Remove a child, until a watch event or a read shows that it still exists."""
+        self._children.get(key, {}).pop(uid, None)
+
     def _remove_child(self, key: JobKey, raw: Mapping[str, Any]) -> None:
-        self._children.get(key, {}).pop(_uid(raw), None)
+        self.discard_child(key, _uid(raw))
         if key in self._jobs:
             self._deleted.setdefault(key, {})[_uid(raw)] = _version(raw)
         elif not self._children.get(key):

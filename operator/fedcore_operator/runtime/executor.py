@@ -234,8 +234,11 @@ class Executor:
         request = self._kube.delete(action.kind, job.namespace, action.name, action.uid)
         response = await self._send(request)
         _expect_success(response, 404, 409)
-        # A pod that is deleted gracefully exists for a while longer.
-        if response.body.get("kind") == "Pod" and "deletionTimestamp" in response.body["metadata"]:
+        if action.kind != "Pod":
+            # No watch reports the deletion of a PodGroup.
+            self._cache.discard_child(JobKey(job.namespace, job.name), action.uid)
+        elif "deletionTimestamp" in response.body.get("metadata", {}):
+            # A pod that is deleted gracefully exists for a while longer.
             self._store(job, response)
 
     async def _annotate(self, job: StoredJob, pod: JobPod, annotation: str, text: str) -> None:

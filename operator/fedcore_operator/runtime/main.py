@@ -45,8 +45,8 @@ from fedcore_operator.runtime.leader_election import LeaderElector
 from fedcore_operator.runtime.logging import configure_logging
 from fedcore_operator.runtime.progress_poller import ProgressPoller
 from fedcore_operator.runtime.rate_limit import RateLimiter
-from fedcore_operator.runtime.reconciler import Reconciler, child_kinds
-from fedcore_operator.runtime.watches import watch_handlers
+from fedcore_operator.runtime.reconciler import Reconciler
+from fedcore_operator.runtime.watches import Watches
 from fedcore_operator.runtime.work_queue import WorkQueue
 
 if TYPE_CHECKING:
@@ -200,16 +200,16 @@ class _Operator:
         # which our uid does not have in a container.
         os.environ["POD_ID"] = self._elector.identity
         health_address = host_port(self._settings.bind_address, self._settings.health_port)
+        watches = Watches(
+            self._cache,
+            self._reconciler.sites,
+            self._queue,
+            on_event=self._counters.watch_event,
+            on_coordinator_event=self._poller.expedite,
+            health_problem=self._health.problem,
+        )
         await kopf.operator(
-            registry=watch_handlers(
-                self._cache,
-                self._reconciler.sites,
-                self._queue,
-                kinds=child_kinds(self._settings),
-                on_event=self._counters.watch_event,
-                on_coordinator_event=self._poller.expedite,
-                health_problem=self._health.problem,
-            ),
+            registry=watches.registry(),
             insights=self._insights,
             standalone=True,
             liveness_endpoint=f"http://{health_address}/healthz",

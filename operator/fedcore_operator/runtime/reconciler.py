@@ -58,8 +58,8 @@ _MAX_CONCURRENT_READS = 2
 """Reads of all pods of a job: a thousand pods take 50 MB until the cache has reduced them."""
 
 
-def child_kinds(settings: OperatorSettings) -> list[str]:
-    """Return the kinds of a job's children that the operator reads and watches."""
+def _child_kinds(settings: OperatorSettings) -> list[str]:
+    """Return the kinds of a job's children that the operator reads."""
     kinds = ["Service", "NetworkPolicy", "PodDisruptionBudget", "Pod"]
     # Other clusters may not know this kind.
     if settings.gang_scheduler:
@@ -228,13 +228,13 @@ class Reconciler:
         if not is_finished(decision.status):
             await self._executor.renew_certificates(job, observed.pods.all)
 
-        # The queue keeps the earliest of these times.
         memory.failures = 0
+
+        # 6. Plan the next reconcile. The queue keeps the earliest of these times.
         self._queue.add(key, max(0.0, memory.resync_at - self._clock()))
         if decision.requeue_at is not None:
-            self._queue.add(
-                key, max(0.0, (decision.requeue_at - datetime.now(UTC)).total_seconds())
-            )
+            delay = decision.requeue_at - datetime.now(UTC)
+            self._queue.add(key, max(0.0, delay.total_seconds()))
         if execution.requeue_after is None:
             return "done"
         self._queue.add(key, execution.requeue_after)
@@ -257,7 +257,7 @@ class Reconciler:
 
         async with self._reads:
             children: list[RawObject] = []
-            for kind in child_kinds(self._settings):
+            for kind in _child_kinds(self._settings):
                 response = await self._kube.list_children(kind, key.namespace, key.name)
                 # 404: the gang scheduler is not installed, which the dry run reports.
                 if not response.ok and response.status.code != 404:

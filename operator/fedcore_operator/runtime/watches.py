@@ -7,108 +7,108 @@ the event.
 from __future__ import annotations
 
 import os
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 import kopf
 
 from fedcore._util.process.addresses import host_port
 from fedcore_operator.api.names import GROUP, JOB_LABEL, PLURAL, ROLE_LABEL, SITES, VERSION, Role
-from fedcore_operator.clients.kubernetes_api import RESOURCES
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from fedcore_operator.runtime.cache import JobCache, JobKey
     from fedcore_operator.runtime.site_cache import SiteCache
     from fedcore_operator.runtime.work_queue import WorkQueue
 
+# Each has its API group. Given only a plural, kopf queries every API of the cluster, and fails if
+# metrics-server's is unavailable.
+_CHILD_RESOURCES = (
+    ("", "v1", "pods"),
+    ("", "v1", "services"),
+    ("networking.k8s.io", "v1", "networkpolicies"),
+    ("policy", "v1", "poddisruptionbudgets"),
+)
+"""PodGroups are not watched, because kopf stops if the CRD of a watched kind is removed. A group
+matters only while workers wait for a node, and is then read and corrected every
+`fedcore_operator.resources.pod_group.RETRY_SECONDS`."""
 
-def watch_handlers(
-    cache: JobCache,
-    sites: SiteCache,
-    queue: WorkQueue,
-    *,
-    kinds: Iterable[str],
-    on_event: Callable[[str], None],
-    on_coordinator_event: Callable[[JobKey], None],
-    health_problem: Callable[[], str | None],
-) -> kopf.OperatorRegistry:
-    """Return kopf's handlers for the watches and the liveness probe.
 
-    Parameters
-    ----------
-    kinds : iterable of str
-        The kinds of children to watch. Only objects with a job's label are listed and kept.
-    on_event : callable
-        Called for each event of a job or pod, with its resource.
-    on_coordinator_event : callable
-        Called for each event of a coordinator's pod.
-    health_problem : callable
-        Returns why this process has to be restarted, or None.
-    """
-    registry = kopf.OperatorRegistry()
-    # Name the API group of each kind. Given only a plural, kopf queries every API of the cluster,
-    # and fails if metrics-server's is unavailable.
-    child_resources = [_group_version_plural(kind) for kind in kinds]
+@dataclass(frozen=True, slots=True)
+class Watches:
+    """Kopf's handlers for the watches and the liveness probe."""
 
-    @kopf.on.startup(registry=registry)
-    async def configure(settings: kopf.OperatorSettings, **_: Any) -> None:
-        for resource in child_resources:
-            settings.watching.label_selectors[resource] = JOB_LABEL
-        settings.watching.chunk_size = 500
-        settings.watching.server_timeout = 300
-        settings.watching.client_timeout = 330
-        settings.watching.connect_timeout = 10
-        settings.queueing.idle_timeout = 0.5
-        settings.networking.request_timeout = 30
-        settings.networking.connect_timeout = 10
-        settings.networking.enforce_retry_after = True
-        # Otherwise kopf needs more permissions than list and watch on these resources.
-        settings.scanning.disabled = True
-        # The reconciler posts events, after it has written the status.
-        settings.posting.enabled = False
-        settings.process.ultimate_exiting_timeout = 20
+    cache: JobCache
+    sites: SiteCache
+    queue: WorkQueue
+    on_event: Callable[[str], None]
+    """Called for each event of a job or pod, with its resource."""
+    on_coordinator_event: Callable[[JobKey], None]
+    """Called for each event of a coordinator's pod."""
+    health_problem: Callable[[], str | None]
+    """Returns why this process has to be restarted, or None."""
 
-    kopf.on.login(registry=registry)(_login)
+    def registry(self) -> kopf.OperatorRegistry:
+        """Return the handlers in the form that kopf runs."""
+        registry = kopf.OperatorRegistry()
+        kopf.on.startup(registry=registry)(_configure)
+        kopf.on.login(registry=registry)(_login)
+        kopf.on.probe(id="healthy", registry=registry)(self._probe)
+        kopf.on.event(GROUP, VERSION, PLURAL, id=PLURAL, registry=registry)(self._job_event)
+        kopf.on.event(GROUP, VERSION, SITES, id=SITES, registry=registry)(self._site_event)
+        for group, version, plural in _CHILD_RESOURCES:
+            kopf.on.event(group, version, plural, id=plural, registry=registry)(self._child_event)
+        return registry
 
-    @kopf.on.event(GROUP, VERSION, PLURAL, registry=registry)
-    async def job_event(event: kopf.RawEvent, **_: Any) -> None:
-        on_event(PLURAL)
-        key = cache.handle_job_event(event["type"], event["object"])
+    async def _job_event(self, event: kopf.RawEvent, **_: Any) -> None:
+        self.on_event(PLURAL)
+        key = self.cache.handle_job_event(event["type"], event["object"])
         if key is not None:
-            queue.add(key)
+            self.queue.add(key)
 
-    @kopf.on.event(GROUP, VERSION, SITES, registry=registry)
-    async def site_event(event: kopf.RawEvent, **_: Any) -> None:
-        if not sites.handle_event(event["type"], event["object"]):
+    async def _site_event(self, event: kopf.RawEvent, **_: Any) -> None:
+        if not self.sites.handle_event(event["type"], event["object"]):
             return
-        for key in cache.job_keys():
+        for key in self.cache.job_keys():
             if key.namespace == event["object"]["metadata"]["namespace"]:
-                queue.add(key)
+                self.queue.add(key)
 
-    async def child_event(event: kopf.RawEvent, resource: kopf.Resource, **_: Any) -> None:
+    async def _child_event(self, event: kopf.RawEvent, resource: kopf.Resource, **_: Any) -> None:
         if resource.plural == "pods":
-            on_event("pods")
-        key = cache.handle_child_event(event["type"], event["object"])
+            self.on_event("pods")
+        key = self.cache.handle_child_event(event["type"], event["object"])
         if key is None:
             return
         if event["object"]["metadata"]["labels"].get(ROLE_LABEL) == Role.COORDINATOR:
-            on_coordinator_event(key)
-        queue.add(key)
+            self.on_coordinator_event(key)
+        self.queue.add(key)
 
-    for group, version, plural in child_resources:
-        kopf.on.event(group, version, plural, id=plural, registry=registry)(child_event)
-
-    @kopf.on.probe(registry=registry)
-    async def healthy(**_: Any) -> str:
-        problem = health_problem()
+    async def _probe(self, **_: Any) -> str:
+        problem = self.health_problem()
         if problem is not None:
             # Kopf would retry after any other exception, for a minute within the request.
             raise kopf.PermanentError(problem)
         return "ok"
 
-    return registry
+
+async def _configure(settings: kopf.OperatorSettings, **_: Any) -> None:
+    # Only children with a job's label are listed and kept.
+    for resource in _CHILD_RESOURCES:
+        settings.watching.label_selectors[resource] = JOB_LABEL
+    settings.watching.chunk_size = 500
+    settings.watching.server_timeout = 300
+    settings.watching.client_timeout = 330
+    settings.watching.connect_timeout = 10
+    settings.queueing.idle_timeout = 0.5
+    settings.networking.request_timeout = 30
+    settings.networking.connect_timeout = 10
+    settings.networking.enforce_retry_after = True
+    # Otherwise kopf needs more permissions than list and watch on these resources.
+    settings.scanning.disabled = True
+    # The reconciler posts events, after it has written the status.
+    settings.posting.enabled = False
+    settings.process.ultimate_exiting_timeout = 20
 
 
 async def _login(**arguments: Any) -> kopf.ConnectionInfo | None:
@@ -120,11 +120,3 @@ async def _login(**arguments: Any) -> kopf.ConnectionInfo | None:
     host = os.environ["KUBERNETES_SERVICE_HOST"]
     port = os.environ["KUBERNETES_SERVICE_PORT"]
     return replace(in_pod, server=f"https://{host_port(host, port)}")
-
-
-def _group_version_plural(kind: str) -> tuple[str, str, str]:
-    """Return the names by which kopf knows a kind. The core group is the empty string."""
-    path, plural = RESOURCES[kind]
-    api_version = path.removeprefix("/apis/").removeprefix("/api/")
-    group, _, version = api_version.rpartition("/")
-    return group, version, plural

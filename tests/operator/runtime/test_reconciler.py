@@ -106,6 +106,7 @@ class MemoryApi:
         return ApiResponse(200, self.objects["Pod", pod])
 
     async def delete(self, kind, _namespace, name, _uid):
+        self._record("delete", name)
         stored = self.objects.pop((kind, name), None)
         return ApiResponse(404, {}) if stored is None else ApiResponse(200, stored)
 
@@ -540,6 +541,13 @@ def test_a_budget_comes_back_while_the_job_runs_and_goes_at_its_end(api):
     assert budget in api.objects
     fail_job(api)
     assert budget not in api.objects
+
+
+def test_an_object_is_deleted_once_even_if_no_watch_reports_that(api):
+    reconcile(api, times=2)
+    api.job["spec"]["suspend"] = True
+    reconcile(api, times=3)
+    assert api.names("delete").count("mnist-workers") == 1
 
 
 def forge(api, name, status):
