@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import write_atomically
 from fedcore.cli.error_output import fail
-from fedcore.jobs.local.runs import find_run
+from fedcore.jobs.local.runs import find_or_copy_run
+from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.reporting.views.terminal import align
 from fedcore.reporting.write_report import INSTALL_HINT, NoRunError, can_draw
 
@@ -34,7 +35,7 @@ def compare(texts: Sequence[str], *, as_one_object: bool, html: Path | None) -> 
     )
 
     try:
-        settings = read_settings([find_run(text, download=True) for text in texts])
+        settings = read_settings([find_or_copy_run(text, TerminalMessenger()) for text in texts])
     except NoRunError as error:
         return fail(error)
 

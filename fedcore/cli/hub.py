@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore.federation.invitation import Invitation
-    from fedcore.jobs.interface import Membership
+    from fedcore.jobs.interface import SiteState
 
 INVITATION = Path("federation.invitation")
 _HUB = Path("hub")
@@ -53,11 +53,10 @@ def print_invitation(
     )
 
 
-def print_sites(membership: Membership) -> None:
+def print_sites(sites: Sequence[SiteState]) -> None:
     """Print a table of the sites, and below it what else is known about them."""
     from fedcore.reporting.views.terminal import align
 
-    sites = membership.sites()
     rows = [(site.name, site.state, site.fingerprint) for site in sites]
     notes = [f"{site.name}: {site.note}" for site in sites if site.note]
     print(align([("SITE", "STATE", "FINGERPRINT"), *rows]), *notes, sep="\n", flush=True)
@@ -147,5 +146,5 @@ def serve(
             else:
                 valid_replies.append(path)
         hub.admit(valid_replies)
-        print_sites(HubBackend(hub_dir, TerminalMessenger()))
+        print_sites(HubBackend(hub_dir, TerminalMessenger()).sites())
         serve_now(hub_dir, host, port, page_port)

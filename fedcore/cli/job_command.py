@@ -177,11 +177,17 @@ def open_job(
     context: typer.Context, name: str | None, log_format: str = "text", *, detach: bool = False
 ) -> Iterator[JobHandle]:
     """Yield the job that the command names."""
-    # The newest job of a namespace may be somebody else's.
-    if name is None and context.obj["on"] == "kubernetes":
-        raise typer.BadParameter("name a job of the cluster, or latest", param_hint="JOB")
+    name = name or default_job_name(context)
     with open_backend(context, log_format, detach=detach) as backend:
-        yield backend.find(name or "latest")
+        yield backend.find(name)
+
+
+def default_job_name(context: typer.Context) -> str:
+    """Return which job is meant if the command names none."""
+    # The newest job of a namespace may be somebody else's.
+    if context.obj["on"] == "kubernetes":
+        raise typer.BadParameter("name a job of the cluster, or latest", param_hint="JOB")
+    return "latest"
 
 
 def split_names(text: str) -> tuple[str, ...]:

@@ -13,9 +13,9 @@ from fedcore.analyses.prediction import load_model
 from fedcore.analyses.prediction.export import export_model
 from fedcore.analyses.prediction.output import write_predictions
 from fedcore.cli.error_output import fail
-from fedcore.jobs.local.runs import find_model, find_run
+from fedcore.jobs.local.runs import find_model, find_or_copy_run
+from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.protocol.run_files import EVENTS, MODEL, SITE_REPORT
-from fedcore.reporting.write_report import NoRunError
 from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from fedcore.analyses.tables.categories import Treatment
 
 
-_REFUSALS = (ImportError, OSError, ValueError, NoRunError, InvalidJobError)
+_REFUSALS = (ImportError, OSError, ValueError, InvalidJobError)
 
 
 def predict(
@@ -75,7 +75,7 @@ def _locate(run: str, *, best: bool) -> Path:
     # A run directory has a model too, but a site's folder has no events.
     is_site_folder = (has_model or (path / SITE_REPORT).exists()) and not (path / EVENTS).exists()
     if not (path.is_file() or is_site_folder):
-        return find_model(find_run(run, download=True), best=best)
+        return find_model(find_or_copy_run(run, TerminalMessenger()), best=best)
     if best:
         raise ValueError(f"--best needs a run directory, which {run} is not")
     if not is_site_folder:

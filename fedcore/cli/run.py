@@ -57,8 +57,9 @@ def run_here(
         file = find_job_file(path or Path())
         job_dir = job_dir or file.resolve().parent
 
+    messenger = TerminalMessenger(view_options.log_format)
     try:
-        with open_plan(file, job_dir, options, launcher) as plan:
+        with open_plan(file, job_dir, options, launcher, messenger) as plan:
             run_dir = plan.directory.path
             answer_starter(run_dir=str(run_dir))
             with open_view(plan.job, view_options, plan.page_url, str(run_dir)) as view:
@@ -68,7 +69,7 @@ def run_here(
     except JobError as error:
         answer_starter(message=error.message, problems=list(map(asdict, error.problems)))
         raise
-    job = LocalJob(run_dir, TerminalMessenger())
+    job = LocalJob(run_dir, messenger)
     return print_end(job, summary, *next_commands, as_json=as_json)
 
 

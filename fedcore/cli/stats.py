@@ -14,10 +14,10 @@ from fedcore.analyses.statistics.summary import summarize
 from fedcore.analyses.statistics.sums import from_sums
 from fedcore.analyses.tables import read_table
 from fedcore.cli.error_output import fail
-from fedcore.jobs.local.runs import find_run
+from fedcore.jobs.local.runs import find_or_copy_run
+from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.protocol.run_files import EVENTS, MODEL
 from fedcore.reporting.views.terminal import align
-from fedcore.reporting.write_report import NoRunError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -40,7 +40,7 @@ def stats(
         combined = Schema.combine(summaries, outcome)
         if schema is not None:
             schema.write_text(combined.model_dump_json(indent=2) + "\n", encoding="utf-8")
-    except (ImportError, OSError, ValueError, NoRunError) as error:
+    except (ImportError, OSError, ValueError) as error:
         return fail(error)
     if as_json:
         print(combined.model_dump_json())
@@ -57,7 +57,7 @@ def _read(text: str, person: str | None, min_count: int) -> Summary:
     if path.suffix == ".safetensors":
         file = path
     elif is_run:
-        file = find_run(text, download=True) / MODEL
+        file = find_or_copy_run(text, TerminalMessenger()) / MODEL
     else:
         return summarize(read_table(path, person=person), person, min_count)
     try:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, one_line
 from fedcore.cli.error_output import fail
+from fedcore.jobs.errors import FAILED, INTERRUPTED
 from fedcore.jobs.follow import ViewOptions, open_view
 from fedcore.jobs.local.job_files import find_job_file
 from fedcore.jobs.local.plan import RunOptions, load_local_job
@@ -29,9 +30,6 @@ if TYPE_CHECKING:
 
     from fedcore._util.process.launcher import Launcher
     from fedcore.jobs.sweep.grid import Axis, Setting
-
-_FAILED = 1
-_INTERRUPTED = 130
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +59,7 @@ def sweep(options: SweepOptions, launcher: Launcher) -> int:
             print(problem, file=sys.stderr)
         return fail(f"{error}; nothing was started")
     except KeyboardInterrupt:
-        stop_code = _INTERRUPTED
+        stop_code = INTERRUPTED
     if not stop_code:
         return failure_code
 
@@ -115,9 +113,9 @@ def _run_trials(opened: Sweep, launcher: Launcher) -> int:
             )
             print(f"  {outcome}", file=sys.stderr)
     except KeyboardInterrupt:
-        return _INTERRUPTED
+        return INTERRUPTED
     except SweepError as error:
-        return fail(error, _FAILED)
+        return fail(error, FAILED)
     return 0
 
 
@@ -129,5 +127,5 @@ def _report_failures(opened: Sweep) -> int:
         end = read_end(run_dir)
         if end is not None and end.phase != Phase.SUCCEEDED:
             message = f"{short(run_dir)} has failed ({end.reason}); delete it to try again"
-            exit_code = fail(message, _FAILED)
+            exit_code = fail(message, FAILED)
     return exit_code

@@ -61,7 +61,8 @@ class DirectoryJob(ABC):
     def _is_active(self) -> bool:
         """Return whether files may still change, as they do for a while after the job's end."""
 
-    def _can_resume(self) -> bool:
+    def can_resume(self) -> bool:
+        """Return whether the job can be continued from this machine."""
         return True
 
     def files(self) -> Path:
@@ -93,7 +94,7 @@ class DirectoryJob(ABC):
         has_worker_logs = any(self._run_dir.glob(f"{LOGS}/worker-*.log"))
         caveat_advice = (read_logs,) if has_worker_logs else ()
         remarks += [Remark(caveat, caveat_advice) for caveat in describe_caveats(summary)]
-        if summary.phase != Phase.SUCCEEDED and self._can_resume():
+        if summary.phase != Phase.SUCCEEDED and self.can_resume():
             remarks.append(Remark("", (AdvisedCommand.RESUME.advice(self.command),)))
         return remarks
 

@@ -1,12 +1,8 @@
-"""Turn a finished run into the project of a job that only evaluates its model.
-
-Both ``evaluate`` commands use this.
-"""
+"""Turn a finished run into the project of a job that only evaluates its model."""
 
 from __future__ import annotations
 
 import shutil
-import sys
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,7 +13,7 @@ from fedcore._util.files.project import project_files
 from fedcore.federation.hub.jobs import HubJob
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.launch import read_project_folder
-from fedcore.jobs.local.runs import find_model, find_run
+from fedcore.jobs.local.runs import find_model, find_or_copy_run
 from fedcore.jobs.preparation import find_data_files
 from fedcore.protocol.run_files import JOB, MODEL
 from fedcore.shipping.archive import unpack
@@ -29,8 +25,9 @@ from fedcore.tasks.job_disclosure_level import ANALYSES
 from fedcore.tasks.project_lookup import FLOWER_ENTRYPOINTS
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
+    from fedcore.jobs.interface import Messenger
     from fedcore.spec import FederatedJob
 
 _METRICS = (
@@ -65,34 +62,35 @@ class EvaluationProject(NamedTuple):
 
 @contextmanager
 def evaluation_project(
-    run: str, project: Path | None, *, best: bool, ships: bool, sites: str = ""
+    run: str, project: Path | None, messenger: Messenger, *, best: bool, sites: Sequence[str] = ()
 ) -> Iterator[EvaluationProject]:
     """Yield a temporary project.
 
     Parameters
     ----------
     run : str
-        As for `find_run`.
+        As for `find_or_copy_run`.
     project : Path or None
         Folder with the task's code. By default, the code that a hub has kept, or the folder from
         which a local run was started.
+    messenger : Messenger
+        Is warned of sites that have trained the model.
     best : bool
         Evaluate the best model instead of the last.
-    ships : bool
-        Whether the job runs elsewhere. Code and model are then copied to the job file's folder.
-    sites : str
-        The sites that will evaluate, separated by commas. A warning names those that have trained
-        the model.
+    sites : sequence of str
+        The sites that will evaluate. If there are any, code and model are copied to the job file's
+        folder.
 
     Raises
     ------
     JobError
         The run has no model that can be evaluated, or its code cannot be found.
     """
+    ships = bool(sites)
     with TemporaryDirectory(prefix="fedcore-evaluate-") as temporary:
         folder = Path(temporary, "project")
         try:
-            run_dir = find_run(run, download=True)
+            run_dir = find_or_copy_run(run, messenger)
             model = find_model(run_dir, best=best)
             job = load_job(run_dir / JOB)
             model_path = MODEL if ships else str(model.absolute())
@@ -100,7 +98,7 @@ def evaluation_project(
             code = _find_code(job, run_dir, project, folder)
         except (ValueError, OSError, InvalidJobError, ProjectError) as error:
             raise JobError(str(error)) from None
-        _warn_of_trainers(job, sites)
+        _warn_of_trainers(job, sites, messenger)
         folder.mkdir(exist_ok=True)
         if ships:
             if code != folder:
@@ -111,17 +109,15 @@ def evaluation_project(
         yield EvaluationProject(folder / JOB, code)
 
 
-def _warn_of_trainers(job: FederatedJob, sites: str) -> None:
-    """Warn if any of the sites, separated by commas, has trained the job's model."""
+def _warn_of_trainers(job: FederatedJob, sites: Sequence[str], messenger: Messenger) -> None:
+    """Warn if any of the sites has trained the job's model."""
     workers = job.spec.workers
-    evaluators = {name.strip() for name in sites.split(",")}
     trainers = [site.name for site in workers.sites if min(site.slots) < workers.trainers]
-    both = ", ".join(name for name in trainers if name in evaluators)
+    both = ", ".join(name for name in trainers if name in sites)
     if both:
-        print(
+        messenger.say(
             f"warning: {both} took part in training, so the results are optimistic unless the "
-            "dataset now contains different rows; this is not an external validation",
-            file=sys.stderr,
+            "dataset now contains different rows; this is not an external validation"
         )
 
 

@@ -96,9 +96,9 @@ def _events_until(job: JobHandle, deadline: float) -> Iterator[Event | None]:
 
 def final_message(job: JobHandle, summary: RunSummary, *next_commands: str) -> str:
     """Return a job's result, where its files are, and the command that helps next."""
-    if summary.reason == EndReason.INTERRUPTED:
+    if summary.reason == EndReason.INTERRUPTED and job.can_resume():
         next_commands = (job.command("resume"),)
-    elif summary.phase == Phase.FAILED:
+    elif summary.phase in {Phase.FAILED, Phase.INTERRUPTED}:
         next_commands = (job.command("why"),)
     elif not summary.run_dir and not job.definition().spec.coordinator.checkpoint.ephemeral:
         next_commands = (job.command("report"),)
@@ -114,6 +114,8 @@ def stop_job(job: JobHandle) -> str:
     job.stop()
     if job.summary().phase == Phase.SUCCEEDED:
         return f"{job.name} has just succeeded."
+    if not job.can_resume():
+        return f"Stopped {job.name}. It cannot be resumed; `{job.command('why')}` has details."
     return f"Stopped {job.name}. `{job.command('resume')}` continues it."
 
 

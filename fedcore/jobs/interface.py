@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
     from pathlib import Path
 
-    from fedcore.federation.invitation import Invitation
     from fedcore.protocol.events import Event
     from fedcore.runs.summary import RunSummary
     from fedcore.spec import FederatedJob
@@ -44,8 +43,8 @@ class RunRequest:
     """Path and value of each field to change."""
     sites: tuple[str, ...] = ()
     validation_sites: tuple[str, ...] = ()
-    replace: bool = False
-    """Delete a job of the same name first. Only on a cluster are names unique."""
+    may_rename: bool = False
+    """Whether the job gets a number if its name is taken. Only on a cluster are names unique."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +116,9 @@ class JobHandle(Protocol):
     def stop(self) -> None:
         """Stop the job so that it can be resumed, and wait until it has stopped."""
 
+    def can_resume(self) -> bool:
+        """Return whether `resume` may be advised once the job has stopped."""
+
     def resume(
         self, *, project: Path | None = None, assignments: Sequence[tuple[str, str]] = ()
     ) -> None:
@@ -140,19 +142,3 @@ class Backend(Protocol):
 
     def find(self, name: str) -> JobHandle:
         """Return the job with this name, or the newest one for ``latest``."""
-
-
-class Membership(Protocol):
-    """The sites of a hub, or of a namespace on a cluster."""
-
-    def sites(self) -> list[SiteState]:
-        """Return all sites."""
-
-    def invite(self, names: Sequence[str], file: Path) -> Invitation:
-        """Write the invitation with which these sites join."""
-
-    def admit(self, replies: Sequence[Path], *, replace: bool) -> None:
-        """Admit the sites that have replied. With ``replace``, accept a known site's new key."""
-
-    def revoke(self, name: str) -> None:
-        """Lock a site out of all jobs."""

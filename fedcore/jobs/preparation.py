@@ -273,8 +273,7 @@ def assign_sites(
         if sites or validation_sites:
             draft.add(
                 sites_field,
-                "the job already lists its sites; remove them, or leave out --sites and "
-                "--validation-sites",
+                "the job already lists its sites; remove them, or name no others",
             )
         return
 
@@ -297,16 +296,14 @@ def assign_sites(
     if evaluators and not validation_sites:
         draft.add(
             ("spec", "workers", "evaluators"),
-            "name the sites that only evaluate with --validation-sites, or set this to 0",
+            "name the validation sites, or set this to 0",
         )
     for name, number in {"replicas": len(names), "evaluators": len(validation_sites)}.items():
         field = ("spec", "workers", name)
         # The number in the job file is for local runs, but one from --set must take effect.
         is_overridden = draft.location(field).override == ".".join(field)
         if is_overridden and workers.get(name) != number:
-            draft.add(
-                field, "each site gets one worker; choose them with --sites and --validation-sites"
-            )
+            draft.add(field, "each site gets one worker; name the sites instead")
         workers[name] = number
     workers["sites"] = [{"name": name, "indexes": str(index)} for index, name in enumerate(names)]
 

@@ -72,7 +72,6 @@ def report_page(
     pictures: Mapping[str, Mapping[str, bytes]],
     *,
     job: str = "",
-    notes: Sequence[str] = (),
     results: Sequence[Section] = (),
     disclosure: Sequence[str] = (),
 ) -> Page:
@@ -86,8 +85,6 @@ def report_page(
         Plots by name, each as ``png`` and ``svg``.
     job
         Text of the job file.
-    notes
-        Notes to show at the top, for example about missing data.
     results
         Sections that come first.
     disclosure
@@ -103,7 +100,7 @@ def report_page(
         heading=summary.job,
         phase=summary.phase,
         ending=describe_ending(summary),
-        notes=[*messages, *notes],
+        notes=messages,
         facts=list_sites(summary),
         sections=[
             *results,

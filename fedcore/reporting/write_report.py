@@ -22,7 +22,7 @@ from fedcore.runs.locks import COORDINATOR_LOCK, RUNNER_LOCK, lock_run_dir
 from fedcore.runs.summary import RunSummary, summarize
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
     from fedcore.reporting.run_history import RunHistory
@@ -124,7 +124,7 @@ def rebuild(run_dir: Path, end: End | None = None) -> RunSummary:
     return summary
 
 
-def write_report(run_dir: Path, summary: RunSummary, notes: Sequence[str] = ()) -> Path:
+def write_report(run_dir: Path, summary: RunSummary) -> Path:
     """Write the plots and the page of a run, and return the page's path.
 
     Raises
@@ -147,9 +147,7 @@ def write_report(run_dir: Path, summary: RunSummary, notes: Sequence[str] = ()) 
     pictures = draw(history)
     results = [results_section(result_files(run_dir))]
     disclosure = _read_disclosure(run_dir, summary.epsilon)
-    page = report_page(
-        summary, history, pictures, job=job, notes=notes, results=results, disclosure=disclosure
-    )
+    page = report_page(summary, history, pictures, job=job, results=results, disclosure=disclosure)
     html = render(page)
     _write_plots(run_dir / PLOTS, pictures)
     write_atomically(run_dir / REPORT, html)

@@ -15,6 +15,7 @@ from fedcore.jobs.evaluation_project import evaluation_job, evaluation_project
 from fedcore.jobs.preparation import assign_sites, find_site_objections
 from fedcore.spec.loading import Draft, check_draft, parse_job
 from support.coordinator import FEDCORE
+from support.messenger import Transcript
 
 
 def trained(task, **spec):
@@ -59,7 +60,7 @@ def test_the_job_keeps_the_task_and_asks_only_the_named_sites():
     assert {"f1", "roc_auc", "calibration_slope"} <= set(spec.study.metrics)
 
 
-def test_a_warning_names_the_sites_that_have_trained_the_model(tmp_path, monkeypatch, capsys):
+def test_a_warning_names_the_sites_that_have_trained_the_model(tmp_path, monkeypatch):
     sites = [{"name": name, "indexes": str(index)} for index, name in enumerate("abc")]
     workers, security = (
         {"replicas": 3, "evaluators": 1, "sites": sites},
@@ -70,14 +71,17 @@ def test_a_warning_names_the_sites_that_have_trained_the_model(tmp_path, monkeyp
     )
     (tmp_path / "job.yaml").write_text(job.model_dump_json(by_alias=True, exclude_unset=True))
     (tmp_path / "model.safetensors").touch()
-    monkeypatch.setattr("fedcore.jobs.evaluation_project.find_run", lambda *_, **__: tmp_path)
+    monkeypatch.setattr(
+        "fedcore.jobs.evaluation_project.find_or_copy_run", lambda *_, **__: tmp_path
+    )
     monkeypatch.setattr(
         "fedcore.jobs.evaluation_project.find_model",
         lambda *_, **__: tmp_path / "model.safetensors",
     )
-    for named, warning in ("c,d", ""), ("b, c", "warning: b took part in training"):
-        with evaluation_project("run", None, best=False, ships=True, sites=named):
-            assert capsys.readouterr().err.partition(",")[0] == warning
+    for named, warning in ("cd", ""), ("bc", "warning: b took part in training"):
+        notes = Transcript()
+        with evaluation_project("run", None, notes, best=False, sites=list(named)):
+            assert "".join(notes).partition(",")[0] == warning
 
 
 def test_statistics_have_no_model():
@@ -112,10 +116,12 @@ def test_the_metrics_are_those_of_the_predictions_and_an_unknown_category_is_nam
     fedcore("init study --template glm")
     fedcore("run study --workers 2 --run-dir fit --no-report")
     assert "geriatric" in fedcore("evaluate fit --data study/site-2.csv", code=1)
-    assert "DeLong" in fedcore(
-        "evaluate fit --data study/site-2.csv --run-dir tested --set "
+    name = fedcore(
+        "evaluate fit --data study/site-2.csv --run-dir tested --detach --set "
         "spec.task.parameters.unknownCategories=missing"
     )
+    assert name == "tested\n"
+    assert "DeLong" in fedcore("watch tested")
     table = (
         read_table(tmp_path / "study/site-2.csv").drop_nulls().filter(pl.col("ward") != "geriatric")
     )
@@ -135,7 +141,9 @@ def test_the_metrics_are_those_of_the_predictions_and_an_unknown_category_is_nam
 def test_sites_get_the_code_and_the_model_but_not_the_training_tables(fedcore, tmp_path):
     fedcore("init study --template network")
     fedcore("run study --run-dir fit --no-report")
-    with evaluation_project(str(tmp_path / "fit"), None, best=False, ships=True) as project:
+    with evaluation_project(
+        str(tmp_path / "fit"), None, Transcript(), best=False, sites=["a"]
+    ) as project:
         assert not list(project.code.glob("*.csv"))
         for file in "study/task.py", "fit/model.safetensors":
             assert (project.code / file.partition("/")[2]).read_bytes() == (

@@ -55,11 +55,12 @@ def test_usage_errors_exit_2_and_say_what_is_allowed(invoke, arguments, said):
     ("line", "message"),
     [
         ("why mnist -n team", "it needs --on kubernetes"),
-        ("run --replace", "it needs --on kubernetes"),
+        ("run --dry-run", "it needs --on kubernetes"),
         ("run --on hub --kill worker-1@2", "it needs --on local"),
         ("run --sites a,b,c", "sites need --on hub"),
         ("sites --on local", "only a hub or a cluster has sites"),
         ("stop --on kubernetes", "name a job of the cluster"),
+        ("report --study all.html --on kubernetes", "name a job of the cluster"),
     ],
 )
 def test_what_cannot_take_effect_at_a_place_is_refused(invoke, line, message):

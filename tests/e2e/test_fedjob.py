@@ -324,10 +324,7 @@ def limited(apiserver, namespace, folder):
         (
             ["why", "mnst"],
             2,
-            (
-                r'job "mnst" not found in namespace \S+ of context \S+; its jobs are mnist; '
-                r"choose another"
-            ),
+            r'job "mnst" not found in namespace \S+ of context \S+; its jobs are mnist$',
         ),
         (["watch", NAME, "--context=nowhere"], 2, 'context "nowhere" not found'),
         (["logs", NAME, "--kubeconfig=/nonexistent"], 2, "file /nonexistent not found"),

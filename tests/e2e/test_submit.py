@@ -112,11 +112,12 @@ def test_three_commands_bring_the_model_to_the_laptop(
     assert job.status().images.worker == numpy_worker_image
 
     assert re.search(
-        "resume mine --project.*--replace",
+        "resume mine --project.*kubectl delete federatedjob mine",
         fedjob.ended(fedjob.start("submit", str(tmp_path / "mine")), 2)[1],
     )
     before, uid = shipped(job), job.get("fj", "mine")["metadata"]["uid"]
-    fedjob("submit", str(tmp_path / "mine"), "--replace", "--detach", "--set=spec.suspend=true")
+    job.kubectl("delete", "federatedjob", "mine")
+    fedjob("submit", str(tmp_path / "mine"), "--detach", "--set=spec.suspend=true")
     assert job.get("fj", "mine")["metadata"]["uid"] != uid
     assert shipped(job) == before != []
     job.kubectl("delete", "fj", "mine")

@@ -19,6 +19,7 @@ from fedcore.cli.job_command import (
     JobCommand,
     JobName,
     LogFormat,
+    default_job_name,
     open_backend,
     open_job,
 )
@@ -205,16 +206,18 @@ def report(
     """
     from fedcore.cli.report import report_job, report_study
     from fedcore.jobs.local.runs import copy_if_in_bucket
+    from fedcore.jobs.messenger import TerminalMessenger
 
     with as_job_error():
-        names = [copy_if_in_bucket(name) for name in jobs or ()]
+        names = [copy_if_in_bucket(name, TerminalMessenger()) for name in jobs or ()]
     if len(names) <= 1 and not study and not title:
         with open_job(context, names[0] if names else None) as handle:
             raise typer.Exit(report_job(handle, run_dir))
     if run_dir is not None:
         raise typer.BadParameter("cannot be used for a study report", param_hint="--run-dir")
+    names = names or [default_job_name(context)]
     with open_backend(context) as backend:
-        run_dirs = [backend.find(name).files() for name in names or ["latest"]]
+        run_dirs = [backend.find(name).files() for name in names]
     raise typer.Exit(report_study(run_dirs, study or Path("study.html"), title or "Study report"))
 
 

@@ -75,16 +75,18 @@ def evaluate(
     Exit codes: the same as for run.
     """
     names = split_names(sites)
-    if (data is None) != bool(names):
+    is_local = data is not None
+    if is_local == bool(names):
         raise typer.BadParameter("choose one of them", param_hint="--data / --sites")
     if names and (run_dir or context.obj["on"] == "local"):
         raise typer.BadParameter(
             "cannot be combined with --run-dir or --on local", param_hint="--sites"
         )
     overrides = tuple(parse_assignments(assignments))
-    if data is not None and detach:
+    if is_local and detach:
         detach_locally(context)
-    launcher = None if data is None else start_launcher()
+    # The fork server starts first, so that its imports run beside those below.
+    launcher = start_launcher() if is_local else None
 
     from fedcore.cli.job_output import print_detached, watch_job
     from fedcore.cli.run import run_here
@@ -93,10 +95,12 @@ def evaluate(
     from fedcore.jobs.interface import RunRequest
     from fedcore.jobs.local.plan import RunOptions
     from fedcore.jobs.local.runs import is_run_location
+    from fedcore.jobs.messenger import TerminalMessenger
 
+    messenger = TerminalMessenger()
     if data is not None and launcher is not None:
         os.environ["FEDCORE_DATA"] = str(data.absolute())
-        with evaluation_project(finished, project, best=best, ships=False) as (file, code):
+        with evaluation_project(finished, project, messenger, best=best) as (file, code):
             options = RunOptions(overrides, run_dir)
             raise typer.Exit(run_here(file, code, options, launcher, ViewOptions()))
 
@@ -106,8 +110,9 @@ def evaluate(
         is_elsewhere = context.obj["on"] == "kubernetes" or context.obj["hub_dir"]
         if is_elsewhere and not is_run_location(finished):
             finished = str(backend.find(finished).files())
-        with evaluation_project(finished, project, best=best, ships=True, sites=sites) as (file, _):
-            job = backend.submit(RunRequest(file, overrides, names))
+        with evaluation_project(finished, project, messenger, best=best, sites=names) as (file, _):
+            has_name = "metadata.name" in dict(overrides)
+            job = backend.submit(RunRequest(file, overrides, names, may_rename=not has_name))
         if detach:
             raise typer.Exit(print_detached(job))
         raise typer.Exit(watch_job(job, ViewOptions()))

@@ -34,7 +34,7 @@ _Invitation = Annotated[
 def sites(context: typer.Context) -> None:
     """List the sites and their fingerprints."""
     with open_backend(context) as backend:
-        print_sites(backend)
+        print_sites(backend.sites())
 
 
 @app.command(cls=_SitesCommand, epilog="Example: [bold]fedcore invite hospital-d[/bold]")
@@ -106,7 +106,7 @@ def admit(
             backend.admit(replies, replace=replace, invitation=invitation)
         else:
             backend.admit(replies, replace=replace)
-        print_sites(backend)
+        print_sites(backend.sites())
 
 
 @app.command(cls=_SitesCommand, epilog="Example: [bold]fedcore revoke hospital-d[/bold]")
@@ -119,7 +119,7 @@ def revoke(
     """
     with open_backend(context) as backend:
         backend.revoke(name)
-        print_sites(backend)
+        print_sites(backend.sites())
 
 
 @app.command(

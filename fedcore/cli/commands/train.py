@@ -258,14 +258,6 @@ def run(
     report: Annotated[
         bool, typer.Option(rich_help_panel=LOCAL, help="Write plots and report.html at the end.")
     ] = True,
-    replace: Annotated[
-        bool,
-        typer.Option(
-            "--replace",
-            rich_help_panel=CLUSTER,
-            help="Delete a job of the same name first. Its volume is kept by default.",
-        ),
-    ] = False,
     dry_run: Annotated[
         bool,
         typer.Option(
@@ -298,7 +290,7 @@ def run(
         from fedcore.jobs.interface import RunRequest
 
         request = RunRequest(
-            job or Path(), overrides, split_names(sites), split_names(validation_sites), replace
+            job or Path(), overrides, split_names(sites), split_names(validation_sites)
         )
         with open_backend(context, log_format) as backend:
             if dry_run:
@@ -331,6 +323,7 @@ def run(
         log_format=log_format,
         report=report,
         simulate=simulate,
+        fork=fork,
     )
     view_options = ViewOptions(quiet, verbose, log_format)
     raise typer.Exit(run_here(job, job_dir, options, launcher, view_options, as_json=json))

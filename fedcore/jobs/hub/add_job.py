@@ -86,8 +86,8 @@ def find_unsupported(spec: Spec, federation: Federation) -> Iterator[tuple[str, 
         if site.name not in federation.keys:
             yield (
                 "workers.sites",
-                f"{site.name} has not joined; pass its reply to fedcore admit, or name the others "
-                "with --sites",
+                f"{site.name} has not joined; pass its reply to fedcore admit, or choose "
+                "other sites",
             )
         elif site.suspended or site.public_key not in {None, federation.keys[site.name]}:
             yield (

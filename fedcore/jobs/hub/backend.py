@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 class HubBackend:
-    """The jobs and sites of a hub. See `fedcore.jobs.interface.Backend` and `Membership`."""
+    """The jobs and sites of a hub. See `fedcore.jobs.interface.Backend`."""
 
     def __init__(self, path: Path, messenger: Messenger) -> None:
         self._hub = HubDirectory(path)
@@ -209,7 +209,7 @@ class HubJobHandle(DirectoryJob):
         try:
             check_same_run(changed, self._run_dir)
         except RunMismatchError as error:
-            remedy = "pass a higher --rounds" if error.needs_more_rounds else error.remedy
+            remedy = "resume it with more rounds" if error.needs_more_rounds else error.remedy
             advice = f"{remedy}, or run a new job" if remedy else "run a new job"
             raise JobError(f"{error.describe_problem(self.name)}; {advice}") from None
         return draft.data

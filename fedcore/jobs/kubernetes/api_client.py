@@ -114,11 +114,11 @@ class Http:
                 code=code,
             )
         if code == 403:
-            return ApiError(f"access denied: {message}", code=code, kind=kind)
+            return ApiError(f"access denied: {message}", code=code)
         # The proxy answers with 500 if it cannot connect.
         if code == 500 and not kind:
             return self._unreachable(message)
-        return ApiError(f"the API server returned {code}: {message}", code=code, kind=kind)
+        return ApiError(f"the API server returned {code}: {message}", code=code)
 
     def _unreachable(self, why: str) -> ApiError:
         return ApiError(f"the cluster of context {self.context} cannot be reached: {why}", code=0)

@@ -67,7 +67,7 @@ class KubernetesBackend(NamespaceSites):
         submission = self._prepare(request, lambda name: admitted_sites(self._kubectl_for(name)))
         metadata = submission.job["metadata"]
         source = self._source(metadata["name"], metadata.get("namespace"))
-        submit(source, submission, replace=request.replace)
+        submit(source, submission)
         return KubernetesJob(source)
 
     def manifests(self, request: RunRequest) -> str:
@@ -115,7 +115,11 @@ class KubernetesBackend(NamespaceSites):
         if namespace is not None:
             assignments = (*request.assignments, ("metadata.namespace", namespace))
             request = replace(request, assignments=assignments)
-        return prepare(request, find_sites, self._messenger)
+        return prepare(request, find_sites, self._messenger, self._job_names)
+
+    def _job_names(self, namespace: str | None) -> list[str]:
+        jobs = list_objects(self._kubectl_for(namespace), "federatedjobs")
+        return [job["metadata"]["name"] for job in jobs]
 
     def _source(self, name: str, namespace: str | None = None) -> JobSource:
         return JobSource(self._kubectl_for(namespace), name, self._messenger, self._program)
@@ -139,6 +143,8 @@ class KubernetesJob:
         self._source = source
         self._retained = retained
         self._forwarder: PageForwarder | None = None
+        self._copy_dir: Path | None = None
+        """Where the user wants the files, if not in ./runs."""
         self._final_copy: tuple[object, ...] | None = None
         """What identifies the last copy of the files, if the job was at rest at the time."""
         self.name = source.name
@@ -202,7 +208,10 @@ class KubernetesJob:
     def files(self, run_dir: Path | None = None) -> Path:
         """Copy the run directory to this machine, by default to ./runs, and return the copy."""
         snapshot = self._retained or self._source.read()
-        run_dir = run_dir or Path("runs", f"{snapshot.created:%Y%m%d-%H%M%S}-{snapshot.name}")
+        self._copy_dir = run_dir or self._copy_dir
+        run_dir = self._copy_dir or Path(
+            "runs", f"{snapshot.created:%Y%m%d-%H%M%S}-{snapshot.name}"
+        )
         # A copy may need a pod. The files of a job at rest change only when it continues.
         attempt = snapshot.status.coordinator.attempt
         state = (run_dir.absolute(), snapshot.uid, snapshot.generation, attempt)
@@ -214,6 +223,11 @@ class KubernetesJob:
     def stop(self) -> None:
         """Suspend the job, and wait until none of its pods runs."""
         suspend(self._source)
+
+    def can_resume(self) -> bool:
+        """Return whether the operator sees a way to continue the job."""
+        resumption = take_snapshot(self._source.get_last()).status.resumption
+        return resumption is None or resumption.reason != "Impossible"
 
     def resume(
         self, *, project: Path | None = None, assignments: Sequence[tuple[str, str]] = ()

@@ -8,9 +8,6 @@ from fedcore.jobs.errors import UNREACHABLE, JobError
 class ApiError(JobError):
     """The API server returned the HTTP status ``code``, or could not be reached (0)."""
 
-    def __init__(self, message: str, *, code: int, kind: str = "") -> None:
+    def __init__(self, message: str, *, code: int) -> None:
         super().__init__(message, UNREACHABLE)
         self.code = code
-        self.kind = kind
-        """Resource that was not found, for example "federatedjobs". Empty if the API server does
-        not know the resource at all."""

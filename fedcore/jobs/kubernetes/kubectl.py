@@ -141,7 +141,7 @@ def _describe_missing_context(target: Target, stderr: str) -> str:
     file = target.kubeconfig or os.environ.get("KUBECONFIG") or "~/.kube/config"
     if target.context is not None:
         return (
-            f'--context: context "{target.context}" not found in {file}; `kubectl config '
+            f'context "{target.context}" not found in {file}; `kubectl config '
             "get-contexts` lists them"
         )
     if "current-context" in stderr:

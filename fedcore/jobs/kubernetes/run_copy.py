@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import tempfile
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.kubernetes.fetch import READER_CONTAINER, fetch, reader_pod
 from fedcore.jobs.kubernetes.watcher import is_at_rest
-from fedcore.jobs.local.download import download
+from fedcore.jobs.local.download import download, updating_copy
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SUMMARY
 from fedcore.reporting.write_report import NoRunError, locked, rebuild
-from fedcore.runs.event_reader import read_run_id
-from fedcore.runs.locks import COORDINATOR_LOCK, RUNNER_LOCK, RunDirectoryLockedError
+from fedcore.runs.locks import RunDirectoryLockedError
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from fedcore.jobs.kubernetes.snapshot import Snapshot
     from fedcore.jobs.kubernetes.watcher import JobSource
 
@@ -32,19 +31,14 @@ def copy_run(source: JobSource, snapshot: Snapshot, run_dir: Path) -> None:
         The job has no files, access is denied, or the directory cannot be used.
     """
     try:
-        run_dir.parent.mkdir(parents=True, exist_ok=True)
-        # A copy that fails must leave an earlier one intact.
-        with tempfile.TemporaryDirectory(dir=run_dir.parent, prefix=f".{run_dir.name}-") as name:
-            fetched = Path(name)
+        with updating_copy(run_dir) as fetched:
             _fetch_files(source, snapshot, fetched)
             if not (fetched / EVENTS).exists():
                 raise JobError(f"the run directory of job {snapshot.name} has no {EVENTS} yet")
-            run_dir.mkdir(mode=0o700, exist_ok=True)
-            with locked(run_dir):
-                _replace_files(fetched, run_dir)
-                rebuild(run_dir, snapshot.result)
-    except (OSError, RunDirectoryLockedError) as error:
-        raise JobError(f"cannot copy job {snapshot.name} to {run_dir}: {error}") from error
+        with locked(run_dir):
+            rebuild(run_dir, snapshot.result)
+    except (NoRunError, OSError, RunDirectoryLockedError) as error:
+        raise JobError(f"cannot copy job {snapshot.name}: {error}") from error
 
 
 def _fetch_files(source: JobSource, snapshot: Snapshot, folder: Path) -> None:
@@ -91,19 +85,3 @@ def _download(snapshot: Snapshot, folder: Path) -> None:
     if end is not None and end.type == "Failed":
         message = f"job {snapshot.name} has failed ({end.reason}): {end.message}\n{message}"
     raise JobError(message)
-
-
-def _replace_files(fetched: Path, run_dir: Path) -> None:
-    """Move files into a directory that is empty, or has an earlier copy of the same run."""
-    names = {entry.name for entry in run_dir.iterdir()} - {COORDINATOR_LOCK, RUNNER_LOCK}
-    if names and read_run_id(run_dir) != read_run_id(fetched):
-        raise JobError(f"{run_dir} contains other files; choose another directory with --run-dir")
-    # If the job has been resumed, an earlier model must not pass for its current one.
-    for name in (MODEL, BEST_MODEL, SUMMARY):
-        (run_dir / name).unlink(missing_ok=True)
-    for file in sorted(fetched.rglob("*")):
-        target = run_dir / file.relative_to(fetched)
-        if file.is_dir():
-            target.mkdir(exist_ok=True)
-        else:
-            file.replace(target)

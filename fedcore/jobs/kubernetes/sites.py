@@ -40,7 +40,7 @@ def admitted_sites(kubectl: Kubectl) -> list[str]:
 
 
 class NamespaceSites:
-    """The `fedcore.jobs.interface.Membership` of a namespace. Its methods raise `JobError`."""
+    """The sites of a namespace. Its methods raise `JobError`."""
 
     def __init__(self, kubectl: Kubectl) -> None:
         self.kubectl = kubectl

@@ -44,7 +44,8 @@ class Snapshot:
     evaluators: int
     """How many of the replicas only evaluate."""
     rounds: int
-    quorum: Quorum
+    required: int
+    """Number of updates that a round needs."""
     claim: str
     """Name of the claim with the run directory. Empty if there is none."""
     url: str
@@ -57,11 +58,6 @@ class Snapshot:
     pods: tuple[PodSummary, ...]
     sites: Mapping[str, str] | None = None
     """The name to show for each worker that belongs to a site."""
-
-    @property
-    def required(self) -> int:
-        """Number of updates that a round needs."""
-        return required(self.quorum, self.replicas - self.evaluators)
 
     def condition(self, kind: str) -> Condition | None:
         """Return a condition, or None if it was never set."""
@@ -133,7 +129,6 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
     spec = spec_in_effect(job)
     workers = spec.get("workers") or {}
     coordinator = spec.get("coordinator") or {}
-    quorum = spec.get("quorum") or {}
     checkpoint = coordinator.get("checkpoint") or {}
     status = _parse_status(job.get("status"))
     replicas = int(workers.get("replicas") or 1)
@@ -141,7 +136,8 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         Site.model_construct(name=site["name"], indexes=site["indexes"])
         for site in workers.get("sites") or ()
     )
-    default_grace = 7 * 86_400 if sites else 900
+    evaluators = int(workers.get("evaluators") or 0)
+    quorum = Quorum.model_construct(**(spec.get("quorum") or {}))
     return Snapshot(
         name=metadata["name"],
         namespace=metadata["namespace"],
@@ -152,15 +148,9 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         # A suspension takes effect even if the rest of its edit is refused.
         suspend=bool(job["spec"].get("suspend")),
         replicas=replicas,
-        evaluators=int(workers.get("evaluators") or 0),
+        evaluators=evaluators,
         rounds=int(spec.get("rounds") or default_rounds(spec)),
-        quorum=Quorum(
-            workers_per_round=quorum.get("workersPerRound"),
-            percent=int(quorum.get("percent", 75)),
-            min_workers=int(quorum.get("minWorkers", 1)),
-            round_timeout_seconds=int(quorum.get("roundTimeoutSeconds", 600)),
-            loss_grace_period_seconds=int(quorum.get("lossGracePeriodSeconds", default_grace)),
-        ),
+        required=required(quorum, replicas - evaluators),
         claim=status.checkpoint_claim or "",
         url=status.checkpoint_url or str(checkpoint.get("url") or ""),
         has_project="project" in spec,

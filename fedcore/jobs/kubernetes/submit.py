@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import copy
 import json
+import shlex
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -23,7 +24,6 @@ from fedcore.jobs.kubernetes.api_refusals import (
     is_name_taken,
     without_stdin,
 )
-from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.jobs.preparation import announce, prepare_project, refusing_project
 from fedcore.spec import ProjectSpec
 from fedcore.spec.loading import Draft, InvalidJobError, apply, check_draft, dump_yaml, parse_job
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 PART_BYTES = 180 * 2**10
 """Bytes of the archive in one ConfigMap. ``kubectl apply`` copies an object to an annotation, in
 base64, and that may have 256 KiB."""
+_MAX_NAME_LENGTH = 45
 _ACCEPT_SECONDS = 30.0
 _COLLECT_SECONDS = 10.0
 """Time for Kubernetes to delete the ConfigMaps of an earlier job."""
@@ -64,10 +65,12 @@ def prepare(
     request: RunRequest,
     find_sites: Callable[[str | None], Sequence[str]],
     messenger: Messenger,
+    find_job_names: Callable[[str | None], Sequence[str]] = lambda _: (),
 ) -> Submission:
     """Return the objects for a folder with a job.yaml, or for a job file and its folder.
 
     ``find_sites`` returns the admitted sites of a namespace, and is called only for a study.
+    ``find_job_names`` returns the names that are taken there.
 
     Raises
     ------
@@ -78,6 +81,9 @@ def prepare(
     project = prepare_project(
         request, lambda draft: _find_members(draft, request, find_sites), for_cluster=True
     )
+    if request.may_rename:
+        metadata = project.draft.data["metadata"]
+        metadata["name"] = _free_name(metadata["name"], find_job_names(metadata.get("namespace")))
     submission = _attach_files(project, messenger)
     documents = yaml.compose_all(project.file.read_bytes(), yaml.SafeLoader)
     if sum(isinstance(node, yaml.MappingNode) for node in documents) > 1:
@@ -86,6 +92,17 @@ def prepare(
             "with kubectl"
         )
     return submission
+
+
+def _free_name(name: str, taken: Sequence[str]) -> str:
+    """Return the first of ``name``, ``name-2``, ``name-3`` and so on that is not taken."""
+    candidate = name
+    number = 1
+    while candidate in taken:
+        number += 1
+        suffix = f"-{number}"
+        candidate = name[: _MAX_NAME_LENGTH - len(suffix)] + suffix
+    return candidate
 
 
 def prepare_change(
@@ -104,7 +121,7 @@ def prepare_change(
     _check_assignments(assignments)
     for field, _ in assignments:
         if not field.startswith("spec."):
-            raise JobError(f"--set {field}: only fields below spec can be changed")
+            raise JobError(f"{field}: only fields below spec can be changed")
     draft = stored_draft(job)
     apply(draft, assignments)
     try:
@@ -118,7 +135,7 @@ def prepare_change(
     submitted_at = parse_time(job["metadata"]["creationTimestamp"])
     if project.file.stat().st_mtime > submitted_at.timestamp():
         messenger.say(
-            f"note: {project.file} has changed, but is not read again; change fields with --set"
+            f"note: {project.file} has changed, but is not read again; pass changes to resume"
         )
     return _attach_files(project, messenger)
 
@@ -132,7 +149,7 @@ def stored_draft(job: dict[str, Any]) -> Draft:
 def _check_assignments(assignments: Sequence[tuple[str, str]]) -> None:
     if any(field.split(".")[:2] == ["spec", "project"] for field, _ in assignments):
         raise JobError(
-            "--set cannot change spec.project, which comes from the folder and its requirements"
+            "you cannot change spec.project, which comes from the folder and its requirements"
         )
 
 
@@ -152,7 +169,7 @@ def _find_members(
     members = find_sites(metadata.get("namespace"))
     if not members:
         raise JobError(
-            "the namespace has no admitted sites; choose another one with -n, run `kubectl fedjob "
+            "the namespace has no admitted sites; choose another one, run `kubectl fedjob "
             "invite`, or remove spec.study to train in pods"
         )
     return members
@@ -198,11 +215,10 @@ def _config_map(metadata: dict[str, Any], content: bytes) -> dict[str, Any]:
     }
 
 
-def submit(source: JobSource, submission: Submission, *, replace: bool) -> None:
+def submit(source: JobSource, submission: Submission) -> None:
     """Create the job and its ConfigMaps, and wait until the operator accepts it.
 
-    A job that is refused is deleted again. With ``replace``, a job of the same name is deleted
-    first.
+    A job that is refused is deleted again.
 
     Raises
     ------
@@ -213,14 +229,13 @@ def submit(source: JobSource, submission: Submission, *, replace: bool) -> None:
     name = source.name
     # A job must not start for a user who cannot give it its files.
     create(kubectl, submission.config_maps[0], "--dry-run=server")
-    if replace:
-        _delete_earlier_job(source, submission)
     job = create(kubectl, submission.job)
     if job is None:
+        words = ["kubectl", "delete", "federatedjob", name, *source.location_options()]
         raise JobError(
             f"job {name} already exists in namespace {kubectl.namespace}; continue it with "
-            f"`{source.command('resume', '--project', 'FOLDER')}`, delete it and start over "
-            "with --replace, or choose another name with --set metadata.name=NAME"
+            f"`{source.command('resume', '--project', 'FOLDER')}`, delete it with "
+            f"`{shlex.join(words)}`, or give the new job another metadata.name"
         )
     try:
         _create_config_maps(kubectl, submission.config_maps, job)
@@ -243,28 +258,6 @@ def submit(source: JobSource, submission: Submission, *, replace: bool) -> None:
                 f"the operator does not accept job {name}, so it was deleted: {accepted.message}"
             )
     source.messenger.say(f"created job {name} in namespace {kubectl.namespace}")
-
-
-def _delete_earlier_job(source: JobSource, submission: Submission) -> None:
-    """Delete the job that a submission replaces, unless the new one could not start over."""
-    job = source.find()
-    if job is None:
-        return
-    create(source.kubectl, submission.job, "--dry-run=server")
-
-    # In the same bucket, the new job would continue the earlier run.
-    earlier = take_snapshot(job)
-    checkpoint = submission.job["spec"].get("coordinator", {}).get("checkpoint", {})
-    url = checkpoint.get("url") or ""
-    has_run = earlier.status.progress is not None or earlier.status.result is not None
-    if url and has_run and url.rstrip("/") == earlier.url.rstrip("/"):
-        raise JobError(
-            f"--replace cannot start over, because {url} has the run of job {source.name}; choose "
-            "another prefix with --set spec.coordinator.checkpoint.url=URL, or continue the run "
-            f"with `{source.command('resume')}`"
-        )
-    source.messenger.say(f"deleting the earlier job {source.name}")
-    _delete(source)
 
 
 def create(kubectl: Kubectl, manifest: dict[str, Any], *options: str) -> dict[str, Any] | None:
@@ -309,7 +302,7 @@ def _create_config_maps(
             if time.monotonic() > deadline:
                 raise JobError(
                     f"ConfigMap {config_map['metadata']['name']} is left over from an earlier job; "
-                    "delete it, or choose another name with --set metadata.name=NAME"
+                    "delete it, or give the job another metadata.name"
                 )
             time.sleep(_POLL_SECONDS)
 

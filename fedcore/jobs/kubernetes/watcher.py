@@ -78,8 +78,12 @@ class JobSource:
         words = [verb, self.name, *arguments]
         if self._program == "fedcore":  # the plugin has this option built in
             words += ["--on", "kubernetes"]
-        words += ["-n", self.kubectl.namespace, *self.kubectl.target.flags]
+        words += self.location_options()
         return f"{self._program} {shlex.join(words)}"
+
+    def location_options(self) -> list[str]:
+        """Return the options that select the job's namespace and cluster, also for kubectl."""
+        return ["-n", self.kubectl.namespace, *self.kubectl.target.flags]
 
     def lists(self) -> dict[str, tuple[str, dict[str, str]]]:
         """Return the path and the query that list the job and its pods."""
@@ -119,7 +123,7 @@ class JobSource:
         others = f"its jobs are {first_names(names, 12)}" if names else "it has no jobs"
         return JobError(
             f'job "{self.name}" not found in namespace {self.kubectl.namespace} of context '
-            f"{self.kubectl.http.context}; {others}; choose another namespace with -n"
+            f"{self.kubectl.http.context}; {others}"
         )
 
     def read(self) -> Snapshot:

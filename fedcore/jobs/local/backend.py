@@ -73,7 +73,7 @@ class LocalBackend:
         """Return a run, given its path, its name in ./runs, or ``latest``."""
         run_dir = find_run(name, at_hub=False)
         if (run_dir / HUB_REQUEST).exists():
-            raise JobError(f"{name} is the job of a hub; use --on hub")
+            raise JobError(f"{name} is the job of a hub, not a local run")
         return LocalJob(run_dir, self.messenger, detach=self.detach)
 
 
@@ -141,7 +141,7 @@ class LocalJob(DirectoryJob):
         elif project or (
             code and not self.definition().spec.task.worker_entrypoint.startswith(ANALYSES)
         ):
-            raise JobError(f"{code} is not a folder; name that of the code with --project")
+            raise JobError(f"{code} is not a folder; name the project that has the code")
         start_in_background(
             arguments,
             self._messenger,
@@ -153,7 +153,8 @@ class LocalJob(DirectoryJob):
     def _is_active(self) -> bool:
         return find_process(self._run_dir) is not None
 
-    def _can_resume(self) -> bool:
+    def can_resume(self) -> bool:
+        """Return whether the run was started here, unlike a copy from elsewhere."""
         return read_launch(self._run_dir) is not None
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
@@ -14,12 +13,13 @@ from fedcore.runs.object_storage.errors import BucketError
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from fedcore.jobs.interface import Messenger
     from fedcore.runs.directory import RunDirectory
     from fedcore.spec import FederatedJob
 
 
 def open_working_copy(
-    job: FederatedJob, url: str, requested: Path | None, base: Path
+    job: FederatedJob, url: str, requested: Path | None, base: Path, messenger: Messenger
 ) -> RunDirectory:
     """Take over the run at ``url``, and open its directory as `open_run_directory` does.
 
@@ -31,12 +31,14 @@ def open_working_copy(
         The directory or the location cannot be used.
     """
     try:
-        return _take_over(job, url, requested, base)
+        return _take_over(job, url, requested, base, messenger)
     except (BucketError, OSError) as error:
         raise RunDirectoryError(str(error)) from None
 
 
-def _take_over(job: FederatedJob, url: str, requested: Path | None, base: Path) -> RunDirectory:
+def _take_over(
+    job: FederatedJob, url: str, requested: Path | None, base: Path, messenger: Messenger
+) -> RunDirectory:
     # These modules need an extra, and raise BucketError without it.
     from fedcore.runs.object_storage.bucket import Bucket
     from fedcore.runs.object_storage.download import INTERACTIVE_RETRY_SECONDS
@@ -47,7 +49,7 @@ def _take_over(job: FederatedJob, url: str, requested: Path | None, base: Path) 
     manifest, _ = Manifest.read(bucket)
     has_client_state = requested is not None and (requested / STATE).exists()
     if manifest.run_id and not has_client_state:
-        _check_without_client_state(job, url)
+        _check_without_client_state(job, url, messenger)
 
     working_copy = None
 
@@ -74,7 +76,7 @@ def _take_over(job: FederatedJob, url: str, requested: Path | None, base: Path) 
     return directory
 
 
-def _check_without_client_state(job: FederatedJob, url: str) -> None:
+def _check_without_client_state(job: FederatedJob, url: str, messenger: Messenger) -> None:
     """Warn that the workers lose their state, which a bucket does not contain."""
     # Workers without their ledgers would spend their privacy budgets a second time.
     if job.spec.privacy_plan is not None:
@@ -82,8 +84,7 @@ def _check_without_client_state(job: FederatedJob, url: str) -> None:
             f"the workers' privacy ledgers are not in {url}; continue the run with its original "
             "--run-dir"
         )
-    print(
+    messenger.say(
         f"note: {url} already contains a run; its workers start without the client state of "
-        "earlier rounds",
-        file=sys.stderr,
+        "earlier rounds"
     )

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore._util.process.launcher import Launcher
+    from fedcore.jobs.interface import Messenger
     from fedcore.spec import FederatedJob
     from fedcore.supervision.fault_injection import Kill, Slow
 
@@ -47,6 +48,7 @@ class RunOptions:
     report: bool = True
     simulate: bool = False
     """Train the workers as simulated clients, in one process per core."""
+    fork: bool = True
 
     def lasting_arguments(self) -> list[str]:
         """Return the options that a resumed run keeps. Faults are not injected again."""
@@ -57,12 +59,14 @@ class RunOptions:
                 arguments.append(f"{flag}={port}")
         if not self.report:
             arguments.append("--no-report")
+        if not self.fork:
+            arguments.append("--no-fork")
         return arguments
 
 
 @contextmanager
 def open_plan(
-    file: Path, job_dir: Path | None, options: RunOptions, launcher: Launcher
+    file: Path, job_dir: Path | None, options: RunOptions, launcher: Launcher, messenger: Messenger
 ) -> Iterator[Plan]:
     """Yield the plan of a run, whose ports and directory are reserved within the block.
 
@@ -98,7 +102,7 @@ def open_plan(
             if url is None:
                 directory = open_run_directory(job, options.run_dir, RUNS)
             else:
-                directory = open_working_copy(job, url, options.run_dir, RUNS)
+                directory = open_working_copy(job, url, options.run_dir, RUNS, messenger)
         except TrackerError as error:
             message = f"--tracker (or FEDCORE_TRACKERS): {error}; nothing was started"
             raise JobError(message) from None

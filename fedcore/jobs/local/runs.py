@@ -7,13 +7,14 @@ from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.jobs.local.download import S3, copy_from_bucket
+from fedcore.jobs.local.download import S3, download, updating_copy
 from fedcore.protocol.reasons import Phase
-from fedcore.protocol.run_files import BEST_MODEL, EVENTS, HUB_JOBS, MODEL
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, HUB_JOBS, MODEL, SUMMARY
 from fedcore.reporting.write_report import NoRunError, check_run_dir, newest_run, read_summary
 from fedcore.runs.locks import find_process
 
 if TYPE_CHECKING:
+    from fedcore.jobs.interface import Messenger
     from fedcore.runs.summary import RunSummary
 
 LATEST = "latest"
@@ -51,19 +52,16 @@ def find_hub_job(hub_dir: Path, name: str) -> Path | None:
     return None
 
 
-def find_run(name: str, *, download: bool = False, at_hub: bool = True) -> Path:
+def find_run(name: str, *, at_hub: bool = True) -> Path:
     """Return a run directory, given its path, its name in ./runs, or ``latest`` for the newest.
 
-    With ``at_hub``, the jobs of this machine's hub count too. With ``download``, an ``s3://``
-    location is accepted, and copied to ./runs.
+    With ``at_hub``, the jobs of this machine's hub count too.
 
     Raises
     ------
     NoRunError
         It does not exist, or is not a run directory.
     """
-    if download:
-        name = copy_if_in_bucket(name)
     if name.startswith(S3):
         raise NoRunError(
             f"this command needs a run on this computer; for {name}, use `fedcore why` or "
@@ -89,12 +87,22 @@ def find_run(name: str, *, download: bool = False, at_hub: bool = True) -> Path:
     return path
 
 
-def copy_if_in_bucket(name: str) -> str:
+def find_or_copy_run(name: str, messenger: Messenger) -> Path:
+    """Return a run directory as `find_run` does, or the copy of an ``s3://`` location."""
+    return find_run(copy_if_in_bucket(name, messenger))
+
+
+def copy_if_in_bucket(name: str, messenger: Messenger) -> str:
     """Copy a run from an ``s3://`` location to ./runs, and return its path; or else the name."""
     if not name.startswith(S3):
         return name
     location = name.removeprefix(S3).strip("/")
-    return str(copy_from_bucket(name, RUNS / f"s3-{location.replace('/', '-')}"))
+    run_dir = RUNS / f"s3-{location.replace('/', '-')}"
+    with updating_copy(run_dir) as fetched:
+        download(name, fetched, models=True)
+    if not (run_dir / SUMMARY).exists():
+        messenger.say(f"note: the run in {name} has not ended; this is its latest state")
+    return str(run_dir)
 
 
 def is_run_location(name: str) -> bool:

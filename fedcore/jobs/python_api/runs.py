@@ -22,13 +22,13 @@ from fedcore.jobs.python_api.submission import PythonProject, submit_elsewhere, 
 from fedcore.jobs.python_api.task_module import MODULE, STRATEGY_MODULE, task_module
 from fedcore.protocol.events import VersionEvaluated
 from fedcore.protocol.reasons import Phase
-from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, MODEL, RESULTS
 from fedcore.reporting.views.explanations import paragraphs
 from fedcore.reporting.views.terminal import align
 from fedcore.runs.csv_tables import Tables, metric_columns, with_all_columns
 from fedcore.runs.directory import RunDirectoryError
 from fedcore.runs.event_reader import read_events
-from fedcore.spec.loading import InvalidJobError, dump_job, load_job
+from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -237,7 +237,8 @@ class Run:
         context: str | None = None,
     ) -> None:
         self._connection = _Connection(on, namespace, context)
-        self._job = self._connection.backend.find(copy_if_in_bucket(str(name)))
+        name = copy_if_in_bucket(str(name), TerminalMessenger())
+        self._job = self._connection.backend.find(name)
 
     @property
     def name(self) -> str:
@@ -443,30 +444,6 @@ class Run:
         It exists only if there are any.
         """
         return self.run_dir / RESULTS
-
-    def job_yaml(self, image: str | None = None) -> str:
-        """Return this run's job as a manifest for ``kubectl apply``.
-
-        Parameters
-        ----------
-        image : str, optional
-            The workers' container image, which must contain the task. By default, the job's own.
-
-        Returns
-        -------
-        str
-            A FederatedJob in YAML.
-        """
-        assignments = _to_assignments({"spec.workers.image": image})
-        job = load_job(self.run_dir / JOB, assignments)
-        manifest = dump_job(job, defaults=False)
-        module = job.spec.task.worker_entrypoint.partition(":")[0]
-        if module.startswith("fedcore."):
-            return manifest
-        if module == MODULE:
-            module += f" ({self.run_dir / MODULE}.py)"
-        note = f"# The workers' image must contain the module {module} and all that it needs."
-        return f"{note}\n{manifest}"
 
     def __repr__(self) -> str:
         return final_message(self._job, self._job.summary())

@@ -57,8 +57,9 @@ class PythonProject:
     def read(self) -> Draft:
         """Return the job without the assignments."""
         if not isinstance(self.job, Path):
-            head = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": self.name}}
-            data = head | copy.deepcopy(dict(self.job))
+            data: dict[str, Any] = {"apiVersion": API_VERSION, "kind": KIND}
+            data |= copy.deepcopy(dict(self.job))
+            data["metadata"] = {"name": self.name} | data.get("metadata", {})
             data["spec"] = {"rounds": 10, "workers": {"replicas": 4}} | data.get("spec", {})
             return Draft("job", data)
         if is_flower_app(self.job):
@@ -107,7 +108,10 @@ def submit_elsewhere(
     project: PythonProject, backend: Backend, sites: Sequence[str], validation_sites: Sequence[str]
 ) -> JobHandle:
     """Ship a project to a hub or a cluster. Generated files need a temporary folder for that."""
-    request = RunRequest(Path(), project.assignments, tuple(sites), tuple(validation_sites))
+    has_name = isinstance(project.job, Path) or "name" in project.job.get("metadata", {})
+    request = RunRequest(
+        Path(), project.assignments, tuple(sites), tuple(validation_sites), may_rename=not has_name
+    )
     if isinstance(project.job, Path) and not project.files:
         return backend.submit(replace(request, path=project.job))
 

@@ -199,7 +199,7 @@ def test_a_job_is_stopped_resumed_and_given_more_rounds(federation, fedcore, sub
     federation.steward("a").tell("again", STEWARD, "Our disk was full.")
     until(lambda: 'a says: "Our disk was full."' in fedcore("why", "again"))
     assert "4 rounds" in fedcore("resume", "again")
-    assert "pass a higher --rounds" in fedcore("resume", "again", code=2)
+    assert "resume it with more rounds" in fedcore("resume", "again", code=2)
     fedcore("resume", "again", "--rounds", 5, "--detach")
     approve(federation, job)
     for site in "abc":

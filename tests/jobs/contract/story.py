@@ -113,6 +113,9 @@ class CommandLine:
     def logs(self):
         return self._call("logs", self._name, "--role=coordinator")
 
+    def why(self):
+        return self._call("why", self._name)
+
     def stop(self):
         self._call("stop", self._name)
 
@@ -153,6 +156,9 @@ class PythonApi:
 
     def logs(self):
         return self._run.logs("coordinator")
+
+    def why(self):
+        return self._run.why()
 
     def stop(self):
         self._run.stop()
@@ -212,6 +218,8 @@ def tell_story(venue, user):
     user.stop()  # which is no error
     message = user.watch(succeeds=False)
     assert f"Interrupted after {HELD_ROUND - 1} rounds" in message, message
+    explanation = " ".join(user.why().split())
+    assert "`fedcore resume " in explanation, explanation
 
     venue.release()
     user.resume(rounds=HELD_ROUND + 1)

@@ -8,7 +8,7 @@ import pytest
 from bench.federation.processes import HUB, LocalFederation
 from fedcore.federation.hub.jobs import list_jobs
 from support.coordinator import until
-from tests.jobs.contract.story import USERS, Venue, tell_story
+from tests.jobs.contract.story import USERS, CommandLine, PythonApi, Venue, tell_story
 
 pytestmark = pytest.mark.slow
 STUDY = {
@@ -46,7 +46,14 @@ def test_on_this_machine(user, tmp_path, monkeypatch):
     tell_story(venue, user(venue))
 
 
-@pytest.mark.parametrize("user", USERS)
+# `Run` is the same at every place, so its story on this machine covers most of the one here.
+@pytest.mark.parametrize(
+    "user",
+    [
+        pytest.param(CommandLine, id="cli"),
+        pytest.param(PythonApi, id="python", marks=pytest.mark.long),
+    ],
+)
 def test_at_a_hub(user, federation, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FEDCORE_HUB_DIR", str(federation.hub.path))

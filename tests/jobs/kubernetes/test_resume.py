@@ -1,4 +1,4 @@
-"""Submit, replace, stop and resume a job before the operator's model.
+"""Submit, stop and resume a job before the operator's model.
 
 tests/e2e/test_process.py adds the rules of a real API server.
 """
@@ -11,10 +11,12 @@ import pytest
 
 from fedcore.cli.init import init
 from fedcore.jobs.errors import JobError
+from fedcore.jobs.follow import final_message, stop_job
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.kubernetes.backend import KubernetesBackend
 from fedcore.jobs.kubernetes.errors import ApiError
 from fedcore.jobs.kubernetes.kubectl import Target
+from fedcore.reporting.views.explanations import paragraphs
 from support.cluster_model import START, Cluster, Operator
 from support.messenger import Transcript
 
@@ -97,36 +99,29 @@ def submit(namespace, notes, tmp_path):
     backend = KubernetesBackend(Target(), notes)
     backend.kubectl = namespace
 
-    def submit(*assignments, replace=False):
-        return backend.submit(RunRequest(tmp_path / "mnist", assignments, replace=replace))
+    def submit(*assignments):
+        return backend.submit(RunRequest(tmp_path / "mnist", assignments))
 
     return submit
 
 
-def test_a_job_is_replaced_only_on_request_and_a_refused_one_is_deleted(submit, namespace):
+def test_a_refused_job_is_deleted_and_an_earlier_one_is_not(submit, namespace):
     with pytest.raises(JobError, match=r"so it was deleted: .*hostname"):
         submit(REFUSED)
     assert namespace.cluster is None
     submit()
-    with pytest.raises(JobError, match="`fedcore resume mnist --project FOLDER --on kubernetes"):
+    with pytest.raises(JobError, match="`fedcore resume mnist --project FOLDER") as raised:
         submit(("spec.rounds", "7"))
-    assert submit(("spec.rounds", "7"), replace=True).definition().spec.rounds == 7
-
-
-def test_replace_is_refused_if_the_new_job_would_find_the_old_run(submit, namespace):
-    submit(URL)
-    submit(URL, replace=True)  # it has no run yet
-    namespace.cluster.job["status"]["progress"] = {"round": 2}
-    with pytest.raises(JobError, match=r"another prefix .* `fedcore resume mnist"):
-        submit(URL, replace=True)
-    submit((URL[0], "s3://bucket/other"), replace=True)
+    assert "`kubectl delete federatedjob mnist -n ns`" in str(raised.value)
+    assert "--set" not in str(raised.value), "Python shows the same message"
+    assert namespace.cluster.job["spec"]["rounds"] != 7
 
 
 def test_a_stopped_job_is_resumed_with_changes(submit, namespace):
     job = submit()
     with pytest.raises(JobError, match="has not ended and is not suspended"):
         job.resume()
-    job.stop()
+    assert "`fedcore resume mnist --on kubernetes -n ns` continues it" in stop_job(job)
     assert (job.summary().reason, namespace.cluster.pods) == ("Interrupted", {})
     assert list(job.events(follow=True))[-1] is None
     job.resume(assignments=[("spec.workers.image", "mine:2"), ("spec.rounds", "9")])
@@ -163,7 +158,11 @@ def test_an_ephemeral_job_is_stopped_only_after_a_question_and_not_resumed(
     assert notes[-1].startswith("warning: it has no checkpoint volume")
     assert namespace.cluster.pods
     notes.confirm = lambda _: True
-    job.stop()
+    assert "It cannot be resumed" in stop_job(job)
+    assert "fedcore resume" not in final_message(job, job.summary())
+    explanation = paragraphs(job.explain())
+    assert "to start over, delete the job" in explanation
+    assert "fedcore resume" not in explanation
     with pytest.raises(JobError, match="cannot be resumed: it has no checkpoint volume"):
         job.resume()
     assert namespace.cluster.job["spec"]["suspend"]

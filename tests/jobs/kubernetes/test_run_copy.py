@@ -200,6 +200,36 @@ def test_after_the_end_a_pod_reads_the_claim_once_and_is_taken_away(tmp_path, ku
     assert asked(tmp_path).count("exec") == 2
 
 
+@pytest.mark.slow
+def test_a_copy_replaces_neither_a_project_nor_the_original_run(tmp_path, kubectl, first_round):
+    handle = find(Cluster(running(checkpointClaim="mnist-checkpoint"), [up()]), kubectl)
+    folder = tmp_path / "mine"
+    folder.mkdir()
+    (folder / "job.yaml").write_text("mine")
+    write_run(tmp_path / "volume", [])  # neither has the ID of a run
+    with pytest.raises(JobError, match="contains other files"):
+        handle.files(folder)
+    assert {path.name: path.read_text() for path in folder.iterdir()} == {"job.yaml": "mine"}
+
+    write_run(tmp_path / "volume", first_round)
+    write_run(folder, first_round)
+    (folder / "versions").mkdir()
+    with pytest.raises(JobError, match="contains other files"):
+        handle.files(folder)
+
+
+@pytest.mark.slow
+def test_a_deleted_job_is_copied_only_to_the_chosen_directory(tmp_path, kubectl, first_round):
+    write_run(tmp_path / "volume", first_round)
+    metadata = dry_run_manifests(make_job(), make_settings({}))[-1]["metadata"]
+    claim = {"metadata": {**metadata, "name": "claim", "creationTimestamp": ago(10)}}
+    handle = find(Cluster({}, claims=[claim]), kubectl, "claim")
+    handle.files(tmp_path / "here")
+    assert handle.summary().rounds_completed == 1
+    assert asked(tmp_path).count("exec") == 1
+    assert not (tmp_path / "runs").exists()
+
+
 def test_a_deleted_job_is_found_by_its_name_or_that_of_its_claim(kubectl):
     def claim(name, age):
         metadata = dry_run_manifests(make_job(), make_settings({}))[-1]["metadata"]

@@ -13,6 +13,7 @@ from fedcore.protocol.events import QuorumLost
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.reporting.views.live_state import LiveState
 from fedcore.reporting.views.worker_status import WorkerState, WorkerStatus
+from fedcore.spec import Quorum
 from support.fedjob_objects import (
     NOW,
     VALID,
@@ -302,7 +303,7 @@ def test_sites_are_shown_by_name_with_their_reports():
     now = snapshot(
         running(spec={"workers": workers}, progress={"sites": "0", "siteReports": reports}), [up()]
     )
-    state = LiveState.begin(now.rounds, now.replicas, now.quorum)
+    state = LiveState.begin(now.rounds, now.replicas, Quorum())
     for one in events_between(None, now, NOW):
         state.feed(one)
     assert list(state.problems(NOW)) == [

@@ -65,3 +65,9 @@ def test_a_refused_edit_is_not_shown_except_for_its_suspension():
     edit = {"rounds": 50, "workers": {"replicas": 9}, "suspend": True}
     shown = snapshot(running(spec=edit, acceptedSpec=accepted))
     assert (shown.rounds, shown.replicas, shown.suspend) == (20, 4, True)
+
+
+def test_the_required_updates_follow_all_fields_of_the_quorum():
+    quorum = {"workersPerRound": 4, "percent": 25, "minWorkers": 2}
+    spec = {"workers": {"replicas": 20}, "quorum": quorum}
+    assert snapshot(job(spec=spec)).required == 2

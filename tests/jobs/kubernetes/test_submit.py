@@ -15,6 +15,7 @@ from fedcore.cli.init import init, templates
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.kubernetes.submit import prepare
+from fedcore.jobs.python_api.submission import PythonProject, submit_elsewhere
 from fedcore.shipping.archive import read_archive, unpack
 from fedcore.spec.loading import parse_job, resolved
 from support.messenger import Transcript
@@ -182,6 +183,31 @@ def test_a_job_file_with_all_defaults_can_be_submitted(project):
     before = parse_job(objects(project)[1], "output")
     (project / "job.yaml").write_text(resolved(project / "job.yaml"))
     assert parse_job(objects(project)[1], "output").model_dump() == before.model_dump()
+
+
+@pytest.mark.parametrize(
+    ("job", "default", "taken", "name"),
+    [
+        ({}, "mean", [], "mean"),
+        ({}, "mean", ["mean", "mean-2"], "mean-3"),
+        ({}, "m" * 45, ["m" * 45], "m" * 43 + "-2"),
+        ({"metadata": {"labels": {"team": "a"}}}, "mean", ["mean"], "mean-2"),
+        ({"metadata": {"name": "mine"}}, "mean", ["mine"], "mine"),
+    ],
+)
+def test_a_job_from_python_gets_a_free_name_unless_it_has_one(
+    job, default, taken, name, tmp_path, monkeypatch
+):
+    class Preparing:
+        def submit(self, request):
+            return prepare(request, lambda _: [], Transcript(), lambda _: taken)
+
+    monkeypatch.chdir(tmp_path)
+    assignments = (("spec.task.entrypoint", "mean:Mean"),)
+    project = PythonProject(job, default, assignments, {"mean.py": b"Mean = None"})
+    submission = submit_elsewhere(project, Preparing(), (), ())
+    assert submission.job["metadata"]["name"] == name
+    assert submission.config_maps[0]["metadata"]["name"].startswith(f"{name}-project-")
 
 
 STUDY = REPOSITORY / "examples/heart-study"

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from fedcore.jobs.errors import JobError
+from fedcore.jobs.follow import final_message
 from fedcore.jobs.local import backend
 from fedcore.jobs.local.launch import save_launch
 from fedcore.jobs.local.plan import RunOptions
@@ -25,7 +26,9 @@ def test_a_moved_run_keeps_its_data_code_and_options_but_not_its_faults(
     run_dir, tmp_path, monkeypatch
 ):
     monkeypatch.setenv("FEDCORE_DATA", "training.csv")
-    options = RunOptions(kills=[parse_kill("worker-1@2")], trackers=["mlflow"], report=False)
+    options = RunOptions(
+        kills=[parse_kill("worker-1@2")], trackers=["mlflow"], report=False, fork=False
+    )
     save_launch(run_dir, tmp_path, options.lasting_arguments())
     moved = run_dir.rename(tmp_path / "moved")
     monkeypatch.setenv("FEDCORE_DATA", "other.csv")
@@ -45,6 +48,7 @@ def test_a_moved_run_keeps_its_data_code_and_options_but_not_its_faults(
         "--tracker=mlflow",
         "--log-format=text",
         "--no-report",
+        "--no-fork",
         "--set=spec.rounds=9",
         f"--job-dir={tmp_path}",
     ]
@@ -54,6 +58,7 @@ def test_a_moved_run_keeps_its_data_code_and_options_but_not_its_faults(
 def test_a_copy_from_elsewhere_is_neither_resumed_nor_advised_to_be(run_dir):
     job = backend.LocalJob(run_dir, Transcript())
     assert "resume" not in paragraphs(job.explain())
+    assert "fedcore resume" not in final_message(job, job.summary())
     with pytest.raises(JobError, match="continue it where it was started"):
         job.resume()
     save_launch(run_dir, None)

@@ -4,7 +4,6 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
-from fedcore.spec.loading import load_job
 from support.delivered import reported_metrics
 from support.limits import HANG_SECONDS
 from tests.cluster.places import REPOSITORY
@@ -22,7 +21,7 @@ def test_the_notebook(tmp_path):
         coalesce_streams=True,
         resources={"metadata": {"path": str(tmp_path)}},
     ).execute()
-    live, said, rounds, accuracy, stopped, job = [
+    live, said, rounds, accuracy, stopped = [
         output for cell in notebook.cells for output in cell.get("outputs", [])
     ]
     assert "Round 6/6" in live.data["text/html"]
@@ -33,5 +32,3 @@ def test_the_notebook(tmp_path):
     # The cell evaluates the delivered weights.
     assert accuracy.text.startswith(f"{reported_metrics(first)['accuracy']:.1%} ")
     assert stopped.text.startswith("Stopped runs/")
-    (tmp_path / "job.yaml").write_text(job.text)
-    assert load_job(tmp_path / "job.yaml").spec.workers.replicas == 4

@@ -11,7 +11,6 @@ import pytest
 
 from fedcore import Run, RunError, run
 from fedcore.runs.locks import find_process
-from fedcore.spec.loading import load_job
 from support.limits import HANG_SECONDS
 from support.runs import assert_no_request_failed, wait_for_end
 
@@ -93,11 +92,10 @@ run = fedcore.run(steps, workers=2, rounds=3, quorum=100, parameters={"step": 2}
                   job={"spec": {"evaluation": {"metric": "accuracy", "mode": "min"}}})
 print(run.rounds)
 print(run.weights["w"].tolist())
-print(run.job_yaml(image="example.com/steps:1"))
 """).communicate(timeout=HANG_SECONDS)
     assert err.split()[1] == "run_started"
     headline, head, *rounds, weights = [
-        line for line in out.partition("# The workers")[0].splitlines() if not line.startswith("  ")
+        line for line in out.splitlines() if not line.startswith("  ")
     ]
     assert headline.startswith("✔ Succeeded: 3 rounds in ")
     assert head.split() == ["round", "accuracy", "outcome", "accepted", "late", "duration_s"]
@@ -109,12 +107,6 @@ print(run.job_yaml(image="example.com/steps:1"))
     assert weights == "[6.0, 6.0, 6.0, 6.0]"
 
     (run_dir,) = tmp_path.glob("runs/*-steps")
-    assert f"must contain the module notebook_task ({run_dir}/notebook_task.py)" in out
-    (tmp_path / "job.yaml").write_text(out[out.index("apiVersion") :])
-    job, before = load_job(tmp_path / "job.yaml").spec, load_job(run_dir / "job.yaml").spec
-    assert job.workers.image == "example.com/steps:1"
-    assert job.model_copy(update={"workers": before.workers}) == before
-
     again = Run(run_dir)
     assert again.summary["phase"] == "Succeeded"
     assert [row["accuracy"] for row in again.rounds] == pytest.approx([0.2, 0.4, 0.6])

@@ -18,13 +18,14 @@ import pytest
 
 from bench.ports import free_port
 from fedcore.cli.main import app
-from fedcore.jobs.local.runs import find_run
+from fedcore.jobs.local.runs import find_or_copy_run
 from fedcore.protocol.run_files import EVENTS, MODEL, SUM, SUMMARY
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.errors import BucketError, BucketUnavailableError
 from fedcore.runs.object_storage.manifest import PARTS, Manifest
 from support.coordinator import FEDCORE, until
 from support.json_lines import read_json_lines
+from support.messenger import Transcript
 from support.runs import JOB, TASK, Runs
 
 SPEC = {
@@ -67,8 +68,8 @@ def test_a_run_continues_on_another_machine_and_is_read_from_the_bucket(
     monkeypatch.chdir(tmp_path)
     app(["why", url], standalone_mode=False)
     assert "2 of 2 rounds" in " ".join(capsys.readouterr().out.split())
-    copy = find_run(url, download=True)
-    assert copy == find_run(url, download=True)
+    copy = find_or_copy_run(url, Transcript())
+    assert copy == find_or_copy_run(url, Transcript())
     for name in (MODEL, "best.safetensors", EVENTS):
         assert (copy / name).read_bytes() == (second.run_dir / name).read_bytes()
 

@@ -27,6 +27,7 @@ from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import InvalidJobError, dump_job, parse_job
 from support.checkpoints import write_checkpoint
 from support.events import event_line
+from support.messenger import Transcript
 
 URL = "s3://bucket/run"
 pytestmark = pytest.mark.usefixtures("memory")
@@ -396,10 +397,10 @@ def test_a_local_run_does_not_continue_without_the_ledgers_of_its_workers(machin
     job = make_job(privacy={"epsilon": 3.0})
     old = machine("old").start(job)
     with pytest.raises(RunDirectoryError, match="continue the run with its original --run-dir"):
-        open_working_copy(job, URL, None, tmp_path / "runs")
+        open_working_copy(job, URL, None, tmp_path / "runs", Transcript())
     old.close_round(1)
     (old.folder / STATE).mkdir()
-    open_working_copy(job, URL, old.folder, tmp_path / "runs").close()
+    open_working_copy(job, URL, old.folder, tmp_path / "runs", Transcript()).close()
 
 
 @pytest.mark.parametrize(
