@@ -213,36 +213,30 @@ class KubernetesApi:
 
     async def write_status(self, job: StoredJob, status: Status) -> ApiResponse:
         """Write the status of a job; 409 if the job has changed since it was read."""
-        body = {
-            "apiVersion": API_VERSION,
-            "kind": KIND,
-            "metadata": {
-                "name": job.name,
-                "namespace": job.namespace,
-                "resourceVersion": job.resource_version,
-            },
-            "status": status.to_api(),
+        metadata = {
+            "name": job.name,
+            "namespace": job.namespace,
+            "resourceVersion": job.resource_version,
         }
-        query = {"fieldManager": FIELD_MANAGER, "force": "true"}
-        path = _path(KIND, job.namespace, job.name) + "/status"
-        return await self._request("patch", path, query, body=body, content_type=_APPLY_PATCH)
+        return await self._apply_status(KIND, metadata, status, FIELD_MANAGER)
 
     async def write_site_status(self, namespace: str, name: str, status: SiteStatus) -> ApiResponse:
         """Write the status of a FederatedSite."""
+        metadata = {"name": name, "namespace": namespace}
+        return await self._apply_status(SITE_KIND, metadata, status, f"{FIELD_MANAGER}-hub")
+
+    async def _apply_status(
+        self, kind: str, metadata: dict[str, str], status: Status | SiteStatus, manager: str
+    ) -> ApiResponse:
         body = {
             "apiVersion": API_VERSION,
-            "kind": SITE_KIND,
-            "metadata": {"name": name},
+            "kind": kind,
+            "metadata": metadata,
             "status": status.to_api(),
         }
-        query = {"fieldManager": f"{FIELD_MANAGER}-hub", "force": "true"}
-        return await self._request(
-            "patch",
-            _path(SITE_KIND, namespace, name) + "/status",
-            query,
-            body=body,
-            content_type=_APPLY_PATCH,
-        )
+        query = {"fieldManager": manager, "force": "true"}
+        path = _object_path(body) + "/status"
+        return await self._request("patch", path, query, body=body, content_type=_APPLY_PATCH)
 
     async def annotate_pod(
         self, namespace: str, pod: str, uid: str, annotation: str, text: str

@@ -26,10 +26,8 @@ def dry_run_result(status: ApiStatus) -> DryRunResult | None:
     Return None if it is inconclusive and must be repeated.
     """
     match status.code:
-        case code if 200 <= code < 300:
-            return DryRunResult(Reason.VALID)
-        case 409:
-            # The name is taken; creating the object finds out by whom.
+        case code if 200 <= code < 300 or code == 409:
+            # With 409, the name is taken; creating the object finds out by whom.
             return DryRunResult(Reason.VALID)
         case 400 if "does not support dry run" in status.message:
             # A webhook with side effects.

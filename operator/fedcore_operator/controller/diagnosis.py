@@ -144,13 +144,13 @@ def _refusal(status: Status, job: StoredJob, settings: OperatorSettings) -> Iter
     if accepted is None or accepted.status == "True" or accepted.reason == Reason.CANNOT_CONTINUE:
         return
     # A name that is taken, or settings that forbid the spec in force, hold up the job itself.
-    is_held_up = accepted.reason == Reason.NAME_CONFLICT
-    if isinstance(job, Job) and pod_refusal(job, settings):
-        is_held_up = True
-    if is_held_up or status.start_time is None or is_finished(status):
-        yield JobProblem(reason=accepted.reason, message=accepted.message)
-    else:
-        yield JobProblem(reason=Reason.CHANGE_REFUSED, message=accepted.message)
+    is_forbidden = isinstance(job, Job) and pod_refusal(job, settings) is not None
+    is_held_up = is_forbidden or accepted.reason == Reason.NAME_CONFLICT
+    reason = accepted.reason
+    # Any other job that is under way goes on with the spec that was last accepted.
+    if not is_held_up and status.start_time is not None and not is_finished(status):
+        reason = Reason.CHANGE_REFUSED
+    yield JobProblem(reason=reason, message=accepted.message)
 
 
 def _blockers(job: Job, observed: Observation, now: datetime) -> Iterator[JobProblem]:

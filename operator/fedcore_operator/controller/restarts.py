@@ -109,6 +109,8 @@ def restart_workers(status: Status, job: Job, observed: Observation, now: dateti
             started.add(index)
         if status.ending is not None:
             continue  # as for the coordinator, nothing is restarted anymore
+
+        # A worker that was given up is judged again, because its budget may have been increased.
         if entry.gave_up:
             end = _retryable_end(entry)
         else:
@@ -191,10 +193,15 @@ def _record(
     if successor is not None:
         assert successor.not_before is not None
         delay = successor.not_before - end.exit.time
-        update = {"outcome": "Restarted", "count": successor.restarts}
+        update = {
+            "outcome": "Restarted",
+            "count": successor.restarts,
+            "delay_seconds": int(delay.total_seconds()),
+        }
+        # A disruption is no fault of the process, so it has a counter of its own.
         if end.cause is Cause.DISRUPTED:
-            update = {"outcome": "Disrupted", "count": successor.disruptions}
-        ended = ended.model_copy(update=update | {"delay_seconds": int(delay.total_seconds())})
+            update |= {"outcome": "Disrupted", "count": successor.disruptions}
+        ended = ended.model_copy(update=update)
     attempts = (*status.ended_attempts, ended)
     return status.model_copy(update={"ended_attempts": attempts[-MAX_ENDED_ATTEMPTS:]})
 

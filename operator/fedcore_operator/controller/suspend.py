@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.spec import Status
+    from fedcore_operator.api.conditions import State
     from fedcore_operator.api.job import Job
     from fedcore_operator.controller.observation import Observation
 
@@ -48,34 +49,26 @@ def suspend_or_resume(status: Status, job: Job, observed: Observation, now: date
     belong to earlier attempts, which do not count as disruptions, and an interrupted reconcile can
     be repeated.
     """
-    was_suspended = is_true(status, ConditionType.SUSPENDED)
-    if job.spec.suspend and not was_suspended:
+    if job.spec.suspend == is_true(status, ConditionType.SUSPENDED):
+        return status
+
+    state: State
+    if job.spec.suspend:
+        state = "True"
+        reason = Reason.SUSPENDED
+        message = "pods are deleted; state and counters are kept"
         if status.start_time is not None:
             status = _reset_attempts(status, observed)
-        message = "pods are deleted; state and counters are kept"
-        return set_condition(
-            status,
-            ConditionType.SUSPENDED,
-            "True",
-            Reason.SUSPENDED,
-            message,
-            generation=job.generation,
-            now=now,
-        )
-    if was_suspended and not job.spec.suspend:
+    else:
+        state = "False"
+        reason = Reason.RESUMED
+        message = "the job continues with the round after its latest checkpoint"
+        # Deadlines count from the start time, so they begin again.
         if status.start_time is not None:
             status = status.model_copy(update={"start_time": now})
-        message = "the job continues with the round after its latest checkpoint"
-        return set_condition(
-            status,
-            ConditionType.SUSPENDED,
-            "False",
-            Reason.RESUMED,
-            message,
-            generation=job.generation,
-            now=now,
-        )
-    return status
+    return set_condition(
+        status, ConditionType.SUSPENDED, state, reason, message, generation=job.generation, now=now
+    )
 
 
 def reopen(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
