@@ -129,14 +129,11 @@ class JobCommand(HintingCommand):
 
     def invoke(self, ctx: Any) -> Any:
         """Refuse the options of other places, and run the command."""
+        # The command's function has no parameters for the options of the place.
         place = {option.name: ctx.params.pop(option.name, None) for option in _place_options()}
         place["on"] = place["on"] or self.default_place
         ctx.obj = place | {"program": self.program}
-        for option in self.params:
-            needed_place = PANEL_PLACES.get(getattr(option, "rich_help_panel", ""))
-            is_typed = ctx.get_parameter_source(option.name).name == "COMMANDLINE"
-            if is_typed and needed_place not in {None, place["on"] or "local"}:
-                raise typer.BadParameter(f"it needs --on {needed_place}", param_hint=option.opts[0])
+        self._refuse_options_of_other_places(ctx, place["on"] or "local")
 
         with reporting_errors(), ExitStack() as stack:
             # A command that is terminated may have to delete what it has half created.
@@ -145,6 +142,14 @@ class JobCommand(HintingCommand):
 
                 stack.enter_context(interruptible())
             return super().invoke(ctx)
+
+    def _refuse_options_of_other_places(self, ctx: Any, place: str) -> None:
+        for option in self.params:
+            needed_place = PANEL_PLACES.get(getattr(option, "rich_help_panel", ""))
+            # An environment variable may be set for other commands, so it is not refused.
+            is_typed = ctx.get_parameter_source(option.name).name == "COMMANDLINE"
+            if is_typed and needed_place not in {None, place}:
+                raise typer.BadParameter(f"it needs --on {needed_place}", param_hint=option.opts[0])
 
 
 @contextmanager

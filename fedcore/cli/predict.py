@@ -74,11 +74,12 @@ def _locate(run: str, *, best: bool) -> Path:
     has_model = (path / MODEL).exists()
     # A run directory has a model too, but a site's folder has no events.
     is_site_folder = (has_model or (path / SITE_REPORT).exists()) and not (path / EVENTS).exists()
-    if not (path.is_file() or is_site_folder):
+    is_run = not path.is_file() and not is_site_folder
+    if is_run:
         return find_model(find_or_copy_run(run, TerminalMessenger()), best=best)
     if best:
         raise ValueError(f"--best needs a run directory, which {run} is not")
-    if not is_site_folder:
+    if path.is_file():
         return path
     if not has_model:
         raise ValueError(

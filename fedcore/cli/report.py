@@ -47,7 +47,9 @@ def report_job(job: Any, copy_dir: Path | None) -> int:
     try:
         with ExitStack() as locks:
             # The tables and the summary are left to the job's own processes, while there are any.
-            if job.place == "local" and find_process(run_dir) is None:
+            # A hub writes them for its jobs, and the copy of a job on a cluster has them already.
+            is_idle_local_run = job.place == "local" and find_process(run_dir) is None
+            if is_idle_local_run:
                 locks.enter_context(locked(run_dir))
                 summary = rebuild(run_dir)
             elif not has_ended:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeVar
 import typer
 
 from fedcore._util.text import count, printable, validation_message
+from fedcore.cli.error_output import fail
 from fedcore.cli.help import CliGroup
 from fedcore.cli.hints import HintingCommand
 
@@ -21,12 +22,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
     from fedcore.federation.site.pending_releases import PendingRelease
+    from fedcore.federation.site.policy import HubAddress
     from fedcore.federation.site.records import JobRecord
     from fedcore.federation.site.runner import SiteSettings
     from fedcore.federation.site.steward import Steward
     from fedcore.spec import Site, Spec
 
-_USAGE = 2
 _POLL_SECONDS = 0.25
 _Command = TypeVar("_Command", bound="Callable[..., None]")
 
@@ -74,8 +75,7 @@ def _reporting() -> Iterator[None]:
     try:
         yield
     except ValueError as error:
-        print(f"error: {error}", file=sys.stderr)
-        raise typer.Exit(_USAGE) from None
+        raise typer.Exit(fail(error)) from None
 
 
 @_command("init hospital-a")
@@ -506,45 +506,65 @@ def _settings(
     insecure: bool,
 ) -> SiteSettings:
     """Check the options of ``fedcore site run``; raise ValueError if they cannot be used."""
-    from pydantic import ValidationError
-
     from fedcore.client.options import check_encrypted
-    from fedcore.federation.site.policy import HubAddress, read_policy
+    from fedcore.federation.site.policy import read_policy
     from fedcore.federation.site.runner import SiteSettings
     from fedcore.protocol.auth.keys import read_site_key
 
     if key.is_dir():
-        keys = list(key.glob("*.key"))
-        if len(keys) != 1:
-            raise ValueError(
-                f"--key: specify the site's key; {key.absolute()} has {len(keys) or 'no'} "
-                "NAME.key files"
-            )
-        key = keys[0]
+        key = _find_only_key(key)
     read_site_key(key)  # refuses an unusable key
 
     # --hub chooses one hub. Without it, the site connects to all hubs in the policy.
-    hubs = {address.url: address for address in read_policy(policy).hubs}
-    chosen = None
+    listed_hubs = {address.url: address for address in read_policy(policy).hubs}
     if hub is not None:
-        try:
-            chosen = HubAddress(url=hub, key=hub_key) if hub_key else hubs.get(hub.rstrip("/"))
-        except ValidationError as error:
-            raise ValueError(validation_message(error.errors()[0])) from None
-        if chosen is None:
-            raise ValueError(f"pass --hub-key, or list {hub} and its key under hubs in {policy}")
-        # Prefer the policy's entry for the same hub, which may have further settings.
-        listed = hubs.get(chosen.url)
-        if listed and listed.key == chosen.key:
-            chosen = listed
-    elif not hubs:
+        chosen = _choose_hub(hub, hub_key, listed_hubs, policy)
+        urls = [chosen.url]
+    elif listed_hubs:
+        chosen = None
+        urls = list(listed_hubs)
+    else:
         raise ValueError(f"pass --hub and --hub-key, or list hubs in {policy}")
 
     if not insecure:
-        urls = [chosen.url] if chosen else list(hubs)
         for url in urls:
             check_encrypted("--hub", url)
     return SiteSettings(key, policy, state_dir, chosen, ca_file, insecure)
+
+
+def _find_only_key(folder: Path) -> Path:
+    """Return the key file in a folder; raise ValueError unless there is exactly one."""
+    keys = list(folder.glob("*.key"))
+    if len(keys) != 1:
+        raise ValueError(
+            f"--key: specify the site's key; {folder.absolute()} has {len(keys) or 'no'} "
+            "NAME.key files"
+        )
+    return keys[0]
+
+
+def _choose_hub(
+    url: str, key: str | None, listed_hubs: dict[str, HubAddress], policy: Path
+) -> HubAddress:
+    """Return the hub that ``--hub`` and ``--hub-key`` name; the policy may supply the key."""
+    from pydantic import ValidationError
+
+    from fedcore.federation.site.policy import HubAddress
+
+    if not key:
+        listed = listed_hubs.get(url.rstrip("/"))
+        if listed is None:
+            raise ValueError(f"pass --hub-key, or list {url} and its key under hubs in {policy}")
+        return listed
+    try:
+        address = HubAddress(url=url, key=key)
+    except ValidationError as error:
+        raise ValueError(validation_message(error.errors()[0])) from None
+    # Prefer the policy's entry for the same hub, which may have further settings.
+    listed = listed_hubs.get(address.url)
+    if listed is not None and listed.key == address.key:
+        return listed
+    return address
 
 
 @_command("jobs")

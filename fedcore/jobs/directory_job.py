@@ -101,20 +101,19 @@ class DirectoryJob(ABC):
     def logs(self, selection: LogSelection) -> Iterator[str]:
         """Yield lines of the processes' logs, each with the name of its process in front."""
         folder = self._run_dir / LOGS
-        offsets: dict[Path, int] = {}
+        offsets: dict[Path, int] = {}  # how many bytes of each selected log have been read
         for _ in self._poll(follow=selection.follow):
             for file in sorted(folder.glob("*.log"), key=lambda file: natural_order(file.stem)):
                 if not _is_selected(file.stem, selection):
                     continue
-                with file.open("rb") as log:
-                    log.seek(offsets.get(file, 0))
-                    added = log.read()
-                if selection.follow:  # hold back a partial line until it is complete
-                    added = added[: added.rfind(b"\n") + 1]
+                is_first_read = file not in offsets
+                offset = offsets.get(file, 0)
+                added = _read_from(file, offset, whole_lines=selection.follow)
+                offsets[file] = offset + len(added)
                 lines = added.decode(errors="replace").splitlines()
-                if selection.tail is not None and file not in offsets:
-                    lines = lines[max(len(lines) - selection.tail, 0) :]
-                offsets[file] = offsets.get(file, 0) + len(added)
+                if is_first_read and selection.tail is not None:
+                    skipped = max(len(lines) - selection.tail, 0)
+                    lines = lines[skipped:]
                 for line in lines:
                     yield f"[{file.stem}] {line}"
         if not offsets:
@@ -167,6 +166,16 @@ class DirectoryJob(ABC):
             )
         for worker in progress.missing:
             yield worker.sentence
+
+
+def _read_from(file: Path, offset: int, *, whole_lines: bool) -> bytes:
+    """Return a file from an offset on. ``whole_lines`` holds back a line that is not complete."""
+    with file.open("rb") as log:
+        log.seek(offset)
+        content = log.read()
+    if whole_lines:
+        return content[: content.rfind(b"\n") + 1]
+    return content
 
 
 def _is_selected(process: str, selection: LogSelection) -> bool:

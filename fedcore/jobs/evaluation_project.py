@@ -100,6 +100,7 @@ def evaluation_project(
             raise JobError(str(error)) from None
         _warn_of_trainers(job, sites, messenger)
         folder.mkdir(exist_ok=True)
+        # Sites get one folder, so the code and the model have to be beside the job file.
         if ships:
             if code != folder:
                 _copy_code(code, folder)

@@ -277,6 +277,7 @@ def assign_sites(
             )
         return
 
+    # Decide which sites train, and which only evaluate.
     only_evaluates = evaluators and evaluators == workers.get("replicas")
     if only_evaluates:
         validation_sites = [*sites, *validation_sites] or sorted(members)
@@ -298,7 +299,10 @@ def assign_sites(
             ("spec", "workers", "evaluators"),
             "name the validation sites, or set this to 0",
         )
-    for name, number in {"replicas": len(names), "evaluators": len(validation_sites)}.items():
+
+    # Give each site one worker.
+    worker_counts = {"replicas": len(names), "evaluators": len(validation_sites)}
+    for name, number in worker_counts.items():
         field = ("spec", "workers", name)
         # The number in the job file is for local runs, but one from --set must take effect.
         is_overridden = draft.location(field).override == ".".join(field)
@@ -379,7 +383,9 @@ def _check_code(entrypoint: str, folder: Path, shipped: Sequence[str]) -> None:
     source = _source_file(entrypoint)
     attribute = entrypoint.partition(":")[2]
     for name in dict.fromkeys([source, *hash_code(entrypoint, folder)]):
-        if not name.endswith(".py") or not (folder / name).is_file() or name.startswith("fedcore/"):
+        is_source_file = name.endswith(".py") and (folder / name).is_file()
+        # The sites have their own installation of FedCore.
+        if not is_source_file or name.startswith("fedcore/"):
             continue
         if name not in shipped:
             raise ProjectError(

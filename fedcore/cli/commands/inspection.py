@@ -210,12 +210,13 @@ def report(
 
     with as_job_error():
         names = [copy_if_in_bucket(name, TerminalMessenger()) for name in jobs or ()]
-    if len(names) <= 1 and not study and not title:
-        with open_job(context, names[0] if names else None) as handle:
+    names = names or [default_job_name(context)]
+    is_study = len(names) > 1 or study or title
+    if not is_study:
+        with open_job(context, names[0]) as handle:
             raise typer.Exit(report_job(handle, run_dir))
     if run_dir is not None:
         raise typer.BadParameter("cannot be used for a study report", param_hint="--run-dir")
-    names = names or [default_job_name(context)]
     with open_backend(context) as backend:
         run_dirs = [backend.find(name).files() for name in names]
     raise typer.Exit(report_study(run_dirs, study or Path("study.html"), title or "Study report"))

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from fedcore.cli.commands.train import detach_locally, start_launcher
+from fedcore.cli.commands.train import exit_after_detaching, start_launcher
 from fedcore.cli.hints import HintingCommand
 from fedcore.cli.job_command import (
     LOCAL,
@@ -74,48 +74,81 @@ def evaluate(
 
     Exit codes: the same as for run.
     """
-    names = split_names(sites)
-    is_local = data is not None
-    if is_local == bool(names):
+    site_names = split_names(sites)
+    if (data is not None) == bool(site_names):  # both, or neither
         raise typer.BadParameter("choose one of them", param_hint="--data / --sites")
-    if names and (run_dir or context.obj["on"] == "local"):
+    if site_names and (run_dir or context.obj["on"] == "local"):
         raise typer.BadParameter(
             "cannot be combined with --run-dir or --on local", param_hint="--sites"
         )
     overrides = tuple(parse_assignments(assignments))
-    if is_local and detach:
-        detach_locally(context)
-    # The fork server starts first, so that its imports run beside those below.
-    launcher = start_launcher() if is_local else None
 
-    from fedcore.cli.job_output import print_detached, watch_job
+    if data is None:
+        exit_code = _evaluate_at_sites(
+            context, finished, project, site_names, overrides, best=best, detach=detach
+        )
+    else:
+        if detach:
+            exit_after_detaching(context)
+        exit_code = _evaluate_here(finished, project, data, overrides, run_dir, best=best)
+    raise typer.Exit(exit_code)
+
+
+def _evaluate_here(
+    finished: str,
+    project: Path | None,
+    data: Path,
+    overrides: tuple[tuple[str, str], ...],
+    run_dir: Path | None,
+    *,
+    best: bool,
+) -> int:
+    """Evaluate a finished job's model on data of this computer, and return the exit code."""
+    # The fork server starts first, so that its imports run beside those below.
+    launcher = start_launcher()
+
     from fedcore.cli.run import run_here
     from fedcore.jobs.evaluation_project import evaluation_project
     from fedcore.jobs.follow import ViewOptions
-    from fedcore.jobs.interface import RunRequest
     from fedcore.jobs.local.plan import RunOptions
+    from fedcore.jobs.messenger import TerminalMessenger
+
+    os.environ["FEDCORE_DATA"] = str(data.absolute())
+    with evaluation_project(finished, project, TerminalMessenger(), best=best) as (file, code):
+        return run_here(file, code, RunOptions(overrides, run_dir), launcher, ViewOptions())
+
+
+def _evaluate_at_sites(
+    context: typer.Context,
+    finished: str,
+    project: Path | None,
+    sites: tuple[str, ...],
+    overrides: tuple[tuple[str, str], ...],
+    *,
+    best: bool,
+    detach: bool,
+) -> int:
+    """Ask sites to evaluate a finished job's model, and return the exit code."""
+    from fedcore.cli.job_output import print_detached, watch_job
+    from fedcore.jobs.evaluation_project import evaluation_project
+    from fedcore.jobs.follow import ViewOptions
+    from fedcore.jobs.interface import RunRequest
     from fedcore.jobs.local.runs import is_run_location
     from fedcore.jobs.messenger import TerminalMessenger
 
     messenger = TerminalMessenger()
-    if data is not None and launcher is not None:
-        os.environ["FEDCORE_DATA"] = str(data.absolute())
-        with evaluation_project(finished, project, messenger, best=best) as (file, code):
-            options = RunOptions(overrides, run_dir)
-            raise typer.Exit(run_here(file, code, options, launcher, ViewOptions()))
-
     context.obj["on"] = context.obj["on"] or "hub"
     with open_backend(context) as backend:
         # Only the backend finds the jobs of a cluster, or of a hub in another directory.
         is_elsewhere = context.obj["on"] == "kubernetes" or context.obj["hub_dir"]
         if is_elsewhere and not is_run_location(finished):
             finished = str(backend.find(finished).files())
-        with evaluation_project(finished, project, messenger, best=best, sites=names) as (file, _):
+        with evaluation_project(finished, project, messenger, best=best, sites=sites) as (file, _):
             has_name = "metadata.name" in dict(overrides)
-            job = backend.submit(RunRequest(file, overrides, names, may_rename=not has_name))
+            job = backend.submit(RunRequest(file, overrides, sites, may_rename=not has_name))
         if detach:
-            raise typer.Exit(print_detached(job))
-        raise typer.Exit(watch_job(job, ViewOptions()))
+            return print_detached(job)
+        return watch_job(job, ViewOptions())
 
 
 @app.command(

@@ -73,14 +73,18 @@ def invite(
     with open_backend(context) as backend:
         written = backend.invite(invited, invitation, **gateway)
 
-    # The replies have to be admitted at the same place.
-    options = []
+    print_invitation(written, invitation, invited, _admit_command(context, invitation))
+
+
+def _admit_command(context: typer.Context, invitation: Path) -> str:
+    """Return the command that admits replies, with the place and the file that the user typed."""
+    values = context.obj | {"invitation": invitation}
+    words = ["admit"]
     for name in ("on", "hub_dir", "namespace", "context", "kubeconfig", "invitation"):
         source = context.get_parameter_source(name)
         if source is not None and source.name == "COMMANDLINE":
-            options += [f"--{name.replace('_', '-')}", str(context.obj.get(name, invitation))]
-    command = f"{context.obj['program']} {shlex.join(['admit', *options])}"
-    print_invitation(written, invitation, invited, command)
+            words += [f"--{name.replace('_', '-')}", str(values[name])]
+    return f"{context.obj['program']} {shlex.join(words)}"
 
 
 @app.command(cls=_SitesCommand, epilog="Example: [bold]fedcore admit hospital-d.reply[/bold]")

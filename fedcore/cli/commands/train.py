@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -25,6 +25,10 @@ from fedcore.cli.job_command import (
     split_names,
 )
 from fedcore.cli.repeated_options import parse_assignments, parse_each
+
+if TYPE_CHECKING:
+    from fedcore.jobs.follow import ViewOptions
+    from fedcore.jobs.interface import RunRequest
 
 PRELOAD = (
     "fedcore.cli.main",
@@ -56,18 +60,20 @@ def start_launcher(*, fork: bool = True) -> Launcher:
     return Launcher(PRELOAD if fork else ())
 
 
-def detach_locally(context: typer.Context) -> None:
+def exit_after_detaching(context: typer.Context) -> None:
     """Repeat this command in the background and exit, unless this is that repetition."""
     from fedcore.cli.job_output import print_detached
     from fedcore.jobs.local.backend import LocalJob
     from fedcore.jobs.local.launch import ANSWER_VARIABLE, start_in_background
     from fedcore.jobs.messenger import TerminalMessenger
 
-    if ANSWER_VARIABLE not in os.environ:
-        messenger = TerminalMessenger()
-        arguments = [context.info_name, *context.meta[ARGUMENTS]]
-        run_dir = start_in_background(arguments, messenger, detach=True)
-        raise typer.Exit(print_detached(LocalJob(run_dir, messenger)))
+    is_in_background = ANSWER_VARIABLE in os.environ
+    if is_in_background:
+        return
+    messenger = TerminalMessenger()
+    arguments = [context.info_name, *context.meta[ARGUMENTS]]
+    run_dir = start_in_background(arguments, messenger, detach=True)
+    raise typer.Exit(print_detached(LocalJob(run_dir, messenger)))
 
 
 def _assign(texts: list[str] | None, **shortcuts: int | None) -> tuple[tuple[str, str], ...]:
@@ -277,7 +283,8 @@ def run(
     """
     if quiet and verbose:
         raise typer.BadParameter("choose one of them", param_hint="--quiet / --verbose")
-    if (detach or dry_run) and (json or verbose):
+    is_followed = not (detach or dry_run)
+    if not is_followed and (json or verbose):
         raise typer.BadParameter("the job is not followed", param_hint="--json / --verbose")
     is_local = context.obj["on"] in {None, "local"}
     if is_local and (sites or validation_sites):
@@ -285,25 +292,21 @@ def run(
     overrides = _assign(assignments, workers=workers, rounds=rounds, seed=seed)
 
     if not is_local:
-        from fedcore.cli.job_output import print_detached, watch_job
         from fedcore.jobs.follow import ViewOptions
         from fedcore.jobs.interface import RunRequest
 
         request = RunRequest(
             job or Path(), overrides, split_names(sites), split_names(validation_sites)
         )
-        with open_backend(context, log_format) as backend:
-            if dry_run:
-                print(backend.manifests(request), end="")
-                return
-            handle = backend.submit(request)
-            if detach:
-                raise typer.Exit(print_detached(handle))
-            view_options = ViewOptions(quiet, verbose, log_format)
-            raise typer.Exit(watch_job(handle, view_options, as_json=json))
+        if dry_run:
+            raise typer.Exit(_print_manifests(context, request, log_format))
+        view_options = ViewOptions(quiet, verbose, log_format)
+        raise typer.Exit(_submit(context, request, view_options, detach=detach, as_json=json))
 
+    # On this computer, this very process carries out the run, or a copy of it in the background.
     if detach:
-        detach_locally(context)
+        exit_after_detaching(context)
+    # The fork server starts first, so that its imports run beside those below.
     launcher = start_launcher(fork=fork)
     with importing():
         from fedcore.cli.run import run_here
@@ -327,6 +330,31 @@ def run(
     )
     view_options = ViewOptions(quiet, verbose, log_format)
     raise typer.Exit(run_here(job, job_dir, options, launcher, view_options, as_json=json))
+
+
+def _print_manifests(context: typer.Context, request: RunRequest, log_format: str) -> int:
+    """Print the objects that a cluster would get, and return the exit code 0."""
+    with open_backend(context, log_format) as backend:
+        print(backend.manifests(request), end="")
+    return 0
+
+
+def _submit(
+    context: typer.Context,
+    request: RunRequest,
+    view_options: ViewOptions,
+    *,
+    detach: bool,
+    as_json: bool,
+) -> int:
+    """Send a job to a hub or a cluster, follow it unless detached, and return the exit code."""
+    from fedcore.cli.job_output import print_detached, watch_job
+
+    with open_backend(context, view_options.log_format) as backend:
+        job = backend.submit(request)
+        if detach:
+            return print_detached(job)
+        return watch_job(job, view_options, as_json=as_json)
 
 
 @app.command(cls=JobCommand, epilog="Example: [bold]fedcore stop[/bold]")

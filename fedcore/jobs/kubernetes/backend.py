@@ -208,17 +208,20 @@ class KubernetesJob:
     def files(self, run_dir: Path | None = None) -> Path:
         """Copy the run directory to this machine, by default to ./runs, and return the copy."""
         snapshot = self._retained or self._source.read()
-        self._copy_dir = run_dir or self._copy_dir
-        run_dir = self._copy_dir or Path(
-            "runs", f"{snapshot.created:%Y%m%d-%H%M%S}-{snapshot.name}"
-        )
+        # Later calls use the directory that an earlier one has named.
+        if run_dir is not None:
+            self._copy_dir = run_dir
+        default_dir = Path("runs", f"{snapshot.created:%Y%m%d-%H%M%S}-{snapshot.name}")
+        copy_dir = self._copy_dir or default_dir
+
         # A copy may need a pod. The files of a job at rest change only when it continues.
         attempt = snapshot.status.coordinator.attempt
-        state = (run_dir.absolute(), snapshot.uid, snapshot.generation, attempt)
-        if state != self._final_copy or not run_dir.exists():
-            copy_run(self._source, snapshot, run_dir)
-            self._final_copy = state if is_at_rest(snapshot) else None
-        return run_dir
+        copy_identity = (copy_dir.absolute(), snapshot.uid, snapshot.generation, attempt)
+        is_up_to_date = copy_identity == self._final_copy and copy_dir.exists()
+        if not is_up_to_date:
+            copy_run(self._source, snapshot, copy_dir)
+            self._final_copy = copy_identity if is_at_rest(snapshot) else None
+        return copy_dir
 
     def stop(self) -> None:
         """Suspend the job, and wait until none of its pods runs."""

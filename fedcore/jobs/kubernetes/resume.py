@@ -81,6 +81,7 @@ def resume(source: JobSource, job: dict[str, Any], changed: Submission) -> None:
     before = take_snapshot(job)
     _check_resumable(source, before)
     spec = {**changed.job["spec"], "suspend": False}
+    # A job that has ended continues only with a higher count than the operator has seen.
     if before.end is not None:
         observed_count = before.status.observed_resume_count or 0
         spec["resumeCount"] = max(spec.get("resumeCount", 0), observed_count) + 1
@@ -103,7 +104,8 @@ def resume(source: JobSource, job: dict[str, Any], changed: Submission) -> None:
     assert accepted is not None
     if accepted.status != "True":
         refusal = f"job {source.name} does not continue ({accepted.reason}): {accepted.message}"
-        raise JobError(refusal + _undo(source, edited, job["spec"]))
+        undo_problem = _undo(source, edited, job["spec"])
+        raise JobError(refusal + undo_problem)
     source.messenger.say(f"job {source.name} continues up to round {after.rounds}")
 
 

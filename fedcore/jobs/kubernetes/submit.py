@@ -157,16 +157,18 @@ def _find_members(
     draft: Draft, request: RunRequest, find_sites: Callable[[str | None], Sequence[str]]
 ) -> Sequence[str] | None:
     """Return the sites among which a job may choose, or None if it trains in pods."""
-    names_sites = request.sites or request.validation_sites
     match draft.data:
-        case {"spec": {"workers": {"sites": [_, *_]}}}:  # it has chosen already
+        case {"spec": {"workers": {"sites": [_, *_]}}}:  # the job has chosen its sites already
             return ()
         case {"metadata": dict(metadata), "spec": dict(spec)}:
-            if not names_sites and spec.get("study") is None:
-                return None
-        case _:  # it is malformed
+            namespace = metadata.get("namespace")
+            is_study = spec.get("study") is not None
+        case _:  # the job is malformed, which its validation reports
             return None
-    members = find_sites(metadata.get("namespace"))
+    needs_sites = is_study or request.sites or request.validation_sites
+    if not needs_sites:
+        return None
+    members = find_sites(namespace)
     if not members:
         raise JobError(
             "the namespace has no admitted sites; choose another one, run `kubectl fedjob "

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from fedcore.jobs.interface import JobHandle, Messenger, RunRequest
+    from fedcore.jobs.local.launch import Launch
     from fedcore.protocol.events import Event
     from fedcore.runs.summary import RunSummary
     from fedcore.spec import FederatedJob
@@ -134,21 +135,33 @@ class LocalJob(DirectoryJob):
 
         arguments = ["run", str(self._run_dir / JOB), f"--run-dir={self._run_dir}"]
         arguments += [*launch.options, *_set_options(assignments)]
-        code = project or launch.project
-        if code is not None and Path(code).is_dir():
-            arguments.append(f"--job-dir={Path(code).resolve()}")
-        # A built-in analysis needs no code, and the folder of its validation was temporary.
-        elif project or (
-            code and not self.definition().spec.task.worker_entrypoint.startswith(ANALYSES)
-        ):
-            raise JobError(f"{code} is not a folder; name the project that has the code")
+        code_folder = self._find_code_folder(project, launch)
+        if code_folder is not None:
+            arguments.append(f"--job-dir={code_folder}")
+        # The earlier working directory may have been deleted since.
+        working_dir = launch.directory if Path(launch.directory).is_dir() else None
         start_in_background(
             arguments,
             self._messenger,
             detach=self._detach,
             environment=launch.environment,
-            directory=launch.directory if Path(launch.directory).is_dir() else None,
+            directory=working_dir,
         )
+
+    def _find_code_folder(self, project: Path | None, launch: Launch) -> Path | None:
+        """Return the folder of the task's code: ``project``, or the one that the run has used.
+
+        Return None if the run needs no folder besides its own directory.
+        """
+        folder = project or launch.project
+        if folder is None:
+            return None
+        if Path(folder).is_dir():
+            return Path(folder).resolve()
+        # A built-in analysis needs no code, and the folder of its validation was temporary.
+        if project is None and self.definition().spec.task.worker_entrypoint.startswith(ANALYSES):
+            return None
+        raise JobError(f"{folder} is not a folder; name the project that has the code")
 
     def _is_active(self) -> bool:
         return find_process(self._run_dir) is not None

@@ -106,9 +106,10 @@ def start_in_background(
     """
     variables = dict(os.environ)
     for name, value in (environment or {}).items():
-        variables[name] = value
-        if not value:
-            del variables[name]
+        if value:
+            variables[name] = value
+        else:
+            variables.pop(name, None)
     if not detach:
         variables["FEDCORE_LIFELINE_FD"] = "0"  # the run stops when its stdin is closed
 
@@ -131,10 +132,10 @@ def start_in_background(
             raise
         printed = Path(stderr.name).read_text(errors="replace").strip()
 
-    if "problems" in answer:
+    if "problems" in answer:  # the run has refused its job
         problems = [Problem(**fields) for fields in answer["problems"]]
         raise JobError(answer["message"], problems=problems)
-    if "run_dir" not in answer:
+    if "run_dir" not in answer:  # it has exited without an answer, as after a usage error
         raise JobError(printed.removeprefix("error: "))
     for line in printed.splitlines():
         messenger.say(line)

@@ -34,7 +34,8 @@ def current_summary(run_dir: Path) -> RunSummary:
 
 def mark_running(summary: RunSummary) -> None:
     """Correct the summary of a job that is running. Its events alone look like an interruption."""
-    summary.phase = summary.reason = str(Phase.RUNNING)
+    summary.phase = str(Phase.RUNNING)
+    summary.reason = summary.phase
     summary.message = f"It was still running at {datetime.now().astimezone():%H:%M:%S}."
 
 

@@ -140,6 +140,7 @@ def run(
     KeyboardInterrupt
         A local run has stopped, and can be resumed. At a hub or on a cluster, the job goes on.
     """
+    # The first argument may be a job file. Unlike an import path, its path has no colon.
     if isinstance(task, (str, Path)) and ":" not in str(task):
         job = task
         task = None
@@ -156,6 +157,7 @@ def run(
     if on != "local" and (run_dir is not None or not report):
         raise RunError('run_dir and report need on="local"')
 
+    # Turn the arguments into fields of the job, and the notebook's code into files.
     files: dict[str, bytes] = {}
     fields = {
         "spec.task.entrypoint": _make_importable(task, MODULE, files),
@@ -469,6 +471,7 @@ class _Connection:
 
 
 def _wrap(job: JobHandle, connection: _Connection) -> Run:
+    """Return the `Run` of a job that is at hand. Its constructor would look the job up by name."""
     wrapper = Run.__new__(Run)
     vars(wrapper).update(_job=job, _connection=connection)
     return wrapper

@@ -153,12 +153,15 @@ def _find_needed_files(project: PythonProject, source: Path) -> set[str]:
         if name.endswith(".py"):
             names.update(hash_imported_code(content, source))
     # The others are installed, or their absence is reported later.
-    inside = {
-        name for name in names if not Path(name).is_absolute() and ".." not in Path(name).parts
-    }
-    return {
-        name for name in inside if (source / name).is_file() and not name.startswith("fedcore/")
-    }
+    return {name for name in names if _is_project_file(name, source)}
+
+
+def _is_project_file(name: str, folder: Path) -> bool:
+    """Return whether a path names a file inside a folder, other than one of FedCore itself."""
+    path = Path(name)
+    if path.is_absolute() or ".." in path.parts:
+        return False
+    return (folder / path).is_file() and not name.startswith("fedcore/")
 
 
 def _without_file(error: JobError, file: Path) -> JobError:
