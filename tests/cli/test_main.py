@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+import fedcore
 from fedcore import __version__
 from fedcore.cli.main import app
+from fedcore.jobs.python_api.errors import RunError
 from support.limits import HANG_SECONDS
 
 REPOSITORY = Path(__file__).parents[2]
@@ -140,3 +142,20 @@ def test_mistyped_commands_are_answered_with_the_right_one(invoke, arguments, hi
 def test_a_folder_means_its_job_file(invoke, tmp_path):
     (tmp_path / "job.yaml").write_bytes((REPOSITORY / "examples/numpy.yaml").read_bytes())
     assert invoke("validate", str(tmp_path)).exit_code == 0
+
+
+@pytest.mark.parametrize("place", ["hub", "kubernetes"])
+@pytest.mark.parametrize("verb", ["why", "report"])
+def test_a_bucket_is_not_looked_for_at_a_place(invoke, tmp_path, monkeypatch, verb, place):
+    monkeypatch.chdir(tmp_path)
+    result = invoke(verb, "s3://bucket/run", "--on", place)
+    assert result.exit_code == 2
+    assert f"`fedcore {verb} s3://bucket/run`" in result.stderr
+    assert "without --on" in result.stderr
+    assert not any(tmp_path.iterdir())
+
+
+def test_python_does_not_look_for_a_bucket_on_a_cluster(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(RunError, match="is read from its bucket, not from a hub or a cluster"):
+        fedcore.Run("s3://bucket/run", on="kubernetes")

@@ -99,10 +99,12 @@ def why(context: typer.Context, job: JobName = None) -> None:
     """Explain the state of a job and what to do about it."""
     from fedcore.jobs.local.backend import explain_bucket
     from fedcore.jobs.local.download import S3
+    from fedcore.jobs.local.runs import check_place
     from fedcore.reporting.views.explanations import paragraphs
     from fedcore.reporting.views.terminal import wrapped
 
     if job is not None and job.startswith(S3):
+        check_place(job, context.obj["on"])
         remarks = explain_bucket(job.rstrip("/"))
     else:
         with open_job(context, job) as handle:
@@ -205,9 +207,11 @@ def report(
     found, 4 cluster unreachable or access denied.
     """
     from fedcore.cli.report import report_job, report_study
-    from fedcore.jobs.local.runs import copy_if_in_bucket
+    from fedcore.jobs.local.runs import check_place, copy_if_in_bucket
     from fedcore.jobs.messenger import TerminalMessenger
 
+    for name in jobs or ():
+        check_place(name, context.obj["on"])
     with as_job_error():
         names = [copy_if_in_bucket(name, TerminalMessenger()) for name in jobs or ()]
     names = names or [default_job_name(context)]

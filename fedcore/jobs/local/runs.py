@@ -7,6 +7,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.download import S3, download, updating_copy
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, HUB_JOBS, MODEL, SUMMARY
@@ -14,7 +15,7 @@ from fedcore.reporting.write_report import NoRunError, check_run_dir, newest_run
 from fedcore.runs.locks import find_process
 
 if TYPE_CHECKING:
-    from fedcore.jobs.interface import Messenger
+    from fedcore.jobs.interface import Messenger, PlaceName
     from fedcore.runs.summary import RunSummary
 
 LATEST = "latest"
@@ -104,6 +105,16 @@ def copy_if_in_bucket(name: str, messenger: Messenger) -> str:
     if not (run_dir / SUMMARY).exists():
         messenger.say(f"note: the run in {name} has not ended; this is its latest state")
     return str(run_dir)
+
+
+def check_place(name: str, place: PlaceName | None) -> None:
+    """Raise `JobError` if an ``s3://`` location is to be looked for at a hub or on a cluster."""
+    # A bucket is always read from this computer, with its credentials.
+    if name.startswith(S3) and place not in {None, "local"}:
+        raise JobError(
+            f"{name} is read from its bucket, not from a hub or a cluster; name a job instead, or "
+            f"run `fedcore why {name}` or `fedcore report {name}` without --on"
+        )
 
 
 def is_run_location(name: str) -> bool:

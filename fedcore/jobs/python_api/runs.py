@@ -14,7 +14,7 @@ from fedcore.jobs.errors import JobError
 from fedcore.jobs.follow import ViewOptions, describe_unaffected, final_message, follow, stop_job
 from fedcore.jobs.interface import LogSelection
 from fedcore.jobs.local.job_files import find_job_file
-from fedcore.jobs.local.runs import copy_if_in_bucket
+from fedcore.jobs.local.runs import check_place, copy_if_in_bucket
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.jobs.places import Place
 from fedcore.jobs.python_api.errors import RunError
@@ -238,6 +238,7 @@ class Run:
         namespace: str | None = None,
         context: str | None = None,
     ) -> None:
+        check_place(str(name), on)
         self._connection = _Connection(on, namespace, context)
         name = copy_if_in_bucket(str(name), TerminalMessenger())
         self._job = self._connection.backend.find(name)
