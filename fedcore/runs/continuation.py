@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 
 _TIME_LIMITS = {"strategy": {"timeout_seconds"}, "task": {"stall_seconds"}}
 """Fields of the spec's defining parts that may change, because they do not affect the result."""
+_MORE_ROUNDS = "resume it with more rounds"
 
 
 class RunMismatchError(Exception):
@@ -53,18 +54,13 @@ class RunMismatchError(Exception):
         What it contains, as in ``a run that has completed its 3 rounds``.
     remedy : str
         The change that would let the job continue the run; empty if there is none.
-    needs_more_rounds : bool
-        Whether ``spec.rounds`` is too low.
     """
 
-    def __init__(
-        self, path: Path, problem: str, remedy: str = "", *, needs_more_rounds: bool = False
-    ) -> None:
+    def __init__(self, path: Path, problem: str, remedy: str = "") -> None:
         super().__init__(path, problem)
         self.path = path
         self.problem = problem
         self.remedy = remedy
-        self.needs_more_rounds = needs_more_rounds
 
     def __str__(self) -> str:
         return self.describe(str(self.path), "directory")
@@ -75,7 +71,7 @@ class RunMismatchError(Exception):
 
     def describe(self, location: str, kind: Literal["directory", "prefix"]) -> str:
         """Say what is wrong with the run at ``location``, and what to do."""
-        advice = f"choose another {kind}"
+        advice = f"start a new run in another {kind}"
         if self.remedy:
             advice = f"{self.remedy}, or {advice}"
         return f"{self.describe_problem(location)}; {advice}"
@@ -155,14 +151,13 @@ def _check_trains_further(before: Spec, spec: Spec, end: RunFinished, path: Path
             raise RunCompleteError(
                 path,
                 f"a run that has stopped early ({end.reason})",
-                f"change evaluation.{rule_fields[0]} to continue it",
+                f"resume it with another evaluation.{rule_fields[0]}",
             )
     elif spec.rounds <= before.rounds:
         raise RunCompleteError(
             path,
             f"a run that has completed its {count(before.rounds, 'round')}",
-            "raise spec.rounds to continue it",
-            needs_more_rounds=True,
+            _MORE_ROUNDS,
         )
 
 
@@ -199,13 +194,10 @@ def check_same_job(job: FederatedJob, path: Path) -> FederatedJob:
 
     changes = _forbidden_changes(before, job)
     if changes:
-        raise RunMismatchError(
-            path,
-            f"a run of this job with a different {' and '.join(changes)}",
-            "undo the change",
-            # Lowering the number of rounds is one of the forbidden changes.
-            needs_more_rounds=job.spec.rounds < before.spec.rounds,
-        )
+        only_lacks_rounds = len(changes) == 1 and job.spec.rounds < before.spec.rounds
+        remedy = _MORE_ROUNDS if only_lacks_rounds else "undo the change"
+        problem = f"a run of this job with a different {' and '.join(changes)}"
+        raise RunMismatchError(path, problem, remedy)
     return before
 
 

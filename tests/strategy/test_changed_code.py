@@ -207,7 +207,7 @@ def test_a_request_that_cannot_be_made_again_is_refused(run):
 def test_a_strategy_that_is_done_does_not_continue(run, tmp_path):
     run(Code(done_in=2))
     with pytest.raises(
-        RunCompleteError, match="its strategy has completed; choose another directory"
+        RunCompleteError, match="its strategy has completed; start a new run in another directory"
     ):
         run(NEW)
     assert json.loads((tmp_path / "run/summary.json").read_text())["rounds_completed"] == 2

@@ -209,8 +209,7 @@ class HubJobHandle(DirectoryJob):
         try:
             check_same_run(changed, self._run_dir)
         except RunMismatchError as error:
-            remedy = "resume it with more rounds" if error.needs_more_rounds else error.remedy
-            advice = f"{remedy}, or run a new job" if remedy else "run a new job"
+            advice = f"{error.remedy}, or run a new job" if error.remedy else "run a new job"
             raise JobError(f"{error.describe_problem(self.name)}; {advice}") from None
         return draft.data
 

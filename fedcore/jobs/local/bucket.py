@@ -81,8 +81,8 @@ def _check_without_client_state(job: FederatedJob, url: str, messenger: Messenge
     # Workers without their ledgers would spend their privacy budgets a second time.
     if job.spec.privacy_plan is not None:
         raise BucketError(
-            f"the workers' privacy ledgers are not in {url}; continue the run with its original "
-            "--run-dir"
+            f"the workers' privacy ledgers are not in {url}; pass the run's original "
+            "directory to `fedcore resume`"
         )
     messenger.say(
         f"note: {url} already contains a run; its workers start without the client state of "

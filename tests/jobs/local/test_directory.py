@@ -89,7 +89,7 @@ def test_a_finished_one_is_refused(tmp_path, opened):
     opened()
     write_events(tmp_path, event_line("run_started"), event_line("run_finished"))
     with pytest.raises(
-        RunDirectoryError, match=r"has completed its 3 rounds; raise spec\.rounds to continue it"
+        RunDirectoryError, match=r"has completed its 3 rounds; resume it with more rounds"
     ):
         opened()
 

@@ -306,7 +306,7 @@ def test_a_log_may_be_shortened_at_a_start(machine):
     [
         (
             make_job("other"),
-            f'{URL} contains a run of "study", not of "other"; choose another prefix',
+            f'{URL} contains a run of "study", not of "other"; start a new run in another prefix',
         ),
         (make_job(seed=7), "with a different spec.seed"),
     ],
@@ -396,7 +396,7 @@ def test_a_reader_follows_a_coordinator_that_prunes(machine, monkeypatch, tmp_pa
 def test_a_local_run_does_not_continue_without_the_ledgers_of_its_workers(machine, tmp_path):
     job = make_job(privacy={"epsilon": 3.0})
     old = machine("old").start(job)
-    with pytest.raises(RunDirectoryError, match="continue the run with its original --run-dir"):
+    with pytest.raises(RunDirectoryError, match="original directory to `fedcore resume`"):
         open_working_copy(job, URL, None, tmp_path / "runs", Transcript())
     old.close_round(1)
     (old.folder / STATE).mkdir()
