@@ -159,3 +159,8 @@ def test_python_does_not_look_for_a_bucket_on_a_cluster(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(RunError, match="is read from its bucket, not from a hub or a cluster"):
         fedcore.Run("s3://bucket/run", on="kubernetes")
+
+
+def test_python_does_not_drop_one_of_two_jobs():
+    with pytest.raises(TypeError, match="is taken for a job file, so leave out job"):
+        fedcore.run("job.yaml", job={"spec": {"rounds": 3}})

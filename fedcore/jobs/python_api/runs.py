@@ -142,6 +142,10 @@ def run(
     """
     # The first argument may be a job file. Unlike an import path, its path has no colon.
     if isinstance(task, (str, Path)) and ":" not in str(task):
+        if job is not None:
+            raise TypeError(
+                f'"{task}" is taken for a job file, so leave out job; a task is module:function'
+            )
         job = task
         task = None
     if task is None and job is None:
