@@ -520,6 +520,8 @@ def _settings(
     if hub is not None:
         chosen = _choose_hub(hub, hub_key, listed_hubs, policy)
         urls = [chosen.url]
+    elif hub_key:
+        raise ValueError("--hub-key needs --hub; without it, the keys in the policy apply")
     elif listed_hubs:
         chosen = None
         urls = list(listed_hubs)

@@ -190,6 +190,7 @@ def test_the_unit_keeps_proxies_and_paths_and_hides_passwords(site, tmp_path, mo
             "pass --hub-key, or list https://other.example.org",
         ),
         (["run", "--hub", "fl.example.org", "--hub-key", KEY], 'invalid address "fl.example.org"'),
+        (["run", "--hub-key", KEY], "--hub-key needs --hub"),
         (["run", "--hub", "https://a", "--hub-key", "ssh-rsa"], "is not a public key"),
         (
             ["run", "--hub", "http://fl.example.org", "--hub-key", KEY],
