@@ -61,7 +61,7 @@ def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Re
     if not status.conditions:
         age = _ago(snapshot.created, now)
         sentence = f"Job {snapshot.name} was applied {age}, and no operator has processed it yet"
-        if (now - snapshot.created).total_seconds() > HEARTBEAT_SECONDS:
+        if _seconds(snapshot.created, now) > HEARTBEAT_SECONDS:
             return [Remark(sentence, (_CHECK_OPERATOR,))]
         return [Remark(sentence)]
 
@@ -90,7 +90,7 @@ def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Re
 def _operator_silence(snapshot: Snapshot, now: datetime) -> Iterator[Remark]:
     """Say if the status is out of date, because no operator has written it."""
     status = snapshot.status
-    silence = (now - (status.last_heartbeat_time or now)).total_seconds()
+    silence = _seconds(status.last_heartbeat_time or now, now)
     if silence > _SILENT_SECONDS:
         sentence = (
             f"No operator has updated the status for {span(silence)}, so it may be out of date, "
@@ -123,8 +123,8 @@ def _headline(snapshot: Snapshot, now: datetime, command: CommandMaker) -> Remar
     if status.phase == "Suspended":
         return Remark(f"{job} is suspended {reached}, and its pods are deleted")
     if status.phase == "Queued":
-        waited = now - (status.start_time or now)
-        return Remark(f"{job} has been queued for {span(max(waited.total_seconds(), 0))}")
+        waited = _seconds(status.start_time or now, now)
+        return Remark(f"{job} has been queued for {span(waited)}")
     quorum = snapshot.condition("QuorumMet")
     if status.phase in _PHASES and quorum is not None:
         return Remark(f"{job} {_PHASES[status.phase]}: {quorum.message}")
@@ -154,7 +154,7 @@ def _describe_problem(problem: JobProblem, now: datetime, command: CommandMaker)
     if problem.role == "coordinator":
         sentence = upper_first(sentence)
     if problem.time is not None and problem.time > now:
-        sentence += f" in {span((problem.time - now).total_seconds())}"
+        sentence += f" in {span(_seconds(now, problem.time))}"
     elif problem.time is not None:
         sentence += f" {_ago(problem.time, now)}"
     if problem.message:
@@ -175,7 +175,7 @@ def _progress(snapshot: Snapshot, now: datetime) -> Iterator[str]:
         yield sentence
     # Measured up to the operator's last sign of life, since the coordinator is heard through it.
     reported = progress.observed_time or now
-    if ((status.last_heartbeat_time or now) - reported).total_seconds() > _SILENT_SECONDS:
+    if _seconds(reported, status.last_heartbeat_time or now) > _SILENT_SECONDS:
         yield f"The coordinator last reported round {progress.round}, {_ago(reported, now)}"
     if progress.late:
         yield f"{count(progress.late, 'update')} arrived late"
@@ -217,7 +217,7 @@ def _deadline(status: Status, now: datetime) -> str:
     if deadline is None:
         is_waiting = status.phase in {"Starting", "Degraded"} and status.ending is None
         return "It waits without a time limit" if is_waiting else ""
-    seconds = max((deadline.time - now).total_seconds(), 0)
+    seconds = _seconds(now, deadline.time)
     if deadline.reason == EndReason.DEADLINE_EXCEEDED:
         return active_limit(seconds)
     return f"Unless it can train within {span(seconds)}, it fails with {deadline.reason}"
@@ -243,7 +243,7 @@ def _results(snapshot: Snapshot, now: datetime, command: CommandMaker) -> Iterat
     if delivery.serving:
         yield f"It is being delivered to {join_names(delivery.serving)}"
     else:
-        seconds = ((delivery.not_before or now) - now).total_seconds()
+        seconds = _seconds(now, delivery.not_before or now)
         delay = f", in {span(seconds)} at the earliest" if seconds > 0 else ""
         yield (
             f"A site gets it when it returns{delay}, unless the site is suspended or the job is "
@@ -273,6 +273,7 @@ def _continuation(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]
         rounds = str(2 * snapshot.rounds)
         yield Remark(upper_first(AdvisedCommand.RESUME_WITH_ROUNDS.advice(command, rounds)))
     elif resumption.reason != "Possible":
+        # The operator has worded the advice. If it has none, the empty remark is not shown.
         yield Remark(upper_first(resumption.message))
     else:
         steps = [AdvisedCommand.STOP.advice(command)] if needs_stop else []
@@ -287,4 +288,9 @@ def _continuation(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]
 
 
 def _ago(time: datetime, now: datetime) -> str:
-    return f"{span(max((now - time).total_seconds(), 0))} ago"
+    return f"{span(_seconds(time, now))} ago"
+
+
+def _seconds(start: datetime, end: datetime) -> float:
+    """Return the time between two moments; never negative, although clocks may differ."""
+    return max((end - start).total_seconds(), 0)

@@ -170,6 +170,8 @@ def _rounds(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
     earlier = _progress_of(before)
     progress = _progress_of(after)
     last_shown = earlier.recent_rounds[-1].round if earlier.recent_rounds else 0
+
+    # A new evaluation is held back until its place among the closed rounds is reached.
     version = progress.metrics_version
     evaluated = None
     if version is not None and version != earlier.metrics_version and progress.metrics:
@@ -253,7 +255,7 @@ def _status(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
     old_state = {} if before is None else _state_of(before)
     if state != old_state:
         # A new phase or reason gets a line of its own. New words for the same one do not.
-        is_reworded = state == old_state | {"message": state["message"]}
+        is_reworded = all(state[key] == old_state.get(key) for key in ("phase", "reason"))
         kind = JobMessage if is_reworded else JobStatus
         yield kind(**state, round_open=_open_round(after) is not None)
 

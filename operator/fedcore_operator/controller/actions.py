@@ -17,7 +17,7 @@ from fedcore_operator.controller.children import desired_children
 from fedcore_operator.controller.cleanup import is_due_for_cleanup
 from fedcore_operator.controller.delivery import delivery_pod, is_volume_in_use
 from fedcore_operator.controller.exit_causes import has_ended
-from fedcore_operator.controller.restarts import CREATE_RETRY, earliest_start, worker_attempts
+from fedcore_operator.controller.restarts import CREATE_RETRY, worker_entries
 from fedcore_operator.controller.suspend import is_active
 from fedcore_operator.resources.checkpoint_volume import checkpoint_claim
 from fedcore_operator.resources.metadata import is_up_to_date, kind_and_name
@@ -124,11 +124,14 @@ def _surplus_pods(
     status: Status, job: Job, observed: Observation, now: datetime
 ) -> Iterator[JobPod]:
     """Yield the pods that should not exist."""
-    attempts = worker_attempts(status)
+    entries = worker_entries(status)
     for index, pods in observed.pods.by_index.items():
-        current_attempt = status.coordinator.attempt
-        if index is not None:
-            current_attempt = attempts.get(index, status.attempt_base)
+        if index is None:
+            current_attempt = status.coordinator.attempt
+        elif index in entries:
+            current_attempt = entries[index].attempt
+        else:
+            current_attempt = status.attempt_base
         # The log of a process's last terminated pod is kept until the next one ends.
         ended_before = [pod for pod in pods if pod.terminated and pod.attempt < current_attempt]
 
@@ -151,7 +154,7 @@ def _update_job_input(
     status: Status, children: Children, observed: Observation
 ) -> Iterator[UpdateJobInput]:
     pod = observed.pods.get(None, status.coordinator.attempt)
-    if pod is None or pod.exit is not None or not _is_live(pod):
+    if pod is None or pod.exit is not None or not pod.is_live:
         return
     if children.job_input and children.job_input != pod.job_input:
         yield UpdateJobInput(pod, children.job_input)
@@ -197,13 +200,13 @@ def _missing_secrets(
     deleted_uids = {action.uid for action in planned if isinstance(action, Delete)}
     for pod in observed.pods.all:
         has_mounted = pod.running_since is not None or pod.exit is not None
-        if has_mounted or not _is_live(pod) or pod.uid in deleted_uids:
+        if has_mounted or not pod.is_live or pod.uid in deleted_uids:
             continue
         # The kubelet's warning names a Secret that it cannot find.
         secret = names.secret_name(job, pod.index, pod.attempt)
         is_reported_missing = pod.pending is not None and secret in pod.pending.message
         may_be_missing = is_reported_missing or pod.uid not in observed.pods_with_secret
-        if may_be_missing and earliest_start(pod.index, pod.attempt, None, observed, now) <= now:
+        if may_be_missing and not _was_just_refused(pod, observed, now):
             yield CreateSecret(pod)
 
 
@@ -224,7 +227,8 @@ def _missing_pods(
             continue
         if desired.index is None and is_volume_in_use(job, observed):
             continue
-        if earliest_start(desired.index, desired.attempt, desired.not_before, observed, now) <= now:
+        is_backing_off = desired.not_before is not None and now < desired.not_before
+        if not is_backing_off and not _was_just_refused(desired, observed, now):
             yield desired
 
 
@@ -245,6 +249,9 @@ def _create_pod(
     return CreatePod(pod.index, pod.attempt, manifest, claim, job.spec.security.tls)
 
 
-def _is_live(pod: JobPod) -> bool:
-    """Return whether a pod has not terminated and is not being deleted."""
-    return not pod.terminated and pod.deletion_deadline is None
+def _was_just_refused(pod: DesiredPod | JobPod, observed: Observation, now: datetime) -> bool:
+    """Return whether a pod, or an object that it needs, was refused within `CREATE_RETRY`."""
+    return any(
+        failure.holds_up(pod.index, pod.attempt) and now < failure.at + CREATE_RETRY
+        for failure in observed.create_failures
+    )

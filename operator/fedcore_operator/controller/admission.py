@@ -59,7 +59,9 @@ def judge_spec(
     if is_over:
         # Such a job gets no more workers, so its pods are only judged when it continues.
         return _forbidden_change(job) or _too_late(job)
-    if refusal := _refusal(job, settings):
+
+    refusal = _refusal(job, settings)
+    if refusal is not None:
         # JobForbidden means that a job gets no pods. One that may go on as before does get them.
         if refusal.reason is Reason.JOB_FORBIDDEN and _may_go_on(observed.last_accepted, settings):
             return DryRunResult(Reason.CHANGE_REFUSED, refusal.message)

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 
 from fedcore_operator.api.conditions import is_finished, is_queued
 from fedcore_operator.controller.delivery import delivery_input
-from fedcore_operator.controller.restarts import given_up_workers
+from fedcore_operator.controller.restarts import current_workers, given_up_workers
 from fedcore_operator.controller.suspend import is_active
 from fedcore_operator.resources.disruption_budget import worker_budget
 from fedcore_operator.resources.job_input import job_input
@@ -94,10 +94,10 @@ def desired_children(
 
     given_up = [entry.index for entry in given_up_workers(status, job)]
     input_json = job_input(job, given_up, status.ending, status.worker_indexes)
-    return Children(objects, _training_pods(status, job), input_json)
+    return Children(objects, _training_pods(status, job, observed), input_json)
 
 
-def _training_pods(status: Status, job: Job) -> list[DesiredPod]:
+def _training_pods(status: Status, job: Job, observed: Observation) -> list[DesiredPod]:
     """Return the pods of an active job, the coordinator's first."""
     # Nothing is started in a job that has been asked to end.
     if status.ending is not None:
@@ -108,14 +108,10 @@ def _training_pods(status: Status, job: Job) -> list[DesiredPod]:
     if not is_queued(status) and not coordinator.started:
         pods.append(DesiredPod(None, coordinator.attempt, coordinator.not_before))
 
-    entries = {entry.index: entry for entry in status.worker_indexes}
-    for index in job.spec.workers.own_slots:
+    for entry, _ in current_workers(status, job, observed):
         # Evaluators are no part of the gang, so they would get nodes while the job is queued.
-        if is_queued(status) and index >= job.spec.workers.trainers:
+        if is_queued(status) and entry.index >= job.spec.workers.trainers:
             continue
-        entry = entries.get(index)
-        if entry is None:
-            pods.append(DesiredPod(index, status.attempt_base))
-        elif not entry.gave_up:
-            pods.append(DesiredPod(index, entry.attempt, entry.not_before))
+        if not entry.gave_up:
+            pods.append(DesiredPod(entry.index, entry.attempt, entry.not_before))
     return pods

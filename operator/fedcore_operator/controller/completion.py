@@ -62,13 +62,14 @@ def _find_result(status: Status, pods: JobPods) -> CoordinatorResult | None:
 
 
 def _finish(status: Status, job: Job, result: CoordinatorResult, now: datetime) -> Status:
+    """Return the status of a job that has ended with the result that its coordinator reported."""
     metrics = format_metrics(dict(result.metrics), result.main_metric)
     best = format_best(result.main_metric, result.best_round, result.best_value)
     # A short job may end between two reconciles. If a round closed, there was a quorum.
     met_at = status.quorum_first_met_time
     if met_at is None and result.rounds:
         met_at = now
-    written = ResultStatus(
+    result_status = ResultStatus(
         reason=str(result.reason),
         rounds=result.rounds,
         metrics=metrics,
@@ -78,7 +79,9 @@ def _finish(status: Status, job: Job, result: CoordinatorResult, now: datetime) 
         workers_with_state=result.workers_with_state,
         workers_lost_state=result.workers_lost_state,
     )
-    status = status.model_copy(update={"result": written, "quorum_first_met_time": met_at})
+    status = status.model_copy(update={"result": result_status, "quorum_first_met_time": met_at})
+
+    # The result is newer than the last poll, so it corrects the progress.
     total = job.spec.rounds
     final: dict[str, Any] = {
         "round": result.rounds,
@@ -92,12 +95,15 @@ def _finish(status: Status, job: Job, result: CoordinatorResult, now: datetime) 
             status = status.model_copy(update={"progress": progress.model_copy(update=final)})
         return fail(status, job, result.reason, result.message, now)
 
+    # The job has succeeded.
     if metrics:
         final |= metric_fields(metrics) | {"metrics_version": result.rounds}
     if best is not None:
         final["best"] = best
     summary = filter(None, [count(result.rounds, "round"), final.get("metric_display")])
     message = result.message or ", ".join(summary)
+
+    # Sites that were away get the model from later attempts of the coordinator.
     delivery = None
     if result.undelivered:
         first_attempt = status.coordinator.attempt + 1

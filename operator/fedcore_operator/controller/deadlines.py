@@ -48,6 +48,7 @@ def request_end(status: Status, job: Job, _observed: Observation, now: datetime)
 def fail_overdue_job(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
     """Return the status as failed if the coordinator should have ended the job, or cannot."""
     ending = status.ending
+    # The operator has asked the coordinator to end the job.
     if ending is not None:
         overdue_at = ending.since + _GRACE
         # A run that has ended in time waits for its last scrape, and its own result counts.

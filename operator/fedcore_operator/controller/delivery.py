@@ -58,14 +58,16 @@ def set_delivery(
         pod = observed.pods.get(None, coordinator.attempt)
         serving = tuple(name for name in delivery.serving if name in present)
         delivery = delivery.model_copy(update={"serving": serving})
-        if failure := _why_over(status, delivery, pod, observed, now):
+        failure = _why_over(status, delivery, pod, observed, now)
+        if failure:
             delivery = _end_attempt(delivery, pod, failure, now)
         if pod is not None:
             coordinator = coordinator.model_copy(update={"started": True})
     else:
         # Start an attempt for the sites that have returned.
         serving = tuple(name for name in delivery.sites if name in present)
-        if serving and _may_start(delivery, job, observed, now):
+        is_due = now >= (delivery.not_before or now)
+        if serving and is_due and not is_volume_in_use(job, observed):
             attempt = coordinator.attempt + 1
             delivery = delivery.model_copy(
                 update={"serving": serving, "start_time": now, "not_before": None}
@@ -97,10 +99,6 @@ def _obstacle(status: Status, job: Job, settings: OperatorSettings) -> str:
     return "" if refusal is None else refusal.message
 
 
-def _may_start(delivery: DeliveryStatus, job: Job, observed: Observation, now: datetime) -> bool:
-    return now >= (delivery.not_before or now) and not is_volume_in_use(job, observed)
-
-
 def is_volume_in_use(job: Job, observed: Observation) -> bool:
     """Return whether a coordinator may still write to the job's volume, so that no other may."""
     return has_checkpoint_volume(job) and any(
@@ -115,7 +113,10 @@ def _why_over(
     observed: Observation,
     now: datetime,
 ) -> str:
-    """Return why the current attempt is over, should it have failed; empty if it goes on."""
+    """Return why the current attempt is over; empty if it goes on.
+
+    The text assumes a failure. `_end_attempt` discards it if a site has received the model.
+    """
     assert delivery.start_time is not None
     if pod is not None and has_ended(pod, now):
         end = attempt_end(pod, now).exit

@@ -61,6 +61,7 @@ def diagnose(
     if not isinstance(job, Job):
         return _with_problems(status, blockers, [])
 
+    # Blockers hold up the job now; past problems say how its processes have last ended.
     had_ended = is_finished(job.status)
     job = replace(job, status=status)
     past: list[JobProblem] = []
@@ -195,9 +196,11 @@ def _resources_held_in_vain(job: Job, observed: Observation) -> Iterator[JobProb
     for entry, pod in current_workers(job.status, job, observed):
         if pod is None or pod.terminated:
             continue
-        holding += pod.scheduled
-        if pod.pending is not None and pod.pending.reason == Reason.UNSCHEDULABLE:
-            without_room += entry.index < counted
+        if pod.scheduled:
+            holding += 1
+        is_unschedulable = pod.pending is not None and pod.pending.reason == Reason.UNSCHEDULABLE
+        if is_unschedulable and entry.index < counted:
+            without_room += 1
     if holding and counted - without_room < needed:
         message = f"it holds the resources of {count(holding, 'worker')}"
         yield JobProblem(reason=Reason.NO_ROOM_FOR_QUORUM, message=message)

@@ -69,10 +69,8 @@ def job_events(job: Job, before: Status, after: Status) -> tuple[KubeEvent, ...]
     )
 
 
-def rejected_job_events(before: Status, after: Status) -> tuple[KubeEvent, ...]:
-    """Return the events for a change of the status of a job with an invalid spec, or of one that
-    has ended.
-    """
+def verdict_and_end_events(before: Status, after: Status) -> tuple[KubeEvent, ...]:
+    """Return the only events that a job can have if its spec is invalid or it has ended."""
     return (*_acceptance(before, after), *_end(before, after))
 
 

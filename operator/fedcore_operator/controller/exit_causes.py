@@ -110,12 +110,13 @@ def attempt_end(pod: JobPod, now: datetime) -> AttemptEnd:
     limit = _exceeded_limit(pod)
     if limit:
         # Omit the exit code: it only says how the process took the kubelet's signal.
-        message = pod.message[:max_chars]
-        if container is None:
-            last_exit = LastExit(reason=limit, message=message, time=pod.terminated_at or now)
-            return AttemptEnd(Cause.FAILED, last_exit)
-        last_exit = LastExit(reason=limit, message=message, time=container.at)
-        return AttemptEnd(Cause.FAILED, last_exit, container.started_at)
+        time = pod.terminated_at or now
+        started_at = None
+        if container is not None:
+            time = container.at
+            started_at = container.started_at
+        last_exit = LastExit(reason=limit, message=pod.message[:max_chars], time=time)
+        return AttemptEnd(Cause.FAILED, last_exit, started_at)
     if container is None:
         if pod.init_exit is not None and not _is_disrupted(pod):
             return _failed_init(*pod.init_exit, max_chars)

@@ -125,14 +125,15 @@ def _mount_problems(data: Sequence[DataEntry]) -> Iterator[str]:
             f"spec.workers.data[{position}].mountPath: {mount} is forbidden; unless "
             "jobs.projects.allow=always"
         )
-        workers = set(parse_indexes(data[position].indexes))
+        workers = parse_indexes(data[position].indexes)
         # The volumes of the same workers that contain this one.
         outer = [
             path
             for other, path in mounts.items()
-            if path in mount.parents and workers & set(parse_indexes(data[other].indexes))
+            if path in mount.parents and workers & parse_indexes(data[other].indexes)
         ]
-        if ".." in mount.parts or not any(mount.is_relative_to(folder) for folder in _DATA_DIRS):
+        is_in_data_dir = any(mount.is_relative_to(folder) for folder in _DATA_DIRS)
+        if ".." in mount.parts or not is_in_data_dir:
             yield f"{forbidden}, data must be mounted at or below {' or '.join(_DATA_DIRS)}"
         elif outer:
             # The container runtime follows links in the outer volume, which may lead anywhere.
@@ -252,13 +253,13 @@ class _Policy:
         for part, pod in _pod_specs(job).items():
             path = f"spec.{part}.template.spec"
             role: RoleProfile = getattr(profile, part)
-            # The second is deprecated, but works.
+            # Kubernetes has deprecated serviceAccount, but still honors it.
             for field in ("serviceAccountName", "serviceAccount"):
-                # Pods have these without asking.
+                # A pod may name the account that it would get anyway.
                 if pod.get(field) not in (None, "", "default", role.service_account_name):
                     yield from self._check_name(f"{path}.{field}", pod[field], "serviceAccounts")
             for position, entry in enumerate(pod.get("imagePullSecrets", [])):
-                # Pods have those of the chart anyway.
+                # Every pod gets the chart's pull secrets anyway.
                 if entry.get("name") not in self._pull_secrets:
                     yield from self._check_name(
                         f"{path}.imagePullSecrets[{position}].name", entry.get("name"), "secrets"

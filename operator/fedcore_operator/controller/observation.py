@@ -19,6 +19,7 @@ from fedcore.spec.times import parse_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import Reason
 from fedcore_operator.api.names import Role
+from fedcore_operator.resources.metadata import controller_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
@@ -173,6 +174,11 @@ class JobPod:
     has_old_authority: bool = False
     """Its signature is not that of the operator's current authority, and neither are its keys."""
 
+    @property
+    def is_live(self) -> bool:
+        """Whether the pod has not terminated and is not being deleted."""
+        return not self.terminated and self.deletion_deadline is None
+
 
 @dataclass(frozen=True, slots=True)
 class PendingReason:
@@ -222,12 +228,11 @@ def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
 
     It may be left over from an earlier job of the same name.
     """
-    metadata = raw["metadata"]
-    owners = metadata.get("ownerReferences") or []
-    if not any(owner.get("controller") and owner.get("uid") == job_uid for owner in owners):
+    if controller_of(raw).get("uid") != job_uid:
         return None
 
     # The labels say which process and attempt it is. Only a worker has an index.
+    metadata = raw["metadata"]
     labels = metadata.get("labels") or {}
     attempt = _parse_number(labels.get(names.ATTEMPT_LABEL))
     index = _parse_number(labels.get(names.INDEX_LABEL))
@@ -238,7 +243,6 @@ def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
     status = raw.get("status") or {}
     containers = status.get("containerStatuses") or []
     container = _find(containers, "name", role)
-    state = container.get("state") or {}
     init_containers = status.get("initContainerStatuses") or []
     conditions = status.get("conditions") or []
     scheduled = _find(conditions, "type", "PodScheduled")
@@ -259,14 +263,14 @@ def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
         has_final_phase=has_final_phase,
         terminated_at=max(filter(None, transitions), default=None),
         running_since=_parse_time(_state(container, "running").get("startedAt")),
-        exit=_parse_exit(state.get("terminated"), role),
+        exit=_parse_exit(_state(container, "terminated"), role),
         init_exit=_parse_init_exit(init_containers),
         ready=bool(container.get("ready")),
         deletion_deadline=_parse_time(metadata.get("deletionTimestamp")),
         reason=_text(status, "reason"),
         message=_text(status, "message"),
         disruption=_parse_disruption(_find(conditions, "type", "DisruptionTarget")),
-        pending=_parse_pending(state.get("waiting"), init_containers, scheduled),
+        pending=_parse_pending(_state(container, "waiting"), init_containers, scheduled),
         memory_limit=_parse_memory_limit(raw.get("spec") or {}, role),
         ip=str(status.get("podIP") or ""),
         job_input=str(annotations.get(names.JOB_INPUT_ANNOTATION, "")),
@@ -312,7 +316,7 @@ def parse_warning(events: Iterable[Mapping[str, Any]]) -> PendingReason | None:
 
 
 def _parse_pending(
-    waiting: Mapping[str, Any] | None,
+    waiting: Mapping[str, Any],
     init_containers: Iterable[Mapping[str, Any]],
     scheduled: Mapping[str, Any],
 ) -> PendingReason | None:
@@ -350,7 +354,7 @@ def _parse_init_exit(containers: Sequence[Mapping[str, Any]]) -> tuple[str, Cont
     return None
 
 
-def _parse_exit(terminated: Mapping[str, Any] | None, role: Role) -> ContainerExit | None:
+def _parse_exit(terminated: Mapping[str, Any], role: Role) -> ContainerExit | None:
     if not terminated:
         return None
     text = str(terminated.get("message") or "")

@@ -23,7 +23,7 @@ from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.exit_causes import has_ended, is_lost
 from fedcore_operator.controller.progress import bucket_problem, run_has_ended
 from fedcore_operator.controller.restarts import current_workers
-from fedcore_operator.controller.suspend import is_active
+from fedcore_operator.controller.suspend import is_active, why_inactive
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -66,13 +66,16 @@ def coordinator_problem(
     for lost in observed.pods.attempts(None):
         if is_lost(lost, now) and pod in (None, lost):
             return process_problem(None, Reason.NODE_UNRESPONSIVE, f"{lost.name} may still run")
-    # Only if the pod is overdue: an edit alone may be forbidden, and then it is created as usual.
+
     problem = _why_pending(None, entry, observed, now)
+    # The operator's settings are to blame for a missing pod only if nothing else explains it.
     if pod is None and problem is None and is_forbidden(status):
         name = names.pod_name(job, None, entry.attempt)
         return process_problem(None, Reason.JOB_FORBIDDEN, f"{name} is not created")
     if pod is not None and pod.ready:
         return None
+
+    # A coordinator that runs is not ready until it has reached its bucket.
     cause = bucket_problem(status, observed, now)
     if cause:
         message = (
@@ -144,8 +147,7 @@ def _coordinator_state(
     entry = status.coordinator
     name = names.pod_name(job, None, entry.attempt)
     if not is_active(status, job):
-        message = "the job is suspended" if job.spec.suspend else "the job has not started"
-        return Reason.STARTING, message
+        return Reason.STARTING, why_inactive(job)
     if is_queued(status):
         return Reason.QUEUED, f"{name} is created when the job is admitted"
 

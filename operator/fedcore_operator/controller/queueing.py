@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.spec import Status
+    from fedcore_operator.api.conditions import State
     from fedcore_operator.api.job import Job
     from fedcore_operator.api.settings import OperatorSettings
     from fedcore_operator.controller.observation import Observation
@@ -36,9 +37,7 @@ def enqueue(status: Status, job: Job, settings: OperatorSettings, now: datetime)
     status = dequeue(status).model_copy(update={"gang_scheduler": scheduler})
     if scheduler is None:
         return status
-    return set_condition(
-        status, ConditionType.QUEUED, "True", Reason.QUEUED, "", generation=job.generation, now=now
-    )
+    return _set_queued(status, job, Reason.QUEUED, "", now)
 
 
 def dequeue(status: Status) -> Status:
@@ -70,15 +69,7 @@ def admit(status: Status, job: Job, observed: Observation, now: datetime) -> Sta
     if gang_size(job) and not any(has_node):
         return status
     message = f"{status.gang_scheduler} has found room for a quorum"
-    status = set_condition(
-        status,
-        ConditionType.QUEUED,
-        "False",
-        Reason.ADMITTED,
-        message,
-        generation=job.generation,
-        now=now,
-    )
+    status = _set_queued(status, job, Reason.ADMITTED, message, now)
     return status.model_copy(update={"start_time": now})
 
 
@@ -88,12 +79,11 @@ def describe_queue(status: Status, job: Job, _observed: Observation, now: dateti
         return status
     workers = count(gang_size(job), "worker")
     message = f"{status.gang_scheduler} has yet to find room for {workers} at once"
+    return _set_queued(status, job, Reason.QUEUED, message, now)
+
+
+def _set_queued(status: Status, job: Job, reason: Reason, message: str, now: datetime) -> Status:
+    state: State = "True" if reason is Reason.QUEUED else "False"
     return set_condition(
-        status,
-        ConditionType.QUEUED,
-        "True",
-        Reason.QUEUED,
-        message,
-        generation=job.generation,
-        now=now,
+        status, ConditionType.QUEUED, state, reason, message, generation=job.generation, now=now
     )

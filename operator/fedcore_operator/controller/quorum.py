@@ -100,6 +100,7 @@ def set_quorum(status: Status, job: Job, observed: Observation, now: datetime) -
         # A pod's readiness follows its worker's registration by up to a probe's period.
         present = max(present, min(poll.progress.registered, counted))
 
+    # Only a quorum that was once met can be lost.
     first_met = status.quorum_first_met_time
     lost_since = None
     if has_quorum:

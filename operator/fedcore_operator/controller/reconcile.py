@@ -35,7 +35,7 @@ from fedcore_operator.controller.events import (
     continued_event,
     delivery_events,
     job_events,
-    rejected_job_events,
+    verdict_and_end_events,
 )
 from fedcore_operator.controller.exit_causes import LOST_AFTER
 from fedcore_operator.controller.heartbeat import next_heartbeat, set_heartbeat, without_heartbeat
@@ -49,7 +49,13 @@ from fedcore_operator.controller.restarts import (
     restart_workers,
 )
 from fedcore_operator.controller.scale_down import remove_workers
-from fedcore_operator.controller.suspend import is_active, reopen, start, suspend_or_resume
+from fedcore_operator.controller.suspend import (
+    is_active,
+    reopen,
+    start,
+    suspend_or_resume,
+    why_inactive,
+)
 from fedcore_operator.resources.pods import resolve_images
 
 if TYPE_CHECKING:
@@ -102,14 +108,14 @@ def reconcile(
 
     if isinstance(job, RejectedJob):
         status = without_heartbeat(status).model_copy(update={"phase": status.phase or "Pending"})
-        decision = Decision(status, events=rejected_job_events(before, status))
+        decision = Decision(status, events=verdict_and_end_events(before, status))
     elif not is_finished(before):
         decision = _before_end(status, requested, job, observed, settings, now)
     elif asks_to_continue(requested) and takes_effect(verdict):
         decision = _continue(status, job, observed, settings, now)
     else:
         decision = _after_end(status, requested, job, observed, settings, now)
-        events = rejected_job_events(before, status) + decision.events
+        events = verdict_and_end_events(before, status) + decision.events
         decision = replace(decision, events=events)
 
     # A job that asks for more keeps its result until its new pods are accepted. Meanwhile its
@@ -191,20 +197,28 @@ def _prepare_pods(status: Status, job: Job, settings: OperatorSettings, now: dat
 def _next_status(
     status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime
 ) -> Status:
+    """Return the status of a job that had not ended, after all steps that apply to it."""
+    # A result counts even if the job is being suspended.
     status = apply_result(status, job, observed, now)
     if is_finished(status):
         return status
+
+    # Decide whether the job should have pods.
     status = suspend_or_resume(status, job, observed, now)
     status = start(status, job, now)
     if not is_active(status, job):
         return _inactive_status(status, job, observed, now)
-    if job.status.start_time is None or is_true(job.status, ConditionType.SUSPENDED):
+    was_inactive = job.status.start_time is None or is_true(job.status, ConditionType.SUSPENDED)
+    if was_inactive:
         status = _prepare_pods(status, job, settings, now)
-    # Before restarts, since a worker that has ended had a node too.
+
+    # The admission comes before the restarts, since a worker that has ended had a node too.
     status = admit(status, job, observed, now)
     status = restart_coordinator(status, job, observed, now)
     if is_finished(status):
         return count_workers(status, job, observed, now)
+
+    # Each step reads what the earlier ones have written, and the last one may fail the job.
     for step in (
         restart_workers,
         remove_workers,
@@ -225,13 +239,12 @@ def _inactive_status(status: Status, job: Job, observed: Observation, now: datet
     """Return the status of a job that has no pods, because it is suspended or not accepted."""
     status = count_workers(dequeue(status), job, observed, now)
     status = set_coordinator_ready(status, job, observed, now)
-    message = "the job is suspended" if job.spec.suspend else "the job has not started"
     return set_condition(
         status,
         ConditionType.QUORUM_MET,
         "False",
         Reason.NOT_STARTED,
-        message,
+        why_inactive(job),
         generation=job.generation,
         now=now,
     )

@@ -97,7 +97,7 @@ def restart_workers(status: Status, job: Job, observed: Observation, now: dateti
     A worker is given up if it has no restarts left, or if its error would only repeat. The job
     continues without it as long as the others are a quorum.
     """
-    entries = {entry.index: entry for entry in status.worker_indexes}
+    entries = worker_entries(status)
     started = started_workers(status)
     policy = RestartPolicy(
         job.spec.workers.max_restarts_per_worker, job.spec.failure_policy.restart_backoff_seconds
@@ -117,6 +117,8 @@ def restart_workers(status: Status, job: Job, observed: Observation, now: dateti
             end = _worker_end(pod, coordinator, now, was_started=index in started)
         if end is None:
             continue
+
+        # The attempt has ended: restart the worker, or give it up.
         successor = _next_attempt(entry, end, policy)
         if successor is not None:
             entries[index] = successor.model_copy(update={"gave_up": False})
@@ -182,6 +184,7 @@ def _record(
     policy: RestartPolicy,
 ) -> Status:
     """Return the status with a record of the attempt in ``entry``, which has ended."""
+    # Without a successor, the process is given up.
     ended = EndedAttempt(
         index=index,
         attempt=entry.attempt,
@@ -210,39 +213,18 @@ def current_workers(
     status: Status, job: Job, observed: Observation
 ) -> Iterator[tuple[WorkerIndex, JobPod | None]]:
     """Yield the status entry of each worker that runs in the cluster, and its current pod."""
-    entries = {entry.index: entry for entry in status.worker_indexes}
+    entries = worker_entries(status)
     for index in job.spec.workers.own_slots:
         entry = entries.get(index) or WorkerIndex(index=index, attempt=status.attempt_base)
         yield entry, observed.pods.get(index, entry.attempt)
 
 
-def earliest_start(
-    index: int | None,
-    attempt: int,
-    not_before: datetime | None,
-    observed: Observation,
-    now: datetime,
-) -> datetime:
-    """Return when an attempt may start, ``now`` or later.
+def worker_entries(status: Status) -> dict[int, WorkerIndex]:
+    """Return the status entry of each worker that has ended before, by index.
 
-    Parameters
-    ----------
-    not_before : datetime or None
-        End of its backoff, from the status.
+    All other workers are at ``attempt_base``.
     """
-    earliest = max(now, not_before or now)
-    for failure in observed.create_failures:
-        if failure.holds_up(index, attempt):
-            earliest = max(earliest, failure.at + CREATE_RETRY)
-    return earliest
-
-
-def worker_attempts(status: Status) -> dict[int, int]:
-    """Return the current attempt of each worker that has ended before.
-
-    All others are at ``attempt_base``.
-    """
-    return {entry.index: entry.attempt for entry in status.worker_indexes}
+    return {entry.index: entry for entry in status.worker_indexes}
 
 
 def started_workers(status: Status) -> set[int]:

@@ -29,6 +29,11 @@ def is_active(status: Status, job: Job) -> bool:
     return status.start_time is not None and not job.spec.suspend
 
 
+def why_inactive(job: Job) -> str:
+    """Return the message for the conditions of a job that is not active."""
+    return "the job is suspended" if job.spec.suspend else "the job has not started"
+
+
 def start(status: Status, job: Job, now: datetime) -> Status:
     """Return the status with ``startTime`` and the storage if the job may start now."""
     if job.spec.suspend or status.start_time is not None or not is_accepted(status, job):

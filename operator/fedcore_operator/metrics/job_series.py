@@ -23,6 +23,7 @@ from fedcore_operator.api.conditions import (
 )
 from fedcore_operator.api.job import Job
 from fedcore_operator.metrics import catalogue as metrics
+from fedcore_operator.resources.metadata import controller_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -93,7 +94,9 @@ def job_samples(job: StoredJob, pods: Iterable[Mapping[str, Any]]) -> Iterator[S
     yield Sample(metrics.JOB_PROGRESS, labels, _unix(observed_time))
 
     # The pods of each role.
-    counts = Counter(_role_and_phase(pod) for pod in pods if _is_controlled_by(pod, job))
+    counts = Counter(
+        _role_and_phase(pod) for pod in pods if controller_of(pod).get("uid") == job.uid
+    )
     for role, totals in (("coordinator", status.coordinator), ("worker", status.workers)):
         for phase in metrics.POD_PHASES:
             yield Sample(metrics.JOB_PODS, (*labels, role, phase), counts[role, phase])
@@ -137,11 +140,6 @@ def _task_metrics(sources: Iterable[ResultStatus | ProgressStatus]) -> dict[str,
 
 def _unix(time: datetime | None) -> float:
     return 0 if time is None else time.timestamp()
-
-
-def _is_controlled_by(pod: Mapping[str, Any], job: StoredJob) -> bool:
-    owners = pod["metadata"].get("ownerReferences") or ()
-    return any(owner.get("controller") and owner.get("uid") == job.uid for owner in owners)
 
 
 def _role_and_phase(pod: Mapping[str, Any]) -> tuple[str, str]:

@@ -101,7 +101,7 @@ class JobCache:
 
     def handle_job_event(self, change: str | None, raw: Mapping[str, Any]) -> JobKey | None:
         """Handle a job's watch event, and return its key if the job has to be reconciled."""
-        key = _key(raw, raw["metadata"]["name"])
+        key = object_key(raw)
         cached = self._jobs.get(key)
         self._fulfil(raw)
         if change == "DELETED":
@@ -121,7 +121,7 @@ class JobCache:
         name = (raw["metadata"].get("labels") or {}).get(JOB_LABEL)
         if not name:
             return None
-        key = _key(raw, name)
+        key = JobKey(raw["metadata"]["namespace"], name)
         self._fulfil(raw)
         if change == "DELETED":
             self._remove_child(key, raw)
@@ -131,7 +131,7 @@ class JobCache:
 
     def store_job(self, raw: Mapping[str, Any]) -> bool:
         """Store a job that a request returned, and return whether it is news."""
-        key = _key(raw, raw["metadata"]["name"])
+        key = object_key(raw)
         cached = self._jobs.get(key)
         is_same_job = cached is not None and _uid(cached) == _uid(raw)
         if is_same_job and _version(raw) < _version(cached):
@@ -179,7 +179,8 @@ class JobCache:
         # Keep only the children that were read. Events may have overtaken the response, with newer
         # versions of them or with their deletion.
         previous = self._children.get(key, {})
-        current = self._children[key] = {}
+        self._children[key] = {}
+        current = self._children[key]  # `store_child` adds to it too
         for raw in children:
             uid = _uid(raw)
             if _version(raw) <= _version(previous.get(uid)):
@@ -245,8 +246,9 @@ def _without_managed_fields(raw: Mapping[str, Any]) -> RawObject:
     return {**raw, "metadata": metadata}
 
 
-def _key(raw: Mapping[str, Any], name: str) -> JobKey:
-    return JobKey(raw["metadata"]["namespace"], name)
+def object_key(raw: Mapping[str, Any]) -> JobKey:
+    """Return the namespace and the name of an object."""
+    return JobKey(raw["metadata"]["namespace"], raw["metadata"]["name"])
 
 
 def _uid(raw: Mapping[str, Any]) -> str:

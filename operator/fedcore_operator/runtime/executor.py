@@ -154,7 +154,8 @@ class Executor:
 
     async def execute(self, execution: Execution, actions: Sequence[Action]) -> None:
         """Carry out actions in order, consecutive ones of the same type concurrently."""
-        # A refused object that is not tried again in its time is no longer needed, or is correct.
+        # Forget the refusal of an object whose retry is due but not planned: the object is no
+        # longer needed, or is correct by now.
         retried = {
             kind_and_name(action.manifest) for action in actions if isinstance(action, Apply)
         }
@@ -176,7 +177,7 @@ class Executor:
         """Give running pods new certificates if theirs expire soon or the issuer has changed."""
         requests = []
         for pod in pods:
-            if not pod.certificates or pod.terminated or pod.deletion_deadline is not None:
+            if not pod.certificates or not pod.is_live:
                 continue
             certificates = self.credentials.pod_certificates(
                 job, pod.index, pod.attempt, _now(), pod.certificates

@@ -46,7 +46,7 @@ from fedcore_operator.api.job import Job, last_accepted, parse_job, parse_site, 
 from fedcore_operator.api.settings import HubSettings
 from fedcore_operator.clients.kubernetes_api import connect
 from fedcore_operator.errors import NoClusterError
-from fedcore_operator.runtime.cache import JobKey
+from fedcore_operator.runtime.cache import JobKey, object_key
 from fedcore_operator.runtime.logging import configure_logging
 
 if TYPE_CHECKING:
@@ -147,7 +147,7 @@ class Mirror(dict[JobKey, _T]):
 
     def _replace(self, namespace: str | None, objects: Iterable[Mapping[str, Any]]) -> None:
         """Replace the objects of one namespace, or of all, with those of a list."""
-        listed = {_key(raw): raw for raw in objects}
+        listed = {object_key(raw): raw for raw in objects}
         for key in self.keys() - listed.keys():
             if namespace in {None, key.namespace}:
                 del self[key]
@@ -158,9 +158,9 @@ class Mirror(dict[JobKey, _T]):
     def _store(self, change: str, raw: Mapping[str, Any]) -> None:
         parsed = None if change == "DELETED" else self._parse(raw)
         if parsed is None:
-            self.pop(_key(raw), None)
+            self.pop(object_key(raw), None)
         else:
-            self[_key(raw)] = parsed
+            self[object_key(raw)] = parsed
 
 
 class Hub:
@@ -257,6 +257,7 @@ class Hub:
             phase = _phase_for(job, name, report, now)
             if not phase:
                 continue
+            # The site must have the key that the job or its namespace has registered for it.
             registered = {
                 key.name: site for key, site in self.sites.items() if key.namespace == job.namespace
             }
@@ -264,6 +265,7 @@ class Hub:
             if site.suspended or not is_proven(site.public_key):
                 continue
 
+            # Record the site's report first: the offer lists the sites that are not ready yet.
             is_ready = report.states.get(job.uid) == "ready"
             self._ready[job.uid][name] = is_ready, now
             status = job.status
@@ -369,10 +371,6 @@ def _open_job(raw: Mapping[str, Any]) -> Job | None:
         return None
     has_started = job.status.coordinator.public_key
     return job if job.spec.workers.sites and has_started else None
-
-
-def _key(raw: Mapping[str, Any]) -> JobKey:
-    return JobKey(raw["metadata"]["namespace"], raw["metadata"]["name"])
 
 
 async def _renew_certificates(socket: str, files: list[Path]) -> None:

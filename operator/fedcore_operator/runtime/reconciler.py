@@ -198,7 +198,7 @@ class Reconciler:
             actions=len(decision.actions),
         )
 
-        # 3. Write the status.
+        # 3. Write the status. If the last write seemed to fail but arrived, its events are due.
         missed_events: tuple[KubeEvent, ...] = ()
         if memory.unconfirmed is not None and memory.unconfirmed.status == job.status:
             missed_events = memory.unconfirmed.events
