@@ -122,7 +122,9 @@ def _merge(problems: Iterable[JobProblem]) -> list[JobProblem]:
     """Merge the problems of workers that differ only in message and time."""
     groups: dict[tuple[Any, ...], list[JobProblem]] = {}
     for problem in problems:
-        key = (problem.reason, problem.role, problem.exit_code, problem.fix)
+        # Kubernetes may give one reason to an exit, which has a time, and to a wait, which has not.
+        has_time = problem.time is not None
+        key = (problem.reason, problem.role, problem.exit_code, problem.fix, has_time)
         groups.setdefault(key, []).append(problem)
     merged = []
     for group in groups.values():

@@ -155,6 +155,17 @@ def test_a_job_that_has_failed_keeps_what_its_pods_were_waiting_for():
     assert run.cluster.pods_of("worker")[1:] == []
 
 
+def test_a_wait_and_an_exit_with_the_same_reason_stay_apart_after_the_end():
+    """Kubernetes says "Failed" both of a pod that has ended and in warnings about a pending one."""
+    run = Run(startupDeadlineSeconds=60)
+    run.pod("worker-0-1")["status"] = {"phase": "Failed"}
+    waiting = {"name": "worker", "state": {"waiting": {"reason": "Failed"}}}
+    run.pod("worker-1-1")["status"] = {"phase": "Pending", "containerStatuses": [waiting]}
+    run.settle()
+    assert run.settle(60).reason == "StartupDeadlineExceeded"
+    assert problems(run.settle(60)) == [("Failed", "worker-1"), ("Failed", "worker-0")]
+
+
 def test_a_job_that_has_failed_announces_no_restart():
     run = Run().train()
     run.cluster.exit_pod(run.pod("worker-0-1"), 1)
