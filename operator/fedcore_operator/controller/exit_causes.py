@@ -95,6 +95,9 @@ def _awaits_verdict(pod: JobPod, now: datetime) -> bool:
     container = pod.exit
     if container is None or pod.has_final_phase or _is_disrupted(pod):
         return False
+    # A container without a time has already been removed, so the verdict has been given.
+    if container.at is None:
+        return False
     was_stopped = (
         container.code in _STOPPED_BY_SIGNAL
         and container.result is None
@@ -113,13 +116,13 @@ def attempt_end(pod: JobPod, now: datetime) -> AttemptEnd:
         time = pod.terminated_at or now
         started_at = None
         if container is not None:
-            time = container.at
+            time = container.at or now
             started_at = container.started_at
         last_exit = LastExit(reason=limit, message=pod.message[:max_chars], time=time)
         return AttemptEnd(Cause.FAILED, last_exit, started_at)
     if container is None:
         if pod.init_exit is not None and not _is_disrupted(pod):
-            return _failed_init(*pod.init_exit, max_chars)
+            return _failed_init(*pod.init_exit, now, max_chars)
         return _end_without_exit(pod, now, max_chars)
 
     cause = _cause(pod, container)
@@ -129,13 +132,13 @@ def attempt_end(pod: JobPod, now: datetime) -> AttemptEnd:
         reason=reason[:128],
         exit_code=container.code,
         message=message[:max_chars],
-        time=container.at,
+        time=container.at or now,
         memory_limit=pod.memory_limit if reason == _OUT_OF_MEMORY else None,
     )
     return AttemptEnd(cause, last_exit, container.started_at)
 
 
-def _failed_init(name: str, container: ContainerExit, max_chars: int) -> AttemptEnd:
+def _failed_init(name: str, container: ContainerExit, now: datetime, max_chars: int) -> AttemptEnd:
     """Return the end of an attempt whose init container has failed."""
     message = f"init container {name} ended with exit code {container.code}"
     if container.message:
@@ -145,7 +148,7 @@ def _failed_init(name: str, container: ContainerExit, max_chars: int) -> Attempt
         message += container.message[-room:]
     # Omit the exit code: it is not one of ours, and must not end the job immediately.
     reason = f"Init:{container.kubernetes_reason}"
-    last_exit = LastExit(reason=reason[:128], message=message[:max_chars], time=container.at)
+    last_exit = LastExit(reason=reason[:128], message=message[:max_chars], time=container.at or now)
     return AttemptEnd(Cause.FAILED, last_exit)
 
 

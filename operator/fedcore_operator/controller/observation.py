@@ -31,7 +31,6 @@ if TYPE_CHECKING:
 
 _MESSAGE_CHARS = 512
 _MAX_COUNT = 100_000
-_UNKNOWN_TIME = parse_time("1970-01-01T00:00:00Z")
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,7 +192,8 @@ class ContainerExit:
     """How a container terminated."""
 
     code: int
-    at: datetime
+    at: datetime | None
+    """When it ended; None if the kubelet has lost track of the container."""
     started_at: datetime | None = None
     kubernetes_reason: str = ""
     """OOMKilled, Error, Completed, ..."""
@@ -347,7 +347,7 @@ def _parse_init_exit(containers: Sequence[Mapping[str, Any]]) -> tuple[str, Cont
             # termination file, or the end of its log.
             return str(container["name"]), ContainerExit(
                 code=int(state["exitCode"]),
-                at=_parse_time(state.get("finishedAt")) or _UNKNOWN_TIME,
+                at=_parse_time(state.get("finishedAt")),
                 kubernetes_reason=str(state.get("reason") or "Error"),
                 message=one_line(str(state.get("message") or ""))[-_MESSAGE_CHARS:],
             )
@@ -367,7 +367,7 @@ def _parse_exit(terminated: Mapping[str, Any], role: Role) -> ContainerExit | No
         message = log[-_MESSAGE_CHARS:]
     return ContainerExit(
         code=int(terminated.get("exitCode", 0)),
-        at=_parse_time(terminated.get("finishedAt")) or _UNKNOWN_TIME,
+        at=_parse_time(terminated.get("finishedAt")),
         started_at=_parse_time(terminated.get("startedAt")),
         kubernetes_reason=str(terminated.get("reason") or ""),
         reason=_text(report, "reason")[:64],

@@ -166,6 +166,20 @@ def test_a_wait_and_an_exit_with_the_same_reason_stay_apart_after_the_end():
     assert problems(run.settle(60)) == [("Failed", "worker-1"), ("Failed", "worker-0")]
 
 
+def test_an_exit_without_a_time_is_explained():
+    """The kubelet gives no time for the container of an evicted pod that it has already removed."""
+    run = Run().train()
+    lost = {"exitCode": 137, "reason": "ContainerStatusUnknown", "finishedAt": None}
+    run.pod("worker-0-1")["status"] = {
+        "phase": "Failed",
+        "reason": "Evicted",
+        "message": 'Usage of EmptyDir volume "tmp" exceeds the limit "1Mi". ',
+        "containerStatuses": [{"name": "worker", "state": {"terminated": lost}}],
+    }
+    assert ("EmptyDirLimitExceeded", "worker-0") in problems(run.settle())
+    assert "emptyDir.sizeLimit" in run.why()
+
+
 def test_a_job_that_has_failed_announces_no_restart():
     run = Run().train()
     run.cluster.exit_pod(run.pod("worker-0-1"), 1)
