@@ -51,7 +51,9 @@ class StatusModel(BaseModel):
 
     def to_api(self) -> dict[str, Any]:
         """Return it in the API's format, without fields that are not set."""
-        return self.model_dump(mode="json", by_alias=True, exclude_none=True)
+        fields = self.model_dump(mode="json", by_alias=True, exclude_none=True)
+        # Kubernetes' own kinds omit empty lists, and kubectl's JSONPath cannot index one.
+        return {name: value for name, value in fields.items() if value != []}
 
 
 class Condition(StatusModel):

@@ -337,3 +337,10 @@ def test_a_job_whose_prefix_is_in_use_is_not_resumed():
     assert run.settle().reason == "NonRetryableExit"
     assert run.why().endswith("What to do: Choose another prefix for a new job.")
     assert condition(run.change(resumeCount=1), "Accepted").reason == "CannotContinue"
+
+
+def test_the_status_has_no_empty_lists():
+    """kubectl fails on `{.status.workerIndexes[0]}` for an empty list, not for an absent one."""
+    written = Run().train().cluster.job["status"]
+    assert written["conditions"]
+    assert [name for name, value in written.items() if value == []] == []
