@@ -182,7 +182,10 @@ def open_job(
     context: typer.Context, name: str | None, log_format: str = "text", *, detach: bool = False
 ) -> Iterator[JobHandle]:
     """Yield the job that the command names."""
+    from fedcore.jobs.local.runs import check_place
+
     name = name or default_job_name(context)
+    check_place(name, context.obj["on"])
     with open_backend(context, log_format, detach=detach) as backend:
         yield backend.find(name)
 

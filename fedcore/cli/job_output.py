@@ -82,7 +82,11 @@ def print_end(job: JobHandle, summary: RunSummary, *next_commands: str, as_json:
 def print_detached(job: JobHandle) -> int:
     """Print the name of a job that nobody follows, and return the exit code 0."""
     summary = job.summary()
-    print(describe_phase(summary.phase, summary.reason), file=sys.stderr)
+    state = describe_phase(summary.phase, summary.reason)
+    # A job that has a reason before its end is still waiting, and so is not running.
+    if not summary.has_ended:
+        state = summary.reason or summary.phase
+    print(state, file=sys.stderr)
     print(f"next: {job.command('watch')}", file=sys.stderr)
     print(job.name)
     return 0

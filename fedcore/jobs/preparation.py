@@ -22,7 +22,7 @@ from fedcore.federation.offers import Offer
 from fedcore.federation.site.job_code import check_reviewable
 from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.jobs.errors import JobError
-from fedcore.protocol.run_files import JOB
+from fedcore.protocol.run_files import EVENTS, JOB, MODEL
 from fedcore.shipping.archive import pack
 from fedcore.shipping.errors import ProjectError
 from fedcore.shipping.requirements import read_requirements
@@ -91,7 +91,10 @@ def prepare_project(
     JobError
         The job is invalid, or the project cannot be shipped.
     """
-    file = _find_job_file(request.path)
+    if draft is not None and request.path.is_dir():
+        file = request.path / JOB  # it is not read, so it need not exist
+    else:
+        file = _find_job_file(request.path)
     folder = file.parent.resolve()
     with refusing_project(file):
         draft = draft or read_job(file, request.assignments)
@@ -106,6 +109,7 @@ def prepare_project(
         archive = None
         requirements = []
         if for_cluster or for_sites:
+            check_not_run_directory(folder)
             archive = pack(folder, files)
             requirements = read_requirements(file.parent)
         project = PreparedProject(file, draft, spec, files, archive, requirements, for_sites)
@@ -116,6 +120,12 @@ def prepare_project(
             _check_offer(project, folder)
             _pin_start_weights(project, folder)
     return project
+
+
+def check_not_run_directory(folder: Path) -> None:
+    """Raise `JobError` if a folder that is to be shipped has the results of a run."""
+    if (folder / EVENTS).exists() and (folder / MODEL).exists():
+        raise JobError(f"{folder} is a run directory; name the folder with the task's code")
 
 
 def announce(project: PreparedProject, messenger: Messenger) -> None:

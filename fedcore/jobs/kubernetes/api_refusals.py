@@ -10,6 +10,11 @@ def is_name_taken(text: str) -> bool:
     return text.startswith("(AlreadyExists)")
 
 
+def is_namespace_missing(text: str) -> bool:
+    """Return whether the object's namespace does not exist."""
+    return text.startswith("(NotFound)") and 'namespaces "' in text
+
+
 def is_creation_denied(text: str) -> bool:
     """Return whether the user lacks the permission to create the object."""
     return "cannot create resource" in text

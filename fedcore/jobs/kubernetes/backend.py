@@ -237,7 +237,7 @@ class KubernetesJob:
     ) -> None:
         """Continue a job that is suspended or has ended, with changed files or fields."""
         job = self._source.get()
-        changed = prepare_change(job, project, assignments, self._source.messenger)
+        changed = prepare_change(job, project, assignments, self._source)
         resume(self._source, job, changed)
 
     def command(self, verb: str, *arguments: str) -> str:

@@ -65,7 +65,7 @@ def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Re
             return [Remark(sentence, (_CHECK_OPERATOR,))]
         return [Remark(sentence)]
 
-    problems = [_describe_problem(problem, now, command) for problem in status.problems]
+    problems = [_describe_problem(problem, status, now, command) for problem in status.problems]
     headline = _headline(snapshot, now, command)
     # The advice about a cause is more to the point than that about the end which it has led to.
     if status.reason in _ENDS_OF_PROCESSES and any(problem.advice for problem in problems):
@@ -83,6 +83,7 @@ def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Re
         headline,
         *problems,
         *map(Remark, filter(None, facts)),
+        *_placement(snapshot, command),
         *_continuation(snapshot, command),
     ]
 
@@ -136,7 +137,9 @@ def _describe_end(head: str, reason: str, message: str, command: CommandMaker) -
     return Remark(reasoned(head, explanation, reason, message), explanation.advice(command))
 
 
-def _describe_problem(problem: JobProblem, now: datetime, command: CommandMaker) -> Remark:
+def _describe_problem(
+    problem: JobProblem, status: Status, now: datetime, command: CommandMaker
+) -> Remark:
     """Put a problem into words: ``worker-1 ran out of memory (OOMKilled, ...) 40 s ago``."""
     if problem.role is None:
         explanation = JOB_PROBLEMS.get(problem.reason, _UNKNOWN)
@@ -149,6 +152,9 @@ def _describe_problem(problem: JobProblem, now: datetime, command: CommandMaker)
         cause += f", exit code {problem.exit_code}"
     if problem.exit_code in EXIT_CODES:
         cause += f": {EXIT_CODES[problem.exit_code]}"
+    # Such a reason, and the code for any failure, add nothing to the meaning.
+    if problem.reason == explanation.meaning and problem.exit_code == 1:
+        cause = "exit code 1"
     sentence = f"{join_names(problem.processes)} {explanation.meaning} ({cause})"
     # The name of a worker keeps its spelling.
     if problem.role == "coordinator":
@@ -157,7 +163,9 @@ def _describe_problem(problem: JobProblem, now: datetime, command: CommandMaker)
         sentence += f" in {span(_seconds(now, problem.time))}"
     elif problem.time is not None:
         sentence += f" {_ago(problem.time, now)}"
-    if problem.message:
+    # The headline of a job that has failed may have quoted the error already.
+    is_quoted = status.phase == "Failed" and problem.message in status.message
+    if problem.message and not is_quoted:
         sentence += f": {problem.message}"
     return Remark(sentence, explanation.advice(command, problem.role))
 
@@ -253,6 +261,17 @@ def _results(snapshot: Snapshot, now: datetime, command: CommandMaker) -> Iterat
         yield f"The last attempt failed: {delivery.last_failure}"
 
 
+def _placement(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]:
+    """Say how to correct a job whose pods fit on no node."""
+    status = snapshot.status
+    is_unplaced = any(problem.reason == "Unschedulable" for problem in status.problems)
+    is_active = snapshot.end is None and status.ending is None
+    can_resume = status.resumption is None or status.resumption.reason == "Possible"
+    if is_unplaced and is_active and can_resume:
+        steps = (AdvisedCommand.STOP.advice(command), "then resume it with --set PATH=VALUE")
+        yield Remark("Its placement and requests can change only while it is stopped", steps)
+
+
 def _continuation(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]:
     """Say how to continue the job, with the changes that its problems call for, or why not to."""
     status = snapshot.status
@@ -279,6 +298,9 @@ def _continuation(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]
         steps = [AdvisedCommand.STOP.advice(command)] if needs_stop else []
         if changes:
             steps.append(AdvisedCommand.RESUME_WITH_MEMORY.advice(command, *changes))
+        elif snapshot.notebook_code and snapshot.end is not None:
+            arguments = ", ".join(f"{field}=..." for field in snapshot.notebook_code)
+            steps.append(f"in Python, ship the corrected code with run.resume({arguments})")
         elif snapshot.has_project and snapshot.end is not None:
             # Without the option, the job would run the files with which it has failed.
             steps.append(AdvisedCommand.RESUME_WITH_PROJECT.advice(command))

@@ -134,8 +134,15 @@ def _replace_spec(
     try:
         output = source.kubectl.run("patch", source.resource, *options, stdin=json.dumps(patch))
     except JobError as error:
-        exit_code = USAGE if is_invalid(str(error)) else error.exit_code
-        raise JobError(f"cannot change job {source.name}: {error}", exit_code) from None
+        message = f"cannot change job {source.name}: {error}"
+        if not is_invalid(str(error)):
+            raise JobError(message, error.exit_code) from None
+        if not is_at_rest(take_snapshot(job)):
+            message += (
+                "\nIts image, resources and placement can change only after "
+                f"`{source.command('stop')}`."
+            )
+        raise JobError(message, USAGE) from None
     return dict(json.loads(output))
 
 

@@ -14,6 +14,7 @@ from pydantic import ValidationError
 
 from fedcore._util.text import count
 from fedcore.jobs.kubernetes.pods import PodSummary, summarize_pods
+from fedcore.jobs.python_api.task_module import MODULE, STRATEGY_MODULE
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.summary import End
 from fedcore.spec import Quorum, Site, Status, Workers
@@ -52,6 +53,8 @@ class Snapshot:
     """Location of the run in object storage. Empty if there is none."""
     has_project: bool
     """Whether the job runs files that were shipped with it."""
+    notebook_code: tuple[str, ...]
+    """Which of ``task`` and ``strategy`` come from a notebook or script, and so from no folder."""
     coordinator_pod: Mapping[str, Any]
     """``spec.coordinator.template.spec``."""
     status: Status
@@ -154,6 +157,7 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         claim=status.checkpoint_claim or "",
         url=status.checkpoint_url or str(checkpoint.get("url") or ""),
         has_project="project" in spec,
+        notebook_code=_find_notebook_code(spec),
         coordinator_pod=(coordinator.get("template") or {}).get("spec") or {},
         status=status,
         pods=summarize_pods(pods, metadata["uid"]),
@@ -200,3 +204,12 @@ def _parse_status(raw: Any) -> Status:
         return Status.model_validate(raw or {})
     except ValidationError:
         return Status()
+
+
+def _find_notebook_code(spec: Mapping[str, Any]) -> tuple[str, ...]:
+    fields = []
+    for field, module in ("task", MODULE), ("strategy", STRATEGY_MODULE):
+        entrypoint = (spec.get(field) or {}).get("entrypoint") or ""
+        if entrypoint.startswith(f"{module}:"):
+            fields.append(field)
+    return tuple(fields)

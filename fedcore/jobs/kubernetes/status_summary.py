@@ -48,6 +48,9 @@ def _add_phase(summary: RunSummary, snapshot: Snapshot) -> None:
         # The summary lists lost state by worker, but the status only counts the workers.
         summary.message = "; ".join(filter(None, [snapshot.end.message, snapshot.state_loss]))
         summary.exit_code = snapshot.result.exit_code
+        if snapshot.status.attempt_base > 1:
+            scope = "the time counts from the last resume, but a report covers the whole run"
+            summary.message = "; ".join(filter(None, [summary.message, scope]))
     elif is_at_rest(snapshot):
         summary.phase = str(Phase.INTERRUPTED)
         summary.reason = str(EndReason.INTERRUPTED)

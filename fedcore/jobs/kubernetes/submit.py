@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import base64
 import copy
+import io
 import json
 import shlex
+import tarfile
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -22,12 +24,14 @@ from fedcore.jobs.kubernetes.api_refusals import (
     is_creation_denied,
     is_invalid,
     is_name_taken,
+    is_namespace_missing,
     without_stdin,
 )
 from fedcore.jobs.preparation import announce, prepare_project, refusing_project
 from fedcore.spec import ProjectSpec
 from fedcore.spec.loading import Draft, InvalidJobError, apply, check_draft, dump_yaml, parse_job
 from fedcore.spec.times import parse_time
+from fedcore.tasks.project_lookup import has_entrypoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -109,7 +113,7 @@ def prepare_change(
     job: dict[str, Any],
     folder: Path | None,
     assignments: Sequence[tuple[str, str]],
-    messenger: Messenger,
+    source: JobSource,
 ) -> Submission:
     """Return a stored job with changed fields, and with the files of a folder if there is one.
 
@@ -132,12 +136,43 @@ def prepare_change(
         return Submission(draft.data)
 
     project = prepare_project(RunRequest(folder), lambda _: None, for_cluster=True, draft=draft)
+    _check_keeps_code(job, project, source)
     submitted_at = parse_time(job["metadata"]["creationTimestamp"])
-    if project.file.stat().st_mtime > submitted_at.timestamp():
-        messenger.say(
+    if project.file.exists() and project.file.stat().st_mtime > submitted_at.timestamp():
+        source.messenger.say(
             f"note: {project.file} has changed, but is not read again; pass changes to resume"
         )
-    return _attach_files(project, messenger)
+    return _attach_files(project, source.messenger)
+
+
+def _check_keeps_code(job: dict[str, Any], project: PreparedProject, source: JobSource) -> None:
+    """Raise `JobError` if new files lack an entrypoint that the job's present files have."""
+    assert project.archive is not None
+    entrypoints = {"task": project.spec.task.worker_entrypoint}
+    if project.spec.strategy is not None:
+        entrypoints["strategy"] = project.spec.strategy.entrypoint
+    for field, entrypoint in entrypoints.items():
+        is_built_in = entrypoint.startswith("fedcore.")
+        if is_built_in or has_entrypoint(project.archive.names, entrypoint):
+            continue
+        # Code that was never shipped is in the image.
+        if has_entrypoint(_read_shipped_names(job, source.kubectl), entrypoint):
+            raise JobError(
+                f"the new files lack {entrypoint}, so job {source.name} was not changed; name the "
+                f"folder that has it, or in Python, call run.resume({field}=...)"
+            )
+
+
+def _read_shipped_names(job: dict[str, Any], kubectl: Kubectl) -> list[str]:
+    """Return the relative paths of the files that a stored job runs."""
+    if "project" not in job["spec"]:
+        return []
+    data = b""
+    for name in job["spec"]["project"]["configMaps"]:
+        output = kubectl.run("get", f"configmap/{name}", "--output=json")
+        data += base64.b64decode(json.loads(output)["binaryData"][ProjectSpec.KEY])
+    with tarfile.open(fileobj=io.BytesIO(data)) as archive:
+        return archive.getnames()
 
 
 def stored_draft(job: dict[str, Any]) -> Draft:
@@ -237,7 +272,8 @@ def submit(source: JobSource, submission: Submission) -> None:
         raise JobError(
             f"job {name} already exists in namespace {kubectl.namespace}; continue it with "
             f"`{source.command('resume', '--project', 'FOLDER')}`, delete it with "
-            f"`{shlex.join(words)}`, or give the new job another metadata.name"
+            f"`{shlex.join(words)}`, or give the new job another metadata.name (on the command "
+            "line, `--set metadata.name=NAME`)"
         )
     try:
         _create_config_maps(kubectl, submission.config_maps, job)
@@ -272,6 +308,12 @@ def create(kubectl: Kubectl, manifest: dict[str, Any], *options: str) -> dict[st
         text = without_stdin(str(error))
         if is_name_taken(text):
             return None
+        if is_namespace_missing(text):
+            raise JobError(
+                f"there is no namespace {kubectl.namespace}; choose another one, or run "
+                f"`kubectl create namespace {kubectl.namespace}`",
+                error.exit_code,
+            ) from None
         if is_creation_denied(text):
             raise JobError(
                 f"access denied: {text}; you need permission to `create` federatedjobs and "

@@ -18,12 +18,18 @@ from fedcore.jobs.local.runs import check_place, copy_if_in_bucket
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.jobs.places import Place
 from fedcore.jobs.python_api.errors import RunError
-from fedcore.jobs.python_api.submission import PythonProject, submit_elsewhere, submit_locally
+from fedcore.jobs.python_api.submission import (
+    PythonProject,
+    resume_with_code,
+    submit_elsewhere,
+    submit_locally,
+)
 from fedcore.jobs.python_api.task_module import MODULE, STRATEGY_MODULE, task_module
 from fedcore.protocol.events import VersionEvaluated
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, MODEL, RESULTS
 from fedcore.reporting.views.explanations import paragraphs
+from fedcore.reporting.views.final_message import headline
 from fedcore.reporting.views.terminal import align
 from fedcore.runs.csv_tables import Tables, metric_columns, with_all_columns
 from fedcore.runs.directory import RunDirectoryError
@@ -120,6 +126,7 @@ def run(
         may then have changed only after a failure. Default: ``runs/<UTC>-<job>``.
     report : bool
         Whether a local run writes report.html and plots at the end, which takes a few seconds.
+        Elsewhere, this call never waits for a report or writes one.
     wait : bool
         Whether to show the progress until the run has ended. Otherwise, call `Run.wait`. A local
         run stops if this process ends.
@@ -157,9 +164,10 @@ def run(
             f"returns the {kind} of that worker"
         )
     if on == "local" and (sites or validation_sites):
-        raise RunError('sites need on="hub" or on="kubernetes"')
-    if on != "local" and (run_dir is not None or not report):
-        raise RunError('run_dir and report need on="local"')
+        argument = "sites" if sites else "validation_sites"
+        raise RunError(f'{argument} needs on="hub" or on="kubernetes"')
+    if on != "local" and run_dir is not None:
+        raise RunError('run_dir needs on="local"')
 
     # Turn the arguments into fields of the job, and the notebook's code into files.
     files: dict[str, bytes] = {}
@@ -214,7 +222,7 @@ def list_runs(
         The place cannot be reached.
     """
     connection = _Connection(on, namespace, context)
-    return [_wrap(handle, connection) for handle in connection.backend.jobs()]
+    return _Runs(_wrap(handle, connection) for handle in connection.backend.jobs())
 
 
 class Run:
@@ -302,6 +310,8 @@ class Run:
         self,
         rounds: int | None = None,
         *,
+        task: Callable[[Context], Task] | None = None,
+        strategy: Callable[[StrategyContext], Strategy] | None = None,
         project: Path | str | None = None,
         changes: Mapping[str, object] | None = None,
         wait: bool = True,
@@ -312,6 +322,10 @@ class Run:
         ----------
         rounds : int, optional
             New total number of rounds. A run that has succeeded needs more than it had.
+        task, strategy : callable, optional
+            Corrected code from a notebook or script, under its earlier name. On a cluster, it
+            replaces all files of the job, so pass both if the notebook defines both, and also
+            ``project`` if the job came from a job file.
         project : path or str, optional
             Folder with changed files.
         changes : mapping, optional
@@ -330,7 +344,16 @@ class Run:
             The run cannot continue in this way, or has failed.
         """
         assignments = _to_assignments(changes or {}) + _to_assignments({"spec.rounds": rounds})
-        self._job.resume(project=Path(project) if project else None, assignments=assignments)
+        folder = Path(project) if project else None
+        files: dict[str, bytes] = {}
+        entrypoints = {
+            "spec.task.entrypoint": _make_importable(task, MODULE, files),
+            "spec.strategy.entrypoint": _make_importable(strategy, STRATEGY_MODULE, files),
+        }
+        if task is None and strategy is None:
+            self._job.resume(project=folder, assignments=assignments)
+        else:
+            resume_with_code(self._job, files, folder, assignments + _to_assignments(entrypoints))
         return self.wait() if wait else self
 
     @_as_run_error()
@@ -463,12 +486,27 @@ class Run:
         return html
 
 
+class _Runs(list[Run]):
+    """A list of runs that is shown with one line for each."""
+
+    def __repr__(self) -> str:
+        lines = []
+        for listed in self:
+            job = listed._job  # noqa: SLF001
+            summary = job.summary()
+            completed = summary.rounds_completed
+            state = headline(summary.phase, summary.reason, completed, summary.duration_s)
+            lines.append(f"{job.name}  {state}")
+        return "\n".join(lines) or "[]"
+
+
 class _Connection:
     """A backend that stays open for as long as a `Run` uses it."""
 
     def __init__(self, on: PlaceName | None, namespace: str | None, context: str | None) -> None:
         if on != "kubernetes" and (namespace or context):
-            raise RunError('namespace and context need on="kubernetes"')
+            argument = "namespace" if namespace else "context"
+            raise RunError(f'{argument} needs on="kubernetes"')
         stack = ExitStack()
         weakref.finalize(self, stack.close)
         place = Place(on, namespace, context)

@@ -22,6 +22,7 @@ from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.local.backend import LocalBackend
 from fedcore.jobs.local.runs import RUNS
 from fedcore.jobs.messenger import TerminalMessenger
+from fedcore.jobs.preparation import check_not_run_directory
 from fedcore.jobs.python_api.task_module import MODULE
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, JOB, TASK_CHECKSUM
@@ -118,13 +119,8 @@ def submit_elsewhere(
     draft = project.read()
     if draft.problems:
         raise InvalidJobError(draft.problems)
-    source = project.folder or Path.cwd()
     with TemporaryDirectory() as folder:
-        for name in _find_needed_files(project, source):
-            Path(folder, name).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(source / name, Path(folder, name))
-        for name, content in project.files.items():
-            Path(folder, name).write_bytes(content)
+        _gather_files(project, project.folder, Path(folder))
         file = Path(folder, JOB)
         file.write_text(dump_yaml(draft.data), "utf-8")
         try:
@@ -133,19 +129,68 @@ def submit_elsewhere(
             raise _without_file(error, file) from None
 
 
+def resume_with_code(
+    job: JobHandle,
+    files: Mapping[str, bytes],
+    folder: Path | None,
+    assignments: tuple[tuple[str, str], ...],
+) -> None:
+    """Continue a job with newly generated files, and with those of a folder if there is one."""
+    spec = job.definition().spec.model_dump(mode="json", by_alias=True, exclude_unset=True)
+    project = PythonProject({"spec": spec}, job.name, assignments, files)
+    if job.place != "local":
+        with TemporaryDirectory() as shipped:
+            _gather_files(project, folder, Path(shipped))
+            job.resume(project=Path(shipped), assignments=assignments)
+        return
+
+    if folder is not None:
+        raise JobError("a local run takes either a task and a strategy, or a project")
+    # A worker that restarts must not find other code than the rest.
+    if not job.summary().has_ended:
+        raise JobError(f"{job.name} is still running; stop it first")
+    run_dir = job.files()
+    contents = dict(files)
+    if f"{MODULE}.py" in files:
+        contents[TASK_CHECKSUM] = _task_checksum(MODULE, project).encode()
+    paths = [run_dir / name for name in contents]
+    earlier = {path: path.read_bytes() for path in paths if path.exists()}
+    for name, content in contents.items():
+        write_atomically(run_dir / name, content)
+    try:
+        job.resume(assignments=assignments)
+    except JobError:
+        # The directory must keep the code that has trained its model.
+        for path, content in earlier.items():
+            write_atomically(path, content)
+        raise
+
+
+def _gather_files(project: PythonProject, folder: Path | None, target: Path) -> None:
+    """Fill ``target`` with the generated files, and those of a folder or the current one."""
+    source = folder or Path.cwd()
+    names = _find_needed_files(project, source)
+    if folder is not None:
+        check_not_run_directory(folder)
+        names.update(str(path.relative_to(source)) for path in project_files(source))
+    for name in names:
+        (target / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(source / name, target / name)
+    for name, content in project.files.items():
+        (target / name).write_bytes(content)
+
+
 def _find_needed_files(project: PythonProject, source: Path) -> set[str]:
     """Return the relative paths of the files in a folder that have to go with a job.
 
-    A job file's folder is a project, and goes as a whole. A notebook's folder may have anything, so
-    only the modules that the job imports go, with the requirements and the start weights.
+    A notebook's folder may have anything, so only the modules that the job imports go, with the
+    requirements and the start weights.
     """
     draft = project.read()
     apply(draft, project.assignments)
     spec = draft.data["spec"]
     task = spec.get("task") or {}
     names = {"requirements.txt", task.get("initialWeights") or ""}
-    if project.folder is not None:
-        names.update(str(path.relative_to(source)) for path in project_files(source))
     for section in (task, spec.get("strategy") or {}):
         if section.get("entrypoint"):
             names.update(hash_code(section["entrypoint"], source))

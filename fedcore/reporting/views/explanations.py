@@ -129,8 +129,7 @@ ENDS = {
         _CORRECT_ENTRYPOINT,
     ),
     "TaskFailed": Explanation(
-        "the task failed in the same way on so many workers that no round could reach the quorum, "
-        "or lacks the metric for early stopping",
+        "the task has a fault that keeps the job from going on",
         _LOGS,
         "correct the task as the message says",
     ),

@@ -107,7 +107,8 @@ def test_every_end_of_an_attempt_has_words():
     for reason in [*ExitReason, *DISRUPTION_REASONS, *OWN_LIMITS, *others]:
         text = told(running(problems=[problem(reason, "2", "so it was", exitCode=1, time=ago(40))]))
         meaning = PROCESS_PROBLEMS[reason].meaning
-        assert f"worker-2 {meaning} ({reason}, exit code 1: failure) 40 s ago: so it was." in text
+        cause = "exit code 1" if reason == meaning else f"{reason}, exit code 1: failure"
+        assert f"worker-2 {meaning} ({cause}) 40 s ago: so it was." in text
 
 
 @pytest.mark.parametrize("code", sorted(EXIT_CODES))
@@ -306,3 +307,27 @@ def test_it_names_the_sites_that_lack_the_final_model(delivery, words):
     )
     assert "The final model or the report has not reached bank and clinic" in text
     assert words in text
+
+
+def test_a_failed_task_from_a_notebook_is_described_once_and_corrected_in_python():
+    spec = {"project": {}, "task": {"entrypoint": "notebook_task:Mean"}}
+    problems = [problem("crashed", "0", "KeyError", exitCode=1)]
+    text = told(
+        failed("TaskFailed", "a KeyError", resumption=POSSIBLE, spec=spec, problems=problems)
+    )
+    assert text.count("KeyError") == text.count("crashed") == 1
+    assert "run.resume(task=...)" in text
+    assert "--project" not in text
+    assert "early stopping" not in text
+
+
+def test_the_summary_of_a_resumed_job_says_what_its_time_covers():
+    for attempt in 1, 2:
+        summary = summarize_status(snapshot(failed("TaskFailed", attemptBase=attempt)), NOW)
+        assert ("from the last resume" in summary.message) == (attempt == 2)
+
+
+def test_a_job_without_a_node_is_stopped_before_it_is_changed():
+    problems = [problem("Unschedulable", "0")]
+    assert "Stop the job: `" in told(running(problems=problems))
+    assert "Stop the job" not in told(failed("StartupDeadlineExceeded", problems=problems))

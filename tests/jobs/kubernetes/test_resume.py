@@ -6,16 +6,21 @@ tests/e2e/test_process.py adds the rules of a real API server.
 import copy
 import json
 import os
+import sys
+from contextlib import nullcontext
 
 import pytest
 
+import fedcore
 from fedcore.cli.init import init
+from fedcore.cli.job_output import print_detached
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.follow import final_message, stop_job
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.kubernetes.backend import KubernetesBackend
 from fedcore.jobs.kubernetes.errors import ApiError
 from fedcore.jobs.kubernetes.kubectl import Target
+from fedcore.jobs.places import Place
 from fedcore.reporting.views.explanations import paragraphs
 from support.cluster_model import START, Cluster, Operator
 from support.messenger import Transcript
@@ -34,7 +39,7 @@ class Namespace:
     def __init__(self):
         self.http = self
         self.cluster = None
-        self.config_maps = set()
+        self.config_maps = {}
 
     def get(self, path, **_):
         if self.cluster is None:
@@ -48,6 +53,8 @@ class Namespace:
     def run(self, verb, *arguments, stdin="", **_):
         if "--dry-run=server" in arguments:
             return "{}"
+        if verb == "get":
+            return json.dumps(self.config_maps[arguments[0].removeprefix("configmap/")])
         if verb == "delete":
             self.cluster = None
             return ""
@@ -62,7 +69,7 @@ class Namespace:
 
     def _create(self, manifest):
         if manifest["kind"] == "ConfigMap":
-            self.config_maps.add(manifest["metadata"]["name"])
+            self.config_maps[manifest["metadata"]["name"]] = manifest
             return "{}"
         if self.cluster is not None:
             raise JobError("(AlreadyExists)")
@@ -113,7 +120,7 @@ def test_a_refused_job_is_deleted_and_an_earlier_one_is_not(submit, namespace):
     with pytest.raises(JobError, match="`fedcore resume mnist --project FOLDER") as raised:
         submit(("spec.rounds", "7"))
     assert "`kubectl delete federatedjob mnist -n ns`" in str(raised.value)
-    assert "--set" not in str(raised.value), "Python shows the same message"
+    assert "on the command line, `--set metadata.name=NAME`" in str(raised.value)
     assert namespace.cluster.job["spec"]["rounds"] != 7
 
 
@@ -180,7 +187,7 @@ def test_new_files_keep_the_stored_job(submit, namespace, notes, tmp_path):
     spec = job.definition().spec
     assert (spec.rounds, spec.resume_count) == (7, 1)
     assert spec.project.sha256 != first
-    assert namespace.config_maps > set(spec.project.config_maps)
+    assert set(namespace.config_maps) > set(spec.project.config_maps)
     assert not any("not read again" in note for note in notes)
 
     job.stop()
@@ -203,3 +210,69 @@ def test_an_invalid_change_does_not_reach_the_cluster(submit, namespace, assignm
     with pytest.raises(JobError, match=words):
         job.resume(assignments=[assignment])
     assert namespace.cluster.job["metadata"]["generation"] == 1
+
+
+def test_a_task_from_a_script_is_corrected(namespace, notes, tmp_path, monkeypatch):
+    backend = KubernetesBackend(Target(), notes)
+    backend.kubectl = namespace
+    monkeypatch.setattr(Place, "connect", lambda *_: nullcontext(backend))
+    monkeypatch.chdir(tmp_path)
+
+    def define(value):
+        script = tmp_path / f"script{value}.py"
+        script.write_text(f"def mnist(context):\n    return {value}\n")
+        main = type(sys)("__main__")
+        main.__file__ = str(script)
+        monkeypatch.setitem(sys.modules, "__main__", main)
+        exec(compile(script.read_text(), script, "exec"), vars(main))
+        return main.mnist
+
+    run = fedcore.run(define(1), report=False, on="kubernetes", wait=False)
+    first = namespace.cluster.job["spec"]["project"]["sha256"]
+    namespace.fail()
+    with pytest.raises(fedcore.RunError, match=r"lack notebook_task:mnist.*resume\(task="):
+        run.resume(project=tmp_path, wait=False)
+    run.resume(task=define(2), wait=False)
+    assert run.summary["phase"] == "Running"
+    assert namespace.cluster.job["spec"]["project"]["sha256"] != first
+    assert notes[-2] == "shipping 1 file: notebook_task.py"
+    monkeypatch.setattr(backend, "jobs", lambda: [backend.find("mnist")] * 2)
+    lines = repr(fedcore.list_runs("kubernetes")).splitlines()
+    assert [line.split()[0] for line in lines] == ["mnist", "mnist"]
+
+
+def test_a_detached_job_that_waits_is_not_called_running(submit, capsys):
+    print_detached(submit())
+    assert "Running" not in capsys.readouterr().err
+
+
+def test_a_run_directory_is_not_shipped(submit, namespace, tmp_path):
+    job = submit()
+    namespace.fail()
+    for name in "events.jsonl", "model.safetensors":
+        (tmp_path / name).touch()
+    with pytest.raises(JobError, match="is a run directory"):
+        job.resume(project=tmp_path)
+
+
+def test_a_key_may_contain_dots(submit, namespace):
+    job = submit()
+    job.stop()
+    field = 'spec.workers.template.spec.nodeSelector["kubernetes.io/hostname"]'
+    job.resume(assignments=[(field, "node-2")])
+    pod = namespace.cluster.job["spec"]["workers"]["template"]["spec"]
+    assert pod["nodeSelector"] == {"kubernetes.io/hostname": "node-2"}
+
+
+def test_refusals_of_the_api_server_name_the_command_that_helps(submit, namespace):
+    def refuse(*_, **__):
+        raise JobError(refusal)
+
+    job = submit()
+    namespace.run = refuse
+    refusal = 'The FederatedJob "mnist" is invalid: spec.workers.image is immutable'
+    with pytest.raises(JobError, match="only after `fedcore stop mnist"):
+        job.resume(assignments=[("spec.workers.image", "mine:2")])
+    refusal = '(NotFound): error when creating "STDIN": namespaces "ns" not found'
+    with pytest.raises(JobError, match="`kubectl create namespace ns`"):
+        submit()

@@ -6,10 +6,13 @@ import os
 import signal
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from fedcore import Run, RunError, run
+from fedcore.cli.job_command import open_job
+from fedcore.jobs.errors import JobError
 from fedcore.runs.locks import find_process
 from support.limits import HANG_SECONDS
 from support.runs import assert_no_request_failed, wait_for_end
@@ -187,7 +190,7 @@ def test_a_task_object_is_refused_with_what_to_pass():
     ):
         run(object())
     for arguments in {"sites": ["a"]}, {"namespace": "team"}, {"on": "hub", "run_dir": "run"}:
-        with pytest.raises(RunError, match="need on="):
+        with pytest.raises(RunError, match=f"^{list(arguments)[-1]} needs on="):
             run("fedcore.tasks.mnist:numpy_task", **arguments)
     with pytest.raises(RunError, match="choose local, hub or kubernetes"):
         run("fedcore.tasks.mnist:numpy_task", on="cluster")
@@ -250,3 +253,9 @@ input()
     os.kill(process.pid, signal.SIGKILL)
     wait_for_end(runner, HANG_SECONDS)
     assert Run(run_dir).summary["reason"] == "Interrupted"
+
+
+def test_a_bucket_is_not_looked_for_on_a_cluster():
+    context = SimpleNamespace(obj={"on": "kubernetes"})
+    with pytest.raises(JobError, match="read from its bucket"), open_job(context, "s3://b/run"):
+        pass
