@@ -101,7 +101,7 @@ def test_a_job_with_a_script_is_stored_and_read(fresh):
         "-",
         given=job({"task": {"script": {"path": "src/train.py", "args": ["--site", "{index}"]}}}),
     )
-    assert fresh.job().spec.task.worker_parameters == {"args": "--site '{index}'", "processes": "1"}
+    assert fresh.job().spec.task.worker_parameters == {"args": "--site '{index}'"}
 
 
 def test_defaults_are_those_of_the_models(fresh):

@@ -98,7 +98,7 @@ def start(tmp_path, request):
         (folder / "token").write_text(token_of(0))
         job = JOB.replace(
             "CODE",
-            f"script: {{path: own.py, processes: {script}}}"
+            f"script: {{path: own.py, processes: {script if script > 1 else 'null'}}}"
             if script
             else 'entrypoint: "own:Task"',
         )

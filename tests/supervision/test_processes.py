@@ -50,12 +50,14 @@ def test_child_environment_keeps_what_was_meant_for_the_runner_from_the_child():
         "PATH": "/bin",
         "FEDCORE_RUN_DIR": "/r",
         "FEDCORE_DATA": "/d",
+        "FEDCORE_SCRIPT_PROCESSES": "1",
         "FEDCORE_TORCH_THREADS": "3",
         "MKL_NUM_THREADS": "4",
     }
     environment = child_environment(inherited, {"FEDCORE_ATTEMPT": "2"})
     assert "FEDCORE_RUN_DIR" not in environment
     assert environment["FEDCORE_DATA"] == "/d"
+    assert environment["FEDCORE_SCRIPT_PROCESSES"] == "1"
     assert environment["FEDCORE_TORCH_THREADS"] == "3"
     assert environment["FEDCORE_ATTEMPT"] == "2"
     assert (environment["OMP_NUM_THREADS"], environment["MKL_NUM_THREADS"]) == ("1", "4")

@@ -30,6 +30,7 @@ from fedcore.integrations.scripts.messages import (
 )
 from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
 from fedcore.integrations.scripts.state import ClientState, wrap_model
+from fedcore.integrations.scripts.torchrun import refuse_in_child
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.seeds import draws_privacy_noise, reseed
 from fedcore.tasks.stall_clock_reset import on_progress
@@ -43,6 +44,8 @@ if TYPE_CHECKING:
 
 ROUNDING = 1e-6
 """Tolerance for sums of fractions of epochs."""
+_PID = os.getpid()
+"""The process that has imported this module."""
 _REPORT_SECONDS = 0.1
 _MALLOC_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)  # other C libraries have none
 _SCHEDULE_ADVICE = "lengthen it in the script, or start a new run with {epochs} in task.script.args"
@@ -64,7 +67,14 @@ def attach(job: ScriptJob, connection: Connection) -> None:
 
 
 def current_job() -> ScriptJob | None:
-    """Return the job that runs this script, or None if it runs alone."""
+    """Return the job that runs this script, or None if it runs alone.
+
+    Raises `TaskRefusedError` in a child process of a job's script, which would train outside the
+    job.
+    """
+    # A forked child has a copy of the job, and a spawned one has none.
+    if _process.job is None or os.getpid() != _PID:
+        refuse_in_child()
     return _process.job
 
 

@@ -21,6 +21,7 @@ from fedcore.integrations.scripts.messages import (
     ScriptReply,
 )
 from fedcore.integrations.scripts.sandbox import confine, explain_denial
+from fedcore.integrations.scripts.torchrun import reporting_refused_children
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError, describe_error
 from fedcore.tasks.seeds import SeedSecret, seeded
 
@@ -39,7 +40,10 @@ def main() -> None:
     sys.path[: 0 if sys.flags.safe_path else 1] = [str(Path(job.argv[0]).resolve().parent)]
     secret = SeedSecret(lambda: job.seed_secret, job.always_secret) if job.seed_secret else None
     try:
-        with seeded("script", job.seed, rank, secret=secret, is_setup=True):
+        with (
+            seeded("script", job.seed, rank, secret=secret, is_setup=True),
+            reporting_refused_children(),
+        ):
             runpy.run_path(job.argv[0], run_name="__main__")
     except BaseException as error:  # noqa: BLE001 - user code
         if not isinstance(error, SystemExit) or error.code:

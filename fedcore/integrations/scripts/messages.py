@@ -28,6 +28,8 @@ class ScriptJob:
     """See `fedcore.tasks.Context.planned_epochs`."""
     files: str
     """The folder of the `fedcore.integrations.scripts.files.ScriptFiles`."""
+    uses_torchrun: bool = False
+    """Whether ``torchrun`` starts the processes, even if there is only one."""
     seed_secret: str = field(default="", repr=False)
     always_secret: bool = False
     """The fields of the worker's `fedcore.tasks.seeds.SeedSecret`."""

@@ -37,7 +37,12 @@ from fedcore.integrations.scripts.messages import (
 )
 from fedcore.integrations.scripts.pickling import state_file
 from fedcore.integrations.scripts.sandbox import copy_project, writable_folders
-from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError, TaskSetupError
+from fedcore.integrations.scripts.torchrun import (
+    launcher_arguments,
+    launcher_variables,
+    requested_processes,
+)
+from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.project_lookup import find_script
 from fedcore.tasks.seeds import current_secret
 from fedcore.tasks.stall_clock_reset import report_progress
@@ -50,7 +55,6 @@ if TYPE_CHECKING:
 
 _POLL_SECONDS = 0.1
 _EXIT_SECONDS = 5
-_MAX_PROCESSES = 64
 _ROUNDING = 1e-9
 _PREVIOUS_FILES = "previous-files"
 """Key of the client state: the files of the state that it was trained from. A restarted coordinator
@@ -86,15 +90,17 @@ class ScriptTask:
         files.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         files.mkdir(mode=0o700, exist_ok=True)
         self._files = ScriptFiles(files)
+        processes = requested_processes(context.parameters)
         self._job = ScriptJob(
             "",
             argv,
             seed,
             context.index,
             context.replicas,
-            _processes(context),
+            processes or 1,
             context.planned_epochs,
             str(files),
+            uses_torchrun=processes is not None,
         )
         if (secret := current_secret()) is not None:
             self._job = replace(self._job, seed_secret=secret.read(), always_secret=secret.always)
@@ -265,11 +271,7 @@ class _Script:
         self._name = job.argv[0]
         private = Path(tempfile.mkdtemp(prefix="fedcore-"))
         job = replace(job, socket=str(private / "script"))
-        torchrun = (
-            ["-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={job.processes}"]
-            if job.processes > 1
-            else []
-        )
+        torchrun = launcher_arguments(job)
         defaults = {
             "OMP_NUM_THREADS": os.environ.get("FEDCORE_TORCH_THREADS", "1"),
             "PYTHONUNBUFFERED": "1",
@@ -277,6 +279,7 @@ class _Script:
         environment = {
             **defaults,
             **os.environ,
+            **launcher_variables(job),
             JOB_VARIABLE: json.dumps(asdict(job)),
             "FEDCORE_WORKER_INDEX": str(job.index),
         }
@@ -417,15 +420,6 @@ def _end(process: subprocess.Popen[bytes], connections: Sequence[Connection]) ->
         process.wait()
     for connection in connections:
         connection.close()
-
-
-def _processes(context: Context) -> int:
-    text = os.environ.get("FEDCORE_SCRIPT_PROCESSES") or context.parameters.get("processes", "1")
-    if not text.isdecimal() or not 1 <= int(text) <= _MAX_PROCESSES:
-        raise InvalidParameterError(
-            "processes", text, f"1 to {_MAX_PROCESSES}, also in FEDCORE_SCRIPT_PROCESSES"
-        )
-    return int(text)
 
 
 def _substitute(argument: str, context: Context) -> str:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 ANSWER_VARIABLE = "FEDCORE_ANSWER_FILE"
 """Is set for a run in the background. It names the file in which the run says how it has begun."""
-_SAVED_VARIABLES = ("FEDCORE_DATA", "PYTHONPATH")
+_SAVED_VARIABLES = ("FEDCORE_DATA", "FEDCORE_SCRIPT_PROCESSES", "PYTHONPATH")
 _LOOK_SECONDS = 0.05
 
 
@@ -41,7 +41,8 @@ class Launch:
     options: Sequence[str]
     """The options of ``fedcore run`` that also apply when it is resumed."""
     environment: Mapping[str, str]
-    """The variables that locate data and code. Those that were not set are empty."""
+    """The variables that locate data and code, or that the workers' state depends on. Those that
+    were not set are empty."""
 
 
 def save_launch(run_dir: Path, project: Path | None, options: Sequence[str] = ()) -> None:

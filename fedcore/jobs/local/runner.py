@@ -318,6 +318,7 @@ class _Runner:
         else:
             arguments = plan.worker_arguments(name, start.attempt)
             variables["FEDCORE_DRAIN_SECONDS"] = str(_DRAIN_SECONDS)
+            variables["FEDCORE_LOCAL_WORKER"] = "1"  # it shares the GPUs with the other workers
             variables[NOTES_VARIABLE] = str(logs.absolute() / f"{name}{NOTES_SUFFIX}")
             if name in self._slowdowns:
                 variables["FEDCORE_SLOW"] = str(self._slowdowns[name])

@@ -73,9 +73,9 @@ class ScriptSpec(Model):
     """Its arguments. ``{index}``, ``{replicas}``, ``{data}``, ``{epochs}`` and ``{seed}`` are
     replaced by the worker's index, the number of workers, the worker's data path, the number of
     epochs in the whole job, and ``spec.seed``."""
-    processes: int = Field(1, ge=1, le=64)
-    """Processes of each worker, such as one per GPU. Multiple processes are started with
-    ``torchrun``."""
+    processes: int | None = Field(None, ge=1, le=64)
+    """Processes that ``torchrun`` starts for each worker, such as one per GPU. If unset, the script
+    runs as one process without ``torchrun``."""
 
     @model_validator(mode="after")
     def _check_args_length(self) -> Self:
@@ -160,7 +160,10 @@ class TaskSpec(Model):
         """What workers get and sites approve: the parameters, or the settings of the script."""
         if self.script is None:
             return dict(self.parameters)
-        return {"args": shlex.join(self.script.args), "processes": str(self.script.processes)}
+        settings = {"args": shlex.join(self.script.args)}
+        if self.script.processes is not None:
+            settings["processes"] = str(self.script.processes)
+        return settings
 
     @model_validator(mode="after")
     def _check_fields(self) -> Self:

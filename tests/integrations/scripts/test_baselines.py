@@ -75,7 +75,7 @@ def run(folder, monkeypatch, *, baselines):
     rule = {
         "name": "study",
         "entrypoint": "train.py",
-        "parameters": {"args": "'{index}' ../elsewhere", "processes": "1"},
+        "parameters": {"args": "'{index}' ../elsewhere"},
     }
     for index in (1, 2):
         policy = {

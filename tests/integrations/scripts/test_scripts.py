@@ -185,8 +185,8 @@ def test_pytorch_ends_with_the_loss_of_the_script_alone_despite_a_discarded_roun
 @pytest.mark.torch
 def test_two_processes_under_torchrun_train_like_one(tmp_path):
     results = []
-    for processes in "12":
-        task, _ = start(tmp_path, DISTRIBUTED, {"processes": processes})
+    for parameters in ({}, {"processes": "2"}):
+        task, _ = start(tmp_path, DISTRIBUTED, parameters)
         results.append(
             task.train(task.train(task.initial_weights(0), Work(1, 0, 1)).weights, Work(1, 0, 2))
         )
@@ -271,7 +271,7 @@ def test_what_a_script_cannot_do_is_refused(task, more, message):
 
 
 @pytest.mark.parametrize(
-    "change", [{"args": ["--lr", "2"]}, {"args": ["--lr 1"]}, {"args": []}, {"processes": 2}]
+    "change", [{"args": ["--lr", "2"]}, {"args": ["--lr 1"]}, {"args": []}, {"processes": 1}]
 )
 def test_an_approval_covers_the_arguments(change):
     script = {"path": "train.py", "args": ["--lr", "1"]}

@@ -106,11 +106,10 @@ spec:
                           maxLength: 1024
                         x-kubernetes-list-type: atomic
                       processes:
-                        description: Processes of each worker, such as one per GPU. Multiple processes are started with ``torchrun``.
+                        description: Processes that ``torchrun`` starts for each worker, such as one per GPU. If unset, the script runs as one process without ``torchrun``.
                         type: integer
                         minimum: 1
                         maximum: 64
-                        default: 1
                     required: [path]
                   analysis:
                     description: Built-in analysis of tables to run instead. It brings its own strategy and number of rounds.
