@@ -22,7 +22,9 @@ Everything else is private, and may change without notice.
 - `list_runs`: finds all jobs of a place
 - `RunError`: raised if a run cannot start, or fails
 - `epochs`: lets the loop of a training script take part in a job
-- `log`: reports metrics from inside that loop
+- `sync`: exchanges the model where it stands: inside that loop, or in any other
+- `Synced`: its result
+- `log`: reports metrics from inside a loop
 - `federate`: lets a trainer of Hugging Face, Lightning or Keras take part in a job
 - `__version__`: version of FedCore, with a checksum of its sources
 
@@ -31,11 +33,24 @@ A tracker needs no import: it is any class with the methods that docs/guides/rep
 
 from fedcore.version import build_version as _build_version
 
-__all__ = ["Run", "RunError", "__version__", "epochs", "federate", "list_runs", "log", "run"]
+__all__ = [
+    "Run",
+    "RunError",
+    "Synced",
+    "__version__",
+    "epochs",
+    "federate",
+    "list_runs",
+    "log",
+    "run",
+    "sync",
+]
 
 TYPE_CHECKING = False  # importing typing for this would take a few milliseconds
 if TYPE_CHECKING:
-    from fedcore.integrations.scripts.loop import epochs, log
+    from fedcore.integrations.scripts.epochs import epochs
+    from fedcore.integrations.scripts.loop import log
+    from fedcore.integrations.scripts.sync import Synced, sync
     from fedcore.integrations.scripts.trainers import federate
     from fedcore.jobs.python_api.errors import RunError
     from fedcore.jobs.python_api.runs import Run, list_runs, run
@@ -52,10 +67,18 @@ else:
             from fedcore.jobs.python_api import runs
 
             return getattr(runs, name)
-        if name in {"epochs", "log"}:
-            from fedcore.integrations.scripts import loop
+        if name == "epochs":
+            from fedcore.integrations.scripts.epochs import epochs
 
-            return getattr(loop, name)
+            return epochs
+        if name in {"Synced", "sync"}:
+            from fedcore.integrations.scripts import sync
+
+            return getattr(sync, name)
+        if name == "log":
+            from fedcore.integrations.scripts.loop import log
+
+            return log
         if name == "federate":
             from fedcore.integrations.scripts.trainers import federate
 

@@ -165,7 +165,7 @@ class Client:
 
         report = self._runner.train(order, file, activity, request)
         # Tell the coordinator if it expected a stored state and none was found.
-        report = self._flag_lost_state(report)
+        report = self._flag_gaps_in_state(report)
         if report.declined:
             return Contribution(report)
         if activity.superseded.is_set():
@@ -212,15 +212,20 @@ class Client:
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file``."""
         self._restore(order)
-        return self._flag_lost_state(self._runner.evaluate(order, file))
+        return self._flag_gaps_in_state(self._runner.evaluate(order, file))
 
     def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Hand over the final model in ``file``."""
         self._restore(order)
-        return self._flag_lost_state(self._runner.finish(order, file))
+        return self._flag_gaps_in_state(self._runner.finish(order, file))
 
-    def _flag_lost_state(self, report: UpdateReport) -> UpdateReport:
-        return report.model_copy(update={"lost_state": True}) if self._lost_state else report
+    def _flag_gaps_in_state(self, report: UpdateReport) -> UpdateReport:
+        if self._lost_state:
+            return report.model_copy(update={"lost_state": True})
+        # Only the task of a script has this attribute.
+        if getattr(self.task, "skipped_rest", False) is True:
+            return report.model_copy(update={"skipped_rest": True})
+        return report
 
     def _restore(self, order: TaskOrder) -> Weights:
         """Roll back to the state after the last aggregated update; return the codec's part."""

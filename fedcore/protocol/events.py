@@ -659,6 +659,15 @@ class ClientStateLost(Event):
     """Round after which it had stored the state."""
 
 
+class EpochCutShort(Event):
+    """A worker was restarted in ``fedcore.sync``, so its script skipped the rest of that epoch."""
+
+    event: Literal["epoch_cut_short"] = "epoch_cut_short"
+    worker: str
+    round: int
+    """Round whose last epoch it was."""
+
+
 class FinishFailed(Event):
     """A worker could not finish with the final model: its task's ``finish`` failed, or took too
     long. The job still succeeds.
@@ -748,6 +757,7 @@ LogEvent: TypeAlias = (
     | BaselineMissing
     | CheckpointWritten
     | ClientStateLost
+    | EpochCutShort
     | FinishFailed
     | RunFinished
     | ModelDelivered

@@ -666,6 +666,9 @@ class ReportContent(Message):
     lost_state: bool = False
     """Whether the worker had lost the client state that the order refers to, and used its initial
     state instead."""
+    skipped_rest: bool = False
+    """Whether a restart made the worker's script skip the code after `fedcore.sync`, in the last
+    epoch of the round `TaskOrder.counted`."""
 
 
 class UpdateReport(ReportContent):

@@ -70,6 +70,11 @@ def _about_workers(summary: RunSummary) -> Iterator[str]:
             f"{first_names(labels, _MAX_NAMES)} lost the client state and continued from the "
             "initial state, so the result differs from an undisturbed run"
         )
+    for name, numbers in summary.epochs_cut_short.items():
+        yield (
+            f"{name} was restarted, and skipped the code after fedcore.sync in the last epoch of "
+            f"round {', '.join(map(str, numbers))}"
+        )
 
 
 def _about_sites(summary: RunSummary) -> Iterator[str]:

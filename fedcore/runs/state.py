@@ -17,6 +17,7 @@ from fedcore.protocol.events import (
     ClockJumped,
     CodeChanged,
     CoordinatorResumed,
+    EpochCutShort,
     Event,
     FileDamaged,
     FinishFailed,
@@ -138,6 +139,8 @@ class RunState:
     """Number of workers that have saved a client state."""
     state_lost: dict[str, int] = field(default_factory=dict)
     """Workers that have lost their client state, with its round."""
+    epochs_cut_short: dict[str, set[int]] = field(default_factory=dict)
+    """For each worker, the rounds in which its script skipped the rest of the last epoch."""
     damaged: dict[int | None, str] = field(default_factory=dict)
     """What is wrong with a checkpoint, by version."""
     imprecise: set[str] = field(default_factory=set)
@@ -305,6 +308,8 @@ class RunState:
         match event:
             case ClientStateLost():
                 self.state_lost[event.worker] = event.round
+            case EpochCutShort():
+                self.epochs_cut_short.setdefault(event.worker, set()).add(event.round)
             case FileDamaged():
                 self.damaged[event.version] = event.problem
             case ClientsUnbatched():

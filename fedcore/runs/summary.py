@@ -148,6 +148,7 @@ class RunSummary(_SummaryModel):
     best_damaged: str = ""
     workers_with_state: int = 0
     workers_lost_state: dict[str, int] = {}
+    epochs_cut_short: dict[str, list[int]] = {}
     rollbacks: list[Rollback] = []
 
     worker_restarts: int = 0
@@ -376,6 +377,11 @@ def _add_workers(summary: RunSummary, state: RunState) -> None:
     }
     if state.workers_with_state:
         summary.workers_with_state = state.workers_with_state
+    if state.epochs_cut_short:
+        summary.epochs_cut_short = {
+            state.display_name(worker): sorted(rounds)
+            for worker, rounds in state.epochs_cut_short.items()
+        }
     if state.state_lost:
         summary.workers_lost_state = {
             state.display_name(worker): number for worker, number in state.state_lost.items()

@@ -48,8 +48,9 @@ HELLO = frozenset(
 )
 
 _FAILURES = {"declined", "rejection", "baseline_problem"}
+_CLIENT_STATE = {"has_state", "lost_state", "skipped_rest"}
 MASKED_REPORT = frozenset(
-    {"base", *_COUNTS, *_FAILURES, "seconds", "epsilon", "has_state", "lost_state", "scores", "sum"}
+    {"base", *_COUNTS, *_FAILURES, *_CLIENT_STATE, "seconds", "epsilon", "scores", "sum"}
 )
 """With secure aggregation. ``scores`` is empty unless the policy reveals the site's comparison."""
 _EVALUATION = {"metrics", "statistics", "intervals", "failed_metrics"}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine.feature import Feature
-from fedcore.protocol.events import ClientStateLost
+from fedcore.protocol.events import ClientStateLost, EpochCutShort
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -22,7 +22,7 @@ class ClientStates(Feature):
         super().__init__(state)
         self._first_rounds: dict[int, int] = {}
         self._recorded_losses: set[tuple[int, int]] = set()
-        """The worker's index and the round of each lost state that has an event."""
+        """The worker's index and the round of each lost or partial state that has an event."""
 
     def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:
         """Note a worker's first update with a client state, and record a lost state once."""
@@ -30,9 +30,14 @@ class ClientStates(Feature):
             self._first_rounds.setdefault(worker.index, round_number)
         last_counted = self.state.counted.get(worker.index, 0)
         loss = (worker.index, last_counted)
-        if content.lost_state and loss not in self._recorded_losses:
+        if loss in self._recorded_losses:
+            return
+        if content.lost_state:
             self._recorded_losses.add(loss)
             self.state.record(ClientStateLost(worker=worker.name, round=last_counted))
+        elif content.skipped_rest:
+            self._recorded_losses.add(loss)
+            self.state.record(EpochCutShort(worker=worker.name, round=last_counted))
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
         """Set ``has_state`` if the worker saved a client state with its last aggregated update."""

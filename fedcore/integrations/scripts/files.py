@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, BinaryIO
 import numpy as np
 from xxhash import xxh3_128
 
-from fedcore._util.files.sync import sync_directory, sync_file
+from fedcore._util.files.sync import sync_directory, sync_file, write_atomically
 from fedcore.aggregation.tensors.dtypes import DTYPES
 from fedcore.aggregation.tensors.errors import WeightsMismatchError
 from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
@@ -66,7 +66,7 @@ class ScriptFiles:
                     and target.flags.carray
                 ):
                     file.seek(layout.header_bytes + layout.tensor(name).offset)
-                    file.readinto(_bytes(target))
+                    file.readinto(raw_bytes(target))
                     arrays[name] = target
         return arrays
 
@@ -84,6 +84,11 @@ class ScriptFiles:
         path = part.replace(self.folder / f"{checksum.hexdigest()}{_SUFFIX}")
         sync_directory(self.folder)
         return path.name
+
+    def write_durably(self, path: Path, arrays: Weights) -> None:
+        """Store arrays of any shape and supported dtype under a name that the caller chooses."""
+        write_atomically(path, _pieces(arrays))
+        sync_directory(self.folder)
 
     def map_state(self, name: str) -> Weights:
         """Return the arrays that `write_state` has stored under a name, with their shapes and
@@ -130,7 +135,8 @@ def _layout(file: BinaryIO) -> Layout:
     return Layout.from_header(os.pread(file.fileno(), size, 0))
 
 
-def _bytes(array: Array) -> memoryview:
+def raw_bytes(array: Array) -> memoryview:
+    """Return the memory of an array of any shape and dtype; a copy if it is not contiguous."""
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
 
 
@@ -141,4 +147,4 @@ def _pieces(arrays: Weights) -> Iterator[bytes | memoryview]:
         raise TaskSetupError(str(error)) from None
     yield header
     for tensor in layout.tensors:
-        yield _bytes(arrays[tensor.name])
+        yield raw_bytes(arrays[tensor.name])

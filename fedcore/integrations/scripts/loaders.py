@@ -6,14 +6,40 @@ import random
 import sys
 from copy import deepcopy
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+
+from fedcore.tasks.errors import TaskRefusedError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 
 def is_loader(value: object) -> bool:
     """Return whether a value is a ``DataLoader``."""
     return _is(value, "DataLoader")
+
+
+def unwrap_loader(value: Any) -> Any:
+    """Return the ``DataLoader`` inside a wrapper, such as a prefetcher, or else the value."""
+    # An object with a state of its own is restored through that state.
+    if is_loader(value) or hasattr(value, "load_state_dict") or not hasattr(value, "__iter__"):
+        return value
+    attributes = getattr(value, "__dict__", {}).values()
+    return next(filter(is_loader, attributes), value)
+
+
+def unwrap_loaders(objects: Sequence[Any]) -> tuple[list[Any], Any]:
+    """Return a script's objects without None and without wrapped loaders, and its loader or None.
+
+    Raise `TaskRefusedError` if there are several loaders.
+    """
+    unwrapped = [unwrap_loader(value) for value in objects if value is not None]
+    loaders = list(filter(is_loader, unwrapped))
+    if len(loaders) > 1:
+        raise TaskRefusedError("pass only the DataLoader of the training data")
+    return unwrapped, next(iter(loaders), None)
 
 
 def loader_samples(

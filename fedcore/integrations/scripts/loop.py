@@ -1,8 +1,20 @@
-"""The loop of a training script: `fedcore.epochs`, `fedcore.log`, and the `Loop` behind them."""
+"""The script's side of a job: the `Loop` behind `fedcore.epochs`, `sync` and `federate`.
+
+The loop carries out the worker's commands, and hands control to the script for each epoch. A round
+takes these commands::
+
+    LOAD, EPOCH, ..., EPOCH, COLLECT
+
+If the script calls `fedcore.sync` inside `fedcore.epochs`, the round's last epoch ends early: the
+script *pauses* in that call. The *rest of the epoch* runs when the next global model has arrived::
+
+    LOAD, EPOCH, ..., EPOCH (pauses), COLLECT;  LOAD, RESUME;  LOAD, EPOCH, ...
+"""
 
 from __future__ import annotations
 
 import ctypes
+import inspect
 import math
 import os
 import threading
@@ -15,12 +27,9 @@ from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 from xxhash import xxh3_128
 
-from fedcore._util.text import count as pluralize
-from fedcore.integrations.scripts.files import ScriptFiles
-from fedcore.integrations.scripts.loaders import is_loader, loader_samples
+from fedcore.integrations.scripts.files import ScriptFiles, raw_bytes
 from fedcore.integrations.scripts.messages import (
     Description,
     ScriptCommand,
@@ -28,7 +37,6 @@ from fedcore.integrations.scripts.messages import (
     ScriptReply,
     ScriptSnapshot,
 )
-from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
 from fedcore.integrations.scripts.state import ClientState, wrap_model
 from fedcore.integrations.scripts.torchrun import refuse_in_child
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
@@ -40,6 +48,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from multiprocessing.connection import Connection
 
+    from fedcore.tasks.task import Weights
     from fedcore.tasks.torch.sharing import Share
 
 ROUNDING = 1e-6
@@ -48,7 +57,6 @@ _PID = os.getpid()
 """The process that has imported this module."""
 _REPORT_SECONDS = 0.1
 _MALLOC_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)  # other C libraries have none
-_SCHEDULE_ADVICE = "lengthen it in the script, or start a new run with {epochs} in task.script.args"
 
 
 @dataclass(slots=True)
@@ -63,7 +71,8 @@ _process = _Process()
 
 def attach(job: ScriptJob, connection: Connection) -> None:
     """Make this process part of a job."""
-    _process.job, _process.connection = job, connection
+    _process.job = job
+    _process.connection = connection
 
 
 def current_job() -> ScriptJob | None:
@@ -78,115 +87,15 @@ def current_job() -> ScriptJob | None:
     return _process.job
 
 
-def epochs(
-    count: int,
-    model: Any,
-    *objects: Any,
-    samples: int | None = None,
-    evaluate: Callable[[], Mapping[str, Any] | Evaluated] | None = None,
-    share: Share | None = None,
-) -> Iterator[int]:
-    """Iterate over the epochs of a training script.
-
-    If the script runs alone, this is ``range(count)``.
-
-    In a job, the job decides how many epochs there are, and none is fractional. Between rounds, the
-    model is sent and the global model is loaded in its place. After the loop, it holds the final
-    global model. See docs/guides/scripts.md.
-
-    Parameters
-    ----------
-    count : int
-        Number of epochs if the script runs alone.
-    model : torch.nn.Module or dict of ndarray
-        Its tensors may have any shape and dtype, but these must be the same on all workers.
-    *objects
-        Optimizers, schedulers and anything else with ``state_dict`` and ``load_state_dict``, and
-        random number generators. Their state survives a restart, and never leaves the worker. Also
-        pass the ``DataLoader`` of the training data: it gives the number of samples, and its
-        generators are kept too.
-    samples : int, optional
-        Number of training samples, if neither a ``DataLoader`` nor `log` gives it.
-    evaluate : callable () -> mapping or Evaluated, optional
-        Evaluates the model, which then holds the global weights. A mapping has the number of
-        validation samples as ``"samples"``, and metrics by name. It is called only in a job.
-    share : "all", "trainable", patterns, or callable (name, tensor) -> bool, optional
-        Which tensors of a PyTorch model are sent, as in `fedcore.tasks.TorchTask`. Of the others,
-        the frozen ones must not change, and the rest is personal. By default, ``"trainable"`` for a
-        model with PEFT's adapters or quantized by bitsandbytes, otherwise all.
-
-    Yields
-    ------
-    int
-        The number of epochs that this worker has trained before.
-
-    Raises
-    ------
-    TaskSetupError
-        In a job: an argument is of another kind, the script has a second such loop, the job has
-        more epochs than ``count`` although the learning rate follows a schedule, or the loop trains
-        or evaluates objects other than those passed.
-
-    Examples
-    --------
-    >>> import fedcore
-    >>> import numpy as np
-    >>> model = {"w": np.zeros(1)}
-    >>> for epoch in fedcore.epochs(3, model, samples=100):
-    ...     model["w"] += 0.5 * (1 - model["w"])
-    ...     fedcore.log(loss=(1 - model["w"][0]) ** 2)
-    >>> model
-    {'w': array([0.875])}
-    """
-    job = current_job()
-    if job is None:
-        yield from range(count)
-        return
-    loader, *others = [one for one in objects if is_loader(one)] or [None]
-    if others:
-        raise TaskRefusedError("pass only the DataLoader of the training data to fedcore.epochs")
-    scheduled = any(map(has_length, objects))
-    if scheduled:
-        _check_schedule(job, count)
-    if samples is None and loader is not None:
-        samples = loader_samples(loader, all_ranks=job.processes > 1)
-    for epoch in Loop(
-        model, *with_schedules(objects, count), samples=samples, evaluate=evaluate, share=share
-    ):
-        # The job was extended while it ran; a restart gives the script the new {epochs}.
-        if scheduled and epoch >= count:
-            raise TaskSetupError(
-                f"the job continues past epoch {count}, the end of the learning rate schedule; "
-                f"{_SCHEDULE_ADVICE}"
-            )
-        before = (
-            {name: array.copy() for name, array in model.items()}
-            if isinstance(model, Mapping) and not epoch
-            else {}
-        )
-        rates = rates_set_by_hand(objects)
-        yield epoch
-        # A group that was added is no schedule.
-        if rates_set_by_hand(objects)[: len(rates)] != rates:
-            scheduled = True
-            _check_schedule(job, count)
-        if before and all(np.array_equal(model.get(name), array) for name, array in before.items()):
-            raise TaskRefusedError(
-                "the first epoch did not change the model; update the dict in place instead of "
-                "creating a new one"
-            )
-
-
-def _check_schedule(job: ScriptJob, count: int) -> None:
-    if job.epochs is not None and job.epochs > count + ROUNDING:
-        raise TaskRefusedError(
-            f"the job has {pluralize(job.epochs, 'epoch')}, but the learning rate schedule covers "
-            f"only {count}; {_SCHEDULE_ADVICE}"
-        )
+def current_loop() -> Loop | None:
+    """Return the script's loop, or None if it has not reached one in a job."""
+    return _process.loop
 
 
 def log(*, samples: int | None = None, **metrics: Any) -> None:
-    """Report on the training, from inside `epochs`. If the script runs alone, do nothing.
+    """Report on the training. If the script runs alone, do nothing.
+
+    Call it inside `epochs`, or between two calls of `sync`.
 
     Parameters
     ----------
@@ -199,20 +108,25 @@ def log(*, samples: int | None = None, **metrics: Any) -> None:
     Raises
     ------
     TaskSetupError
-        In a job: the loop is not running, or ``samples`` is logged twice in an epoch.
+        In a job: the loop is not running, ``samples`` is logged twice in an epoch, or the call
+        follows a `sync` inside `epochs`, which has already sent the metrics.
     """
-    if _process.job is not None:
-        if _process.loop is None or not _process.loop.running:
-            raise TaskSetupError("call fedcore.log inside the loop over fedcore.epochs")
-        _process.loop.log(samples=samples, **metrics)
+    if current_job() is None:
+        return
+    loop = current_loop()
+    if loop is None or not loop.running:
+        raise TaskSetupError("call fedcore.log inside the federated loop")
+    loop.log(samples=samples, **metrics)
 
 
 class Loop:
     """Carries out the worker's commands.
 
-    Iterating yields the number of completed epochs whenever the script is to train.
+    Iterating yields the number of completed epochs whenever the script is to train. A script that
+    cannot iterate calls `advance` instead.
 
-    It takes the arguments of `epochs`. Without ``whole_epochs``, the script must heed `fraction`.
+    It takes the arguments of `fedcore.epochs`. Without ``whole_epochs``, the script must heed
+    `fraction`.
     """
 
     def __init__(
@@ -220,79 +134,177 @@ class Loop:
         model: Any,
         *objects: Any,
         samples: int | None = None,
-        evaluate: Callable[[], Any] | None = None,
+        evaluate: Callable[..., Any] | None = None,
         share: Share | None = None,
+        agree: Any = None,
         whole_epochs: bool = True,
     ) -> None:
         assert _process.job is not None
         assert _process.connection is not None
         if _process.loop is not None:
             raise TaskRefusedError("a script can have only one federated training loop")
-        self._connection, self._compares = _process.connection, _process.job.processes > 1
-        self._index, self._model = _process.job.index, wrap_model(model, share, objects)
-        self._files = ScriptFiles(Path(_process.job.files))
-        self._state = ClientState([self, self._model, *objects], self._files)
-        self._samples, self._evaluate, self._whole_epochs = samples, evaluate, whole_epochs
-        self._logged: defaultdict[str, list[float]] = defaultdict(list)
-        self._wanted, self._has_logged_samples = True, False
+        self.job = _process.job
+        self.model = wrap_model(model, share, objects)
+        self.objects = objects
+        self.samples = samples
+        self.evaluate = evaluate
+        self.share = share
+        self.agree = agree
+        self._whole_epochs = whole_epochs
+        self._connection = _process.connection
+        self._files = ScriptFiles(Path(self.job.files))
+        self._state = ClientState([self, self.model, *objects], self._files)
+
+        # The position in the job.
         self.trained = 0.0
-        """The epochs before the current one, including fractions."""
+        """The epochs before the current one, including fractions. Those of updates that did not
+        count are taken back."""
+        self.rounds = 0
+        """The rounds to which these epochs belong."""
+        self.epochs_run = 0
+        """The epochs that this process has ended, whether or not they have counted."""
+        self.running = False
+        self.is_over = False
+        """Whether the model is the final one."""
+
+        # The current epoch.
         self.fraction = 1.0
         """The part of the current epoch to train, above 0 and at most 1."""
-        self.running = False
-        self._owner, self._reported_at = (os.getpid(), threading.get_ident()), -math.inf
+        self.has_synced = False
+        """Whether the script has called `pause` in this epoch."""
+        self.is_global = True
+        """Whether the script has not trained since the global model was loaded."""
+        self._ends_round = False
+        self._is_paused = False
+        self._digest_at_resume = ""
+        self._is_needed = True
+        self._samples_logged_at: int | None = None
+        self._logged: defaultdict[str, list[float]] = defaultdict(list)
+
+        self._owner = (os.getpid(), threading.get_ident())
+        self._reported_at = -math.inf
         _process.loop = self
         on_progress(self._report_alive)
 
+    # -- from epoch to epoch -----------------------------------------------------------------------
+
     def __iter__(self) -> Iterator[int]:
-        model, self.running = self._model, True
-        reply: object = Description(
-            self._snapshot(),
-            model.roles,
-            model.fingerprint,
-            self._evaluate is not None,
-            self._whole_epochs,
-        )
+        while self.advance():
+            yield self.epochs
+        self.running = False
+
+    @property
+    def epochs(self) -> int:
+        """The whole epochs in `trained`."""
+        return math.floor(self.trained + ROUNDING)
+
+    def advance(self) -> bool:
+        """End the current epoch, if there is one, and return whether another one follows."""
+        reply: object
+        if not self.running:
+            self.running = True
+            reply = self._describe()
+        elif self._is_paused:
+            reply = self._end_rest_of_epoch()
+        else:
+            self._count_epoch()
+            reply = False  # the script has not paused
+        return self._serve(reply) is ScriptCommand.EPOCH
+
+    def pause(self) -> None:
+        """End a round before its last epoch has ended, and wait for the next global model.
+
+        In the round's other epochs, return at once.
+        """
+        if self.has_synced:
+            return
+        self.has_synced = True
+        if not self._ends_round:
+            return
+        self._count_epoch()
+        self._is_paused = True
+        self._serve(self._is_paused)
+        self._digest_at_resume = self._digest(self.model.weights())
+
+    def _count_epoch(self) -> None:
+        self.trained += self.fraction
+        self.epochs_run += 1
+        if self._ends_round:
+            self.rounds += 1
+
+    def _end_rest_of_epoch(self) -> bytes:
+        """Return the client state after the code that follows `pause`."""
+        self._is_paused = False
+        # The next round starts from the global model, so such a change would be lost.
+        if self._digest(self.model.weights()) != self._digest_at_resume:
+            raise TaskRefusedError(
+                "the loop changes the model after fedcore.sync; inside fedcore.epochs, call it "
+                "when the epoch's training is done"
+            )
+        return self._state.save()
+
+    def _serve(self, reply: object) -> ScriptCommand:
+        """Answer the last command, and carry out further ones until one needs the script's code.
+
+        Return that command.
+        """
         while True:
             self._connection.send((ScriptReply.DONE, reply))
-            command, reply = ScriptCommand.STOP, None
-            while command is ScriptCommand.STOP:  # for an epoch that has ended meanwhile
-                command, argument = self._connection.recv()
+            command, argument = self._receive()
+            reply = None
             match command:
                 case ScriptCommand.LOAD:
                     self._load(argument)
-                case ScriptCommand.EPOCH:
-                    self.fraction, self._wanted, self._has_logged_samples = argument, True, False
-                    yield math.floor(self.trained + ROUNDING)
-                    self.trained += self.fraction
                 case ScriptCommand.COLLECT:
                     reply = self._snapshot()
-                    model.drop_gradients()  # the next round restores those that it needs
+                    self.model.drop_gradients()  # the next round restores those that it needs
                     _release_memory()  # for the worker, which now reads the weights
                 case ScriptCommand.EVALUATE:
-                    reply = self._evaluation()
+                    reply = self._evaluate()
+                case ScriptCommand.EPOCH:
+                    self._begin_epoch(*argument)
+                    return command
+                case ScriptCommand.RESUME:
+                    self.is_over = argument
+                    break
                 case ScriptCommand.FINISH:
-                    self.running = False
-                    model.release()
-                    return
+                    self.is_over = True
+                    break
+        if self.is_over:
+            self.model.release()
+        return command
+
+    def _receive(self) -> tuple[ScriptCommand, Any]:
+        while True:
+            command, argument = self._connection.recv()
+            # A STOP is for an epoch that has ended meanwhile.
+            if command is not ScriptCommand.STOP:
+                return command, argument
+
+    def _begin_epoch(self, fraction: float, ends_round: bool) -> None:  # noqa: FBT001 - a message
+        self.fraction = fraction
+        self.has_synced = False
+        self.is_global = False
+        self._ends_round = ends_round
+        self._is_needed = True
+
+    # -- during an epoch ---------------------------------------------------------------------------
 
     def report(self, done: float) -> bool:
-        """Report the fraction of the current epoch that is done, 0 to 1, and return whether its
-        result is still wanted.
-        """
+        """Report the part of the epoch that is done, 0 to 1, and return whether it is needed."""
         self._connection.send((ScriptReply.PROGRESS, done))
-        if self._wanted and self._connection.poll():
-            self._wanted = self._connection.recv()[0] is not ScriptCommand.STOP
-        return self._wanted
+        if self._is_needed and self._connection.poll():
+            command, _ = self._connection.recv()
+            self._is_needed = command is not ScriptCommand.STOP
+        return self._is_needed
 
     def _report_alive(self) -> None:
-        """Pass progress on to the worker. Only the loop's own thread may use the connection."""
+        """Pass progress on to the worker."""
+        # Only the loop's own thread may use the connection.
+        if not self.running or self._owner != (os.getpid(), threading.get_ident()):
+            return
         now = time.monotonic()
-        if (
-            self.running
-            and now - self._reported_at >= _REPORT_SECONDS
-            and self._owner == (os.getpid(), threading.get_ident())
-        ):
+        if now - self._reported_at >= _REPORT_SECONDS:
             self._reported_at = now
             self._connection.send((ScriptReply.PROGRESS, None))
 
@@ -302,76 +314,121 @@ class Loop:
         This counts as progress.
         """
         self._report_alive()
+        # The round's metrics have been sent with its update.
+        if self.has_synced:
+            raise TaskRefusedError(
+                "call fedcore.log before fedcore.sync; to report metrics of the global model, "
+                "pass evaluate"
+            )
         if samples is not None:
-            if self._has_logged_samples:
+            if self._samples_logged_at == self.epochs_run:
                 raise TaskRefusedError(
                     "samples is the size of the whole training data, not of a batch; log it at "
                     "most once in an epoch"
                 )
-            self._samples, self._has_logged_samples = int(samples), True
+            self.samples = int(samples)
+            self._samples_logged_at = self.epochs_run
         for name, value in metrics.items():
             if value is not None:
-                self._logged[name].append(float(value.item() if hasattr(value, "item") else value))
+                number = value.item() if hasattr(value, "item") else value
+                self._logged[name].append(float(number))
 
-    def state_dict(self) -> tuple[float, int | None]:
-        """Return the number of epochs and of samples."""
-        return self.trained, self._samples
+    # -- the worker's commands ---------------------------------------------------------------------
 
-    def load_state_dict(self, state: tuple[float, int | None]) -> None:
+    def state_dict(self) -> tuple[float, int, int | None]:
+        """Return the numbers of epochs, rounds and samples."""
+        return self.trained, self.rounds, self.samples
+
+    def load_state_dict(self, state: tuple[float, int, int | None]) -> None:
         """Restore what `state_dict` has returned."""
-        self.trained = state[0]
-        self._samples = state[1] if self._samples is None else self._samples
+        self.trained, self.rounds, samples = state
+        if self.samples is None:
+            self.samples = samples
+
+    def _describe(self) -> Description:
+        return Description(
+            self._snapshot(),
+            self.model.roles,
+            self.model.fingerprint,
+            self.evaluate is not None,
+            self._whole_epochs,
+        )
 
     def _load(self, state: bytes) -> None:
         self._state.load(state)  # first, because an object's state may include the model
         _release_memory()
-        weights = self._files.read_weights(self._model.memory())
-        self._model.load(weights)
+        weights = self._files.read_weights(self.model.memory())
+        self.model.load(weights)
+        self.is_global = True
         self._logged.clear()
         # The restored generators would repeat their noise, or follow the script's public seed.
         if draws_privacy_noise():
-            reseed("round", self._index, os.environ.get("RANK"), inputs=[weights, state])
+            reseed("round", self.job.index, os.environ.get("RANK"), inputs=[weights, state])
 
     def _snapshot(self) -> ScriptSnapshot:
-        weights, digest = self._model.weights(), xxh3_128()
-        if not self._compares or os.environ["RANK"] == "0":
+        weights = self.model.weights()
+        is_only_process = self.job.processes == 1
+        if is_only_process or os.environ["RANK"] == "0":
             self._files.write_weights(weights)
-        for name, array in weights.items():
-            if self._compares and name not in self._model.roles:
-                digest.update(array.tobytes())
-        metrics = {
-            name: fmean(values) if all(map(math.isfinite, values)) else math.nan
-            for name, values in self._logged.items()
-        }
+        digest = "" if is_only_process else self._digest(weights)
+        metrics = {name: _mean(values) for name, values in self._logged.items()}
         return ScriptSnapshot(
-            self._state.save(),
-            digest.hexdigest(),
-            self._samples,
-            metrics,
-            self._model.has_trained_other,
+            self._state.save(), digest, self.samples, metrics, self.model.has_trained_other
         )
 
-    def _evaluation(self) -> Evaluated:
-        assert self._evaluate is not None
-        with self._model.evaluating():
-            result = self._evaluate()
-        if isinstance(result, Mapping) and "samples" in result:
-            result = Evaluated(
-                result["samples"],
-                {name: value for name, value in result.items() if name != "samples"},
-            )
-        if not isinstance(result, Evaluated):
-            raise TaskSetupError(
-                "evaluate must return a dict of metrics that includes the number of validation "
-                'samples as "samples"'
-            )
-        metrics = dict(result.metrics)
-        # The worker cannot unpickle the types of a framework.
-        for name, value in result.metrics.items():
-            metrics[name] = None
-            with suppress(TypeError, ValueError, RuntimeError):
-                metrics[name] = float(value)
-        return Evaluated(int(result.samples), metrics, result.statistics, result.independent)
+    def _digest(self, weights: Weights) -> str:
+        """Return a hash of the trained tensors among the weights."""
+        digest = xxh3_128()
+        for name, array in weights.items():
+            if name not in self.model.roles:
+                digest.update(raw_bytes(array))
+        return digest.hexdigest()
+
+    def _evaluate(self) -> Evaluated:
+        assert self.evaluate is not None
+        with self.model.evaluating():
+            if _needs_argument(self.evaluate):
+                result = self.evaluate(self.model.value)
+            elif self.model.loads_in_place:
+                result = self.evaluate()
+            else:
+                # The script's variables still hold the local model.
+                raise TaskRefusedError("evaluate must take this kind of model as its argument")
+        return _read_evaluation(result)
+
+
+def _needs_argument(function: Callable[..., Any]) -> bool:
+    try:
+        inspect.signature(function).bind()
+    except TypeError:
+        return True
+    return False
+
+
+def _read_evaluation(result: object) -> Evaluated:
+    """Return the result of a script's ``evaluate`` with plain numbers."""
+    if isinstance(result, Mapping) and "samples" in result:
+        metrics = dict(result)
+        samples = metrics.pop("samples")
+        result = Evaluated(samples, metrics)
+    if not isinstance(result, Evaluated):
+        raise TaskSetupError(
+            "evaluate must return a dict of metrics that includes the number of validation "
+            'samples as "samples"'
+        )
+    # The worker cannot unpickle the types of a framework.
+    numbers = dict.fromkeys(result.metrics)
+    for name, value in result.metrics.items():
+        with suppress(TypeError, ValueError, RuntimeError):
+            numbers[name] = float(value)
+    return Evaluated(int(result.samples), numbers, result.statistics, result.independent)
+
+
+def _mean(values: list[float]) -> float:
+    # fmean raises for infinities of both signs.
+    if all(map(math.isfinite, values)):
+        return fmean(values)
+    return math.nan
 
 
 def _release_memory() -> None:

@@ -50,7 +50,15 @@ def main() -> None:
             traceback.print_exc()
             connection.send((ScriptReply.FAILED, _describe_failure(error, job)))
             sys.exit(1)
-    connection.send((ScriptReply.ENDED, None))
+    connection.send((ScriptReply.ENDED, _count_epochs()))
+
+
+def _count_epochs() -> int:
+    """Return how far the script has come, by its own count or by the job's."""
+    script_loop = loop.current_loop()
+    if script_loop is None:
+        return 0
+    return max(script_loop.epochs_run, script_loop.epochs)
 
 
 def _describe_failure(error: BaseException, job: ScriptJob) -> ScriptFailure:

@@ -45,7 +45,11 @@ class ScriptCommand(Enum):
     """
 
     LOAD = auto()  # the client state; the global model is in the file of weights
-    EPOCH = auto()  # the fraction of an epoch to train
+    # The fraction of an epoch to train, and whether it ends the round. Answered with whether the
+    # script has paused in `fedcore.sync`.
+    EPOCH = auto()
+    # Run the rest of the paused epoch; whether the job is over. Answered with the client state.
+    RESUME = auto()
     STOP = auto()  # the current epoch is no longer needed
     # Answered with a `ScriptSnapshot`; the first process writes the file of weights.
     COLLECT = auto()
@@ -59,7 +63,7 @@ class ScriptReply(Enum):
     DONE = auto()
     PROGRESS = auto()  # the fraction of the current epoch that is done, or None if it is unknown
     FAILED = auto()  # a `ScriptFailure`
-    ENDED = auto()  # the script has run to its end
+    ENDED = auto()  # the script has run to its end, after this many epochs
 
 
 @dataclass(frozen=True, slots=True)

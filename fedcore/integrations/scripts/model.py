@@ -1,26 +1,40 @@
-"""A script's model that consists of numpy arrays. `torch_model` extends it for PyTorch."""
+"""A script's model as named arrays. `torch_model` extends this for PyTorch."""
 
 from __future__ import annotations
 
-from collections.abc import MutableMapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.tasks.errors import TaskSetupError
+from fedcore.integrations.scripts.trees import map_leaves, named_leaves
+from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
 
 class ScriptModel:
-    """A model that is a dict of numpy arrays, or an object whose ``state_dict`` is one."""
+    """A model whose ``state_dict`` is a dict of numpy arrays."""
+
+    value: Any
+    """What the script has passed as its model."""
+    loads_in_place = True
+    """Whether `load` changes the object that the script holds, instead of replacing `value`."""
 
     def __init__(self, model: Any) -> None:
-        self._model = model
+        self.value = model
         self.roles: dict[str, str] = dict(model.roles()) if hasattr(model, "roles") else {}
         self.fingerprint: str = model.fingerprint() if hasattr(model, "fingerprint") else ""
+
+    def rebind(self, model: Any) -> None:
+        """Accept the model of a later call of `fedcore.sync`, or raise `TaskRefusedError`."""
+        if _identity(model) != _identity(self.value):
+            raise TaskRefusedError(
+                "fedcore.sync got a different model than before; change the model in place, for "
+                "example with load_state_dict"
+            )
+        self.value = model
 
     @property
     def has_trained_other(self) -> bool:
@@ -31,31 +45,14 @@ class ScriptModel:
 
     def weights(self) -> Weights:
         """Return the arrays that are sent, with the model's own shapes and dtypes."""
-        arrays = (
-            self._model if isinstance(self._model, MutableMapping) else self._model.state_dict()
-        )
-        if wrong := [name for name, array in arrays.items() if not isinstance(array, np.ndarray)]:
-            raise TaskSetupError(
-                f"the model's {wrong[0]!r} is not a numpy array; pass a torch.nn.Module itself, "
-                "or a dict of numpy arrays"
-            )
-        return dict(arrays)
+        arrays = named_leaves(self.value.state_dict())
+        return {name: np.asarray(array) for name, array in arrays.items()}
 
     def load(self, weights: Weights) -> None:
         """Copy arrays with the names, shapes and dtypes of `weights` into the model."""
-        own = self.weights()
-        shapes = {(name, array.shape) for name, array in own.items()} ^ {
-            (name, array.shape) for name, array in weights.items()
-        }
-        if shapes:
-            raise TaskSetupError(
-                f"the script's model and the global model differ in the tensor {min(shapes)[0]!r}"
-            )
-        if isinstance(self._model, MutableMapping):
-            for name, array in weights.items():
-                own[name][...] = array
-        else:
-            self._model.load_state_dict(weights)
+        state = self.value.state_dict()
+        _check_shapes(named_leaves(state), weights)
+        self.value.load_state_dict(map_leaves(lambda name, _array: weights[name], state))
 
     def memory(self) -> Weights:
         """Return the arrays that may be overwritten with the values for `load`, with the shapes and
@@ -79,3 +76,63 @@ class ScriptModel:
 
     def load_state_dict(self, state: Any) -> None:
         """Restore what `state_dict` has returned."""
+
+
+class TreeModel(ScriptModel):
+    """A model that is a tree of arrays. Its numpy arrays are updated in place."""
+
+    def __init__(self, tree: Any) -> None:
+        super().__init__(tree)
+        self.rebind(tree)
+
+    def rebind(self, model: Any) -> None:
+        """Go on with this tree, since training may create a new one in each step."""
+        self.value = model
+        leaves = named_leaves(model).values()
+        # An array that is in the tree twice, such as initial zeros, has to take two values.
+        has_repeats = len(set(map(id, leaves))) < len(leaves)
+        self.loads_in_place = all(map(_is_writable, leaves)) and not has_repeats
+
+    def weights(self) -> Weights:
+        """Return the leaves, with their shapes and dtypes."""
+        return {name: np.asarray(leaf) for name, leaf in named_leaves(self.value).items()}
+
+    def load(self, weights: Weights) -> None:
+        """Take arrays with the names, shapes and dtypes of `weights` as the new leaves."""
+        leaves = named_leaves(self.value)
+        _check_shapes(leaves, weights)
+        if self.loads_in_place:
+            for name, leaf in leaves.items():
+                leaf[...] = weights[name]
+        else:
+            self.value = map_leaves(lambda name, leaf: _copy_like(weights[name], leaf), self.value)
+
+
+def _is_writable(leaf: Any) -> bool:
+    return isinstance(leaf, np.ndarray) and leaf.flags.writeable
+
+
+def _copy_like(array: Any, leaf: Any) -> Any:
+    """Return a copy of an array with the kind, dtype and device of a leaf."""
+    copy = np.array(array, leaf.dtype)
+    if isinstance(leaf, np.ndarray | np.generic):
+        return copy
+    return leaf.__array_namespace__().asarray(copy, device=leaf.device)
+
+
+def _check_shapes(leaves: dict[str, Any], weights: Weights) -> None:
+    local_shapes = {(name, leaf.shape) for name, leaf in leaves.items()}
+    global_shapes = {(name, array.shape) for name, array in weights.items()}
+    differences = local_shapes ^ global_shapes
+    if differences:
+        name, _ = min(differences)
+        raise TaskSetupError(
+            f"the script's model and the global model differ in the tensor {name!r}"
+        )
+
+
+def _identity(model: Any) -> set[int]:
+    """Return what stays the same if a model is wrapped, for example to run on several devices."""
+    if hasattr(model, "parameters"):
+        return set(map(id, model.parameters()))
+    return {id(model)}

@@ -27,8 +27,12 @@ def scheduled_optimizers(objects: Sequence[Any]) -> list[Any]:
     """Return the optimizer of each scheduler among the objects, or among the result of
     `with_schedules`.
     """
-    schedulers = [one.scheduler if isinstance(one, _Schedule) else one for one in objects]
-    return [_unwrap(one).optimizer for one in schedulers if _is_scheduler(one)]
+    return [value.optimizer for value in without_schedules(objects) if _is_scheduler(value)]
+
+
+def without_schedules(objects: Sequence[Any]) -> list[Any]:
+    """Return the objects, with the schedulers themselves in place of any wrappers."""
+    return [_unwrap(value) for value in objects]
 
 
 def rates_set_by_hand(objects: Sequence[Any]) -> list[float]:
@@ -112,8 +116,10 @@ def _is_scheduler(value: object) -> bool:
 
 
 def _unwrap(value: Any) -> Any:
-    """Remove the wrapper of Accelerate."""
-    return value.scheduler if type(value).__name__ == "AcceleratedScheduler" else value
+    """Remove a `_Schedule`, or the wrapper of Accelerate."""
+    if isinstance(value, _Schedule) or type(value).__name__ == "AcceleratedScheduler":
+        return value.scheduler
+    return value
 
 
 def _position(state: Any) -> int:

@@ -7,21 +7,25 @@ from __future__ import annotations
 
 import random
 import sys
-from collections.abc import MutableMapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from fedcore.integrations.scripts.loaders import is_loader, loader_objects
-from fedcore.integrations.scripts.model import ScriptModel
+from fedcore.integrations.scripts.loaders import is_loader, loader_objects, unwrap_loader
+from fedcore.integrations.scripts.model import ScriptModel, TreeModel
 from fedcore.integrations.scripts.pickling import dump_state, load_state
-from fedcore.tasks.errors import TaskSetupError
+from fedcore.integrations.scripts.trees import is_tree
+from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
     from fedcore.integrations.scripts.files import ScriptFiles
     from fedcore.tasks.torch.sharing import Share
+
+_ACCESSORS = {"state_dict": "load_state_dict", "get_state": "set_state", "getstate": "setstate"}
+"""The method that restores a state, by the method that returns it."""
 
 
 def is_torch(value: object, name: str, module: str = "torch") -> bool:
@@ -39,11 +43,18 @@ def wrap_model(model: Any, share: Share | None, objects: Sequence[Any]) -> Scrip
         return TorchModel(model, share, objects)
     if share not in (None, "all"):
         raise TaskSetupError("share needs a PyTorch model; all arrays of other models are sent")
-    if isinstance(model, MutableMapping) or hasattr(model, "load_state_dict"):
+    if hasattr(model, "load_state_dict"):
         return ScriptModel(model)
-    raise TaskSetupError(
-        f"the model must be a torch.nn.Module or a dict of numpy arrays, not {type(model).__name__}"
+    if is_tree(model):
+        return TreeModel(model)
+    raise TaskRefusedError(
+        f"the model must be a torch.nn.Module or a tree of arrays, not {type(model).__name__}"
     )
+
+
+def has_state(value: Any) -> bool:
+    """Return whether an object can be restored in place."""
+    return _find_parts(unwrap_loader(value)) is not None
 
 
 class _Part(NamedTuple):
@@ -62,12 +73,10 @@ class ClientState:
 
     def __init__(self, objects: Sequence[Any], files: ScriptFiles) -> None:
         self._files = files
-        self._parts = [part for one in objects for part in _parts(one)]
-        self._parts += [
-            _Part(random.getstate, random.setstate),
-            _Part(np.random.get_state, np.random.set_state),
-        ]
-        if (torch := sys.modules.get("torch")) is not None:
+        # The modules of the global generators have the same accessors as a generator.
+        self._parts = _parts_of_all([*objects, random, np.random])
+        torch = sys.modules.get("torch")
+        if torch is not None:
             self._parts.append(_Part(torch.get_rng_state, torch.set_rng_state))
             if torch.cuda.is_initialized():
                 self._parts.append(_Part(torch.cuda.get_rng_state, torch.cuda.set_rng_state))
@@ -88,23 +97,31 @@ class ClientState:
             part.set(value)
 
 
-def _parts(one: Any) -> list[_Part]:
-    if is_loader(one):
-        return [part for inner in loader_objects(one) for part in _parts(inner)]
-    if hasattr(one, "state_dict") and hasattr(one, "load_state_dict"):
-        return [_Part(one.state_dict, one.load_state_dict)]
-    if hasattr(one, "get_state") and hasattr(one, "set_state"):
-        return [_Part(one.get_state, one.set_state)]
-    if isinstance(one, np.random.Generator):
-        return [
-            _Part(
-                lambda: one.bit_generator.state,
-                lambda state: setattr(one.bit_generator, "state", state),
-            )
-        ]
-    if isinstance(one, random.Random):
-        return [_Part(one.getstate, one.setstate)]
-    raise TaskSetupError(
-        f"cannot keep the state of a {type(one).__name__}; pass objects with state_dict and "
-        "load_state_dict, random number generators, and the DataLoader of the training data"
-    )
+def _parts(value: Any) -> list[_Part]:
+    parts = _find_parts(value)
+    if parts is None:
+        raise TaskSetupError(
+            f"cannot keep the state of a {type(value).__name__}; pass objects with state_dict and "
+            "load_state_dict, random number generators, and the DataLoader of the training data"
+        )
+    return parts
+
+
+def _find_parts(value: Any) -> list[_Part] | None:
+    """Return how to read and restore the state of an object, or None if it offers no way."""
+    if is_loader(value):
+        return _parts_of_all(loader_objects(value))
+    for getter, setter in _ACCESSORS.items():
+        if hasattr(value, getter) and hasattr(value, setter):
+            return [_Part(getattr(value, getter), getattr(value, setter))]
+    if isinstance(value, np.random.Generator):
+        bits = value.bit_generator
+        return [_Part(partial(getattr, bits, "state"), partial(setattr, bits, "state"))]
+    return None
+
+
+def _parts_of_all(objects: Sequence[Any]) -> list[_Part]:
+    parts = []
+    for value in objects:
+        parts += _parts(value)
+    return parts

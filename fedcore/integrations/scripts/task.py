@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore._util.text import count
+from fedcore.integrations.scripts.checkpoints import ScriptCheckpoints
 from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
 from fedcore.integrations.scripts.messages import (
     JOB_VARIABLE,
@@ -35,7 +36,6 @@ from fedcore.integrations.scripts.messages import (
     ScriptReply,
     ScriptSnapshot,
 )
-from fedcore.integrations.scripts.pickling import state_file
 from fedcore.integrations.scripts.sandbox import copy_project, writable_folders
 from fedcore.integrations.scripts.torchrun import (
     launcher_arguments,
@@ -56,9 +56,6 @@ if TYPE_CHECKING:
 _POLL_SECONDS = 0.1
 _EXIT_SECONDS = 5
 _ROUNDING = 1e-9
-_PREVIOUS_FILES = "previous-files"
-"""Key of the client state: the files of the state that it was trained from. A restarted coordinator
-may go back to that one."""
 
 
 def load_script(path: str, search_dir: Path | None) -> Callable[[Context], ScriptTask]:
@@ -80,7 +77,8 @@ class ScriptTask:
     """
 
     def __init__(self, folder: Path, path: str, context: Context) -> None:
-        self._folder, self._state, self._context = folder, context.state, context
+        self._folder = folder
+        self._context = context
         argv = [
             path,
             *(_substitute(one, context) for one in shlex.split(context.parameters.get("args", ""))),
@@ -91,6 +89,7 @@ class ScriptTask:
         files.mkdir(mode=0o700, exist_ok=True)
         self._files = ScriptFiles(files)
         processes = requested_processes(context.parameters)
+        self._checkpoints = ScriptCheckpoints(context.state, self._files)
         self._job = ScriptJob(
             "",
             argv,
@@ -107,10 +106,14 @@ class ScriptTask:
         if context.is_baseline:
             self._folder = copy_project(folder, context.state_dir, context.data_dir)
             self._job = replace(self._job, writable=writable_folders(folder, context.state_dir))
+        self.skipped_rest = False
+        """Whether the last call went on from a state that lacks the rest of its epoch, because
+        the script was restarted after `fedcore.sync`."""
         self._script: _Script | None = _Script(self._folder, self._job)
         self._description = self._script.descriptions[0]
-        self._keep([one.snapshot for one in self._script.descriptions])
-        self._initial_files = self._state_files()
+        states = [description.snapshot.state for description in self._script.descriptions]
+        self._checkpoints.save(states, is_paused=False)
+        self._initial_files = self._checkpoints.file_names()
         # A mapping would stay in memory once it has been read.
         self._initial_weights = self._files.weights.open("rb")
         weakref.finalize(self, self._initial_weights.close)
@@ -142,20 +145,17 @@ class ScriptTask:
 
         ``weights`` and the result have the shapes and dtypes of `initial_weights`.
         """
-        fractions, script = self._fractions(work.epochs), self._load(weights)
-        self._files.keep_only({*self._initial_files, *self._state_files(), *self._previous_files()})
-        for position, fraction in enumerate(fractions):
-
-            def report(done: float, start: int = position, part: float = fraction) -> None:
-                work.report((start + done * part) / sum(fractions))
-
-            script.ask(
-                ScriptCommand.EPOCH, [fraction] * self._job.processes, report, work.superseded
-            )
-            report(1)
-            if work.superseded():
-                return Trained(weights, 1)
+        fractions = self._fractions(work.epochs)
+        self._run_rest_of_epoch(weights, is_over=False)
+        script = self._load(weights)
+        self._checkpoints.delete_old_files(self._initial_files)
+        is_paused = self._run_epochs(script, fractions, work)
+        # A paused script needs its snapshot in any case, to run the rest of its epoch.
+        if work.superseded() and not is_paused:
+            return Trained(weights, 1)
         snapshots: list[ScriptSnapshot] = script.ask(ScriptCommand.COLLECT)
+        if is_paused:
+            script.paused_states = _states(snapshots)
         trained = self._files.read_weights({})
         self._files.weights.unlink()
         first = snapshots[0]
@@ -177,12 +177,47 @@ class ScriptTask:
                 "the number of samples is unknown; pass the DataLoader to fedcore.epochs, or call "
                 "fedcore.log(samples=N)"
             )
-        self._keep(snapshots)
+        self._checkpoints.save(_states(snapshots), is_paused=is_paused)
         metrics = {
             name: fmean(one.metrics[name] for one in snapshots if name in one.metrics)
             for name in first.metrics
         }
         return Trained(trained, first.samples, metrics.pop("loss", None), metrics)
+
+    def _run_epochs(self, script: _Script, fractions: Sequence[float], work: Work) -> bool:
+        """Run a round's epochs while they are needed, and return whether the script has paused."""
+        is_paused = False
+        for position, fraction in enumerate(fractions):
+
+            def report(done: float, start: int = position, part: float = fraction) -> None:
+                work.report((start + done * part) / sum(fractions))
+
+            ends_round = position == len(fractions) - 1
+            arguments = [(fraction, ends_round)] * self._job.processes
+            pauses = script.ask(ScriptCommand.EPOCH, arguments, report, work.superseded)
+            is_paused = any(pauses)
+            if is_paused and not all(pauses):
+                raise TaskRefusedError("call fedcore.sync in all of the script's processes")
+            report(1)
+            if work.superseded():
+                break
+        return is_paused
+
+    def _run_rest_of_epoch(self, weights: Weights, *, is_over: bool) -> None:
+        """Let a script that has paused in `fedcore.sync` end its epoch with the global model.
+
+        It has to do so even if its update did not count. The next `_load` then undoes the epoch.
+        """
+        script = self._script
+        if script is None or script.paused_states is None:
+            return
+        has_counted = script.paused_states == self._checkpoints.saved()
+        self._send_model(script, weights, script.paused_states)
+        script.paused_states = None
+        script.may_end = is_over
+        states = script.ask(ScriptCommand.RESUME, [is_over] * self._job.processes)
+        if has_counted and not script.has_ended:
+            self._checkpoints.amend(states)
 
     def evaluate(self, weights: Weights) -> Evaluated:
         """Return the first process's evaluation of weights with the shapes and dtypes of
@@ -208,45 +243,38 @@ class ScriptTask:
         """
         if self._context.evaluate_only:
             return
-        script, self._script = self._load(weights), None  # it starts again if the job is extended
-        script.finish()
+        self.skipped_rest = False
+        try:
+            self._run_rest_of_epoch(weights, is_over=True)
+            # A script without `fedcore.epochs` gets the final model again if it trains on.
+            while self._script is None or not self._script.has_ended:
+                script = self._load(weights)
+                script.may_end = True
+                script.ask(ScriptCommand.FINISH)
+            self._script.wait()
+        finally:
+            self._script = None  # it starts again if the job is extended
 
     def _load(self, weights: Weights) -> _Script:
-        if len(states := self._states()) != self._job.processes:
+        """Give the script the global model and its client state, and start it if necessary."""
+        states = self._checkpoints.latest()
+        if len(states) != self._job.processes:
             raise TaskSetupError(
                 f"the script has {count(self._job.processes, 'process', 'processes')}, but had "
                 f"{len(states)} in earlier rounds"
             )
-        self._script = self._script or _Script(self._folder, self._job)
-        self._files.write_weights(weights)
-        self._script.ask(ScriptCommand.LOAD, states)
-        self._files.weights.unlink()
+        if self._script is None:
+            self._script = _Script(self._folder, self._job)
+        # Only the process that has paused can run the rest of its epoch.
+        can_resume = self._script.paused_states == states
+        self.skipped_rest = self._checkpoints.is_mid_epoch() and not can_resume
+        self._send_model(self._script, weights, states)
         return self._script
 
-    def _keep(self, snapshots: Sequence[ScriptSnapshot]) -> None:
-        self._state[_PREVIOUS_FILES] = np.frombuffer(
-            json.dumps(self._state_files()).encode(), np.uint8
-        )
-        self._state.update(
-            {
-                f"rank-{rank}": np.frombuffer(one.state, np.uint8)
-                for rank, one in enumerate(snapshots)
-            }
-        )
-
-    def _states(self) -> list[bytes]:
-        """Return the client state of each process."""
-        return [
-            self._state[f"rank-{rank}"].tobytes()
-            for rank in range(len(self._state.keys() - {_PREVIOUS_FILES}))
-        ]
-
-    def _state_files(self) -> list[str]:
-        return [state_file(state) for state in self._states()]
-
-    def _previous_files(self) -> list[str]:
-        names: list[str] = json.loads(self._state[_PREVIOUS_FILES].tobytes())
-        return names
+    def _send_model(self, script: _Script, weights: Weights, states: Sequence[bytes]) -> None:
+        self._files.write_weights(weights)
+        script.ask(ScriptCommand.LOAD, states)
+        self._files.weights.unlink()
 
     def _fractions(self, epochs: float) -> list[float]:
         whole = math.floor(epochs + _ROUNDING)
@@ -261,6 +289,10 @@ class ScriptTask:
         return [1.0] * whole + [epochs - whole]
 
 
+def _states(snapshots: Sequence[ScriptSnapshot]) -> list[bytes]:
+    return [snapshot.state for snapshot in snapshots]
+
+
 class _Script:
     """The processes of a script, from the start of its loop.
 
@@ -269,6 +301,13 @@ class _Script:
 
     def __init__(self, folder: Path, job: ScriptJob) -> None:
         self._name = job.argv[0]
+        self._job_epochs = job.epochs
+        self.paused_states: list[bytes] | None = None
+        """While the processes wait in a `fedcore.sync` inside `fedcore.epochs`: their states."""
+        self.may_end = False
+        """Whether the script has been told that the job is over."""
+        self.has_ended = False
+        self.descriptions: list[Description] = []
         private = Path(tempfile.mkdtemp(prefix="fedcore-"))
         job = replace(job, socket=str(private / "script"))
         torchrun = launcher_arguments(job)
@@ -312,9 +351,7 @@ class _Script:
             )
         )
         self._connections.sort(key=ranks.__getitem__)
-        self.descriptions: list[Description] = self._collect(
-            "ended without a loop over fedcore.epochs or a call to fedcore.federate"
-        )
+        self.descriptions = self._collect()
 
     def ask(
         self,
@@ -327,16 +364,10 @@ class _Script:
         by rank.
         """
         self._send(command, arguments)
-        advice = (
-            "left its loop before the end of the job; remove the break, and use "
-            "spec.evaluation.patience to stop early"
-        )
-        return self._collect(advice, report, superseded)
+        return self._collect(report, superseded)
 
-    def finish(self) -> None:
-        """End the loop, and wait until the script has exited."""
-        self._send(ScriptCommand.FINISH)
-        self._collect(None)
+    def wait(self) -> None:
+        """Wait until the processes of a script that has ended have exited."""
         self._process.wait()
         self._close()
 
@@ -349,7 +380,6 @@ class _Script:
 
     def _collect(
         self,
-        if_ended: str | None,
         report: Callable[[float], None] = lambda _done: None,
         superseded: Callable[[], bool] = lambda: False,
     ) -> list[Any]:
@@ -363,9 +393,8 @@ class _Script:
                 raise self._death()
             for connection in (one for one in waiting if one in ready):
                 reply, value = self._receive(connection)
-                if reply is ScriptReply.ENDED and if_ended is not None:
-                    self._close()
-                    raise TaskRefusedError(f"{self._name} {if_ended}")
+                if reply is ScriptReply.ENDED:
+                    self._accept_end(value)
                 if reply is not ScriptReply.PROGRESS:
                     replies[connection] = value
                 elif value is None:
@@ -376,6 +405,27 @@ class _Script:
                 can_stop = False
                 self._send(ScriptCommand.STOP)
         return [replies[one] for one in self._connections]
+
+    def _accept_end(self, epochs: int) -> None:
+        """Note that the script has ended, or raise `TaskSetupError` if the job still needs it."""
+        if self.may_end:
+            self.has_ended = True
+            return
+        self._close()
+        if not self.descriptions:
+            raise TaskRefusedError(
+                f"{self._name} ended without a loop; call fedcore.epochs, fedcore.sync or "
+                "fedcore.federate"
+            )
+        problem = f"{self._name} left its loop after {count(epochs, 'epoch')}"
+        # A restart helps here: the script counts anew, and gets the job's current {epochs}.
+        if self._job_epochs is not None and epochs >= self._job_epochs:
+            raise TaskSetupError(f"{problem}, but the job was extended or has repeated a round")
+        needed = "more" if self._job_epochs is None else f"{self._job_epochs:g}"
+        raise TaskRefusedError(
+            f"{problem}, but the job has {needed}; size it with {{epochs}}, remove the break (use "
+            "spec.evaluation.patience to stop early), or add the first fedcore.sync before training"
+        )
 
     def _receive(self, connection: Connection) -> tuple[ScriptReply, Any]:
         try:

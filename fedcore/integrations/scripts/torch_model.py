@@ -30,6 +30,7 @@ class TorchModel(ScriptModel):
     """
 
     def __init__(self, module: nn.Module, share: Share | None, objects: Sequence[Any]) -> None:
+        self.value = module
         module = self._module = _unwrap(module)
         if any(map(nn.parameter.is_lazy, module.parameters())):
             raise TaskRefusedError(

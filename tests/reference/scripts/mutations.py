@@ -16,12 +16,12 @@ MUTATIONS = {
     "a straggler's loader ends early": [
         _FRACTIONS,
         (
-            f"{_SCRIPTS}/loop.py",
-            "        yield epoch\n",
+            f"{_SCRIPTS}/epochs.py",
+            "        yield values.at(position)\n",
             """\
-        own, batches = type(loader), max(1, round(_process.loop.fraction * len(loader)))
+        own, batches = type(loader), max(1, round(loop.fraction * len(loader)))
         loader.__class__ = type("Short", (own,), {"__iter__": lambda self: iter(list(own.__iter__(self))[:batches])})
-        yield epoch
+        yield values.at(position)
         loader.__class__ = own
 """,  # noqa: E501
         ),

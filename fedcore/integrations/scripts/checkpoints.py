@@ -1,0 +1,96 @@
+"""The worker's record of a script's client state: that of each process, and the files it needs.
+
+The state is saved with each update, in ``context.state``, which the worker rolls back if the update
+does not count. A script that has paused in `fedcore.sync` changes its state once more, in the rest
+of that epoch, after the update has been sent. That later state *amends* the saved one. It is in a
+file that is named after the saved state, so it is rolled back together with it.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import TYPE_CHECKING
+
+import numpy as np
+from xxhash import xxh3_128_hexdigest
+
+from fedcore.integrations.scripts.files import map_arrays
+from fedcore.integrations.scripts.pickling import state_file
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+    from pathlib import Path
+
+    from fedcore.integrations.scripts.files import ScriptFiles
+    from fedcore.tasks.task import Weights
+
+_RANK = "rank-"
+_PAUSED = "paused"
+"""Key of the client state: whether the script had paused in the middle of an epoch."""
+_PREVIOUS_FILES = "previous-files"
+"""Key of the client state: the files of the state that it was trained from. A restarted coordinator
+may go back to that one."""
+
+
+class ScriptCheckpoints:
+    """Saves and finds the states of a script's processes, as lists by rank.
+
+    Parameters
+    ----------
+    client_state : dict of str to ndarray
+        ``context.state``. It gets arrays of bytes with one dimension, and a bool scalar.
+    files : ScriptFiles
+    """
+
+    def __init__(self, client_state: Weights, files: ScriptFiles) -> None:
+        self._client_state = client_state
+        self._files = files
+
+    def save(self, states: Sequence[bytes], *, is_paused: bool) -> None:
+        """Replace the client state."""
+        previous_files = json.dumps(self.file_names()).encode()
+        self._client_state[_PREVIOUS_FILES] = np.frombuffer(previous_files, np.uint8)
+        self._client_state[_PAUSED] = np.array(is_paused)
+        self._client_state.update(_to_arrays(states))
+
+    def amend(self, states: Sequence[bytes]) -> None:
+        """Store the states at the end of the epoch in which the saved ones had paused."""
+        self._files.write_durably(self._amendment(), _to_arrays(states))
+
+    def saved(self) -> list[bytes]:
+        """Return the states that were saved with the last update that has counted."""
+        return _from_arrays(self._client_state)
+
+    def latest(self) -> list[bytes]:
+        """Return the states to go on from: the saved ones, or their amendment."""
+        amendment = self._amendment()
+        if not amendment.exists():
+            return self.saved()
+        with amendment.open("rb") as file:
+            return _from_arrays(map_arrays(file))
+
+    def is_mid_epoch(self) -> bool:
+        """Return whether the latest states lack the rest of their epoch."""
+        return bool(self._client_state[_PAUSED]) and not self._amendment().exists()
+
+    def file_names(self) -> list[str]:
+        """Return the names of the files that the latest states need."""
+        return [self._amendment().name, *map(state_file, self.latest())]
+
+    def delete_old_files(self, initial_files: Collection[str]) -> None:
+        """Delete all files but those of the initial, the previous and the latest states."""
+        previous_files = json.loads(self._client_state[_PREVIOUS_FILES].tobytes())
+        self._files.keep_only({*initial_files, *previous_files, *self.file_names()})
+
+    def _amendment(self) -> Path:
+        checksum = xxh3_128_hexdigest(b"".join(self.saved()))
+        return self._files.folder / f"after-{checksum}.safetensors"
+
+
+def _to_arrays(states: Sequence[bytes]) -> Weights:
+    return {f"{_RANK}{rank}": np.frombuffer(state, np.uint8) for rank, state in enumerate(states)}
+
+
+def _from_arrays(arrays: Weights) -> list[bytes]:
+    processes = sum(name.startswith(_RANK) for name in arrays)
+    return [arrays[f"{_RANK}{rank}"].tobytes() for rank in range(processes)]

@@ -1,0 +1,209 @@
+"""`fedcore.epochs`: the epoch loop of a training script."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from operator import length_hint
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from fedcore._util.text import count as pluralize
+from fedcore.integrations.scripts.loaders import loader_samples, unwrap_loaders
+from fedcore.integrations.scripts.loop import ROUNDING, Loop, current_job
+from fedcore.integrations.scripts.model import TreeModel
+from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
+from fedcore.integrations.scripts.sync import EpochsAlone
+from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from fedcore.tasks.task import Evaluated, Weights
+    from fedcore.tasks.torch.sharing import Share
+
+
+def epochs(
+    count: int | Iterable[Any],
+    model: Any,
+    *objects: Any,
+    samples: int | None = None,
+    evaluate: Callable[..., Mapping[str, Any] | Evaluated] | None = None,
+    share: Share | None = None,
+    agree: Any = None,
+) -> Iterator[Any]:
+    """Iterate over the epochs of a training script.
+
+    If the script runs alone, this yields exactly what ``count`` or ``range(count)`` does.
+
+    In a job, the job decides how many epochs there are, and none is fractional. Between rounds, the
+    model is sent and the global model is loaded in its place. After the loop, it holds the final
+    global model. To validate and save the global model inside the loop, call `sync` there. See
+    docs/guides/scripts.md.
+
+    Parameters
+    ----------
+    count : int or iterable
+        What the script iterates over, such as ``range(1, n + 1)``. In a longer job, a number or a
+        ``range`` goes on past its end.
+    model : torch.nn.Module or dict of ndarray
+        Its tensors may have any shape and dtype, but these must be the same on all workers. Dicts
+        and lists may be nested.
+    *objects
+        Optimizers, schedulers and anything else with ``state_dict`` and ``load_state_dict``, and
+        random number generators. Their state survives a restart, and never leaves the worker. Also
+        pass the ``DataLoader`` of the training data: it gives the number of samples, and its
+        generators are kept too. None is skipped.
+    samples : int, optional
+        Number of training samples, if neither a ``DataLoader`` nor `log` gives it.
+    evaluate : callable, optional
+        Evaluates the global model, and is called only in a job. It takes no argument, or the model.
+        It returns an `Evaluated`, or a mapping with the number of validation samples as
+        ``"samples"``, and metrics by name.
+    share : "all", "trainable", patterns, or callable (name, tensor) -> bool, optional
+        Which tensors of a PyTorch model are sent, as in `fedcore.tasks.TorchTask`. Of the others,
+        the frozen ones must not change, and the rest is personal. By default, ``"trainable"`` for a
+        model with PEFT's adapters or quantized by bitsandbytes, otherwise all.
+    agree : JSON-like value, or mapping of names to such values, optional
+        What must be equal at all sites, such as a vocabulary or the list of labels.
+
+    Yields
+    ------
+    int or object
+        The next value of ``count``. If an update does not count, the values of its epochs come
+        again.
+
+    Raises
+    ------
+    TaskSetupError
+        In a job: an argument is of another kind, the script has a second such loop, the job has
+        more epochs than the iterable or the learning rate schedule, or the loop trains or evaluates
+        objects other than those passed.
+
+    Examples
+    --------
+    >>> import fedcore
+    >>> import numpy as np
+    >>> model = {"w": np.zeros(1)}
+    >>> for epoch in fedcore.epochs(range(1, 4), model, samples=100):
+    ...     model["w"] += 0.5 * (1 - model["w"])
+    ...     fedcore.log(loss=(1 - model["w"][0]) ** 2)
+    >>> epoch, model
+    (3, {'w': array([0.875])})
+    """
+    iterable = count if isinstance(count, Iterable) else range(count)
+    job = current_job()
+    if job is None:
+        for position, value in enumerate(iterable):
+            EpochsAlone.done = position
+            yield value
+        return
+
+    passed, loader = unwrap_loaders(objects)
+    if samples is None and loader is not None:
+        samples = loader_samples(loader, all_ranks=job.processes > 1)
+    values = _EpochValues(iterable)
+    stateful = with_schedules(passed, values.end)
+    loop = Loop(
+        model, values, *stateful, samples=samples, evaluate=evaluate, share=share, agree=agree
+    )
+    if not loop.model.loads_in_place:
+        raise TaskRefusedError(
+            "fedcore.epochs cannot update this model in place; use fedcore.sync, which returns it"
+        )
+
+    has_schedule = any(map(has_length, passed))
+    for position in loop:
+        values.check_length(job.epochs, position, has_schedule=has_schedule)
+        arrays = _copy_arrays(loop) if position == 0 else {}
+        rates = rates_set_by_hand(passed)
+        yield values.at(position)
+        # Rates that the script changes by hand are a schedule too. A group that was added is none.
+        if rates_set_by_hand(passed)[: len(rates)] != rates:
+            has_schedule = True
+            values.check_length(job.epochs, position, has_schedule=True)
+        if arrays and not loop.is_global:
+            _check_changed(arrays, loop.model.weights())
+
+
+class _EpochValues:
+    """The values of a script's iterable, by position, since a job may repeat an epoch.
+
+    Its state is the first value. A script that resumes from a checkpoint of its own starts later
+    after a restart, and the job would then skip these epochs a second time.
+    """
+
+    def __init__(self, iterable: Iterable[Any]) -> None:
+        self._range = iterable if isinstance(iterable, range) else None
+        self._length = length_hint(iterable) or None
+        self._iterator = iter(iterable)
+        self._values = list(islice(self._iterator, 1))
+        self.end = self._length
+        """A number that changes if the script is given more epochs, but not if it resumes."""
+        if self._range is not None:
+            self.end = self._range.stop
+
+    def at(self, position: int) -> Any:
+        """Return the value for the epoch that follows ``position`` completed ones."""
+        if self._range is not None:
+            return self._range.start + position * self._range.step
+        while len(self._values) <= position:
+            try:
+                self._values.append(next(self._iterator))
+            except StopIteration:
+                raise TaskRefusedError(
+                    f"the job needs epoch {position + 1}, but the loop has only "
+                    f"{len(self._values)}; pass a range to fedcore.epochs"
+                ) from None
+        return self._values[position]
+
+    def check_length(self, job_epochs: float | None, position: int, *, has_schedule: bool) -> None:
+        """Raise `TaskSetupError` if the job is longer than the script can be."""
+        length = self._length if self._range is None else len(self._range)
+        can_go_on = self._range is not None and not has_schedule
+        if length is None or can_go_on:
+            return
+        limit = "the learning rate schedule" if has_schedule else "the loop"
+        advice = "lengthen it in the script, or start a new run with {epochs} in task.script.args"
+        if job_epochs is not None and job_epochs > length + ROUNDING:
+            raise TaskRefusedError(
+                f"the job has {pluralize(job_epochs, 'epoch')}, but {limit} covers only {length}; "
+                f"{advice}"
+            )
+        # The job was extended while it ran. This is no refusal, because a restart gives the script
+        # the new {epochs}.
+        if position >= length:
+            raise TaskSetupError(
+                f"the job continues past epoch {length}, the end of {limit}; {advice}"
+            )
+
+    def state_dict(self) -> int | None:
+        if self._range is not None:
+            return self._range.start
+        first = next(iter(self._values), None)
+        return first if isinstance(first, int) else None
+
+    def load_state_dict(self, first: Any) -> None:
+        if self._range is not None:
+            self._range = range(first, self._range.stop, self._range.step)
+        elif first != self.state_dict():
+            raise TaskRefusedError(
+                f"the loop no longer starts at epoch {first}; a job resumes by itself, so do not "
+                "resume from the script's checkpoints"
+            )
+
+
+def _copy_arrays(loop: Loop) -> Weights:
+    """Return a copy of a model that is a tree of arrays, and nothing for any other model."""
+    if not isinstance(loop.model, TreeModel):
+        return {}
+    return {name: array.copy() for name, array in loop.model.weights().items()}
+
+
+def _check_changed(before: Weights, after: Weights) -> None:
+    if all(np.array_equal(array, after.get(name, ())) for name, array in before.items()):
+        raise TaskRefusedError(
+            "the first epoch did not change the model; update the dict in place instead of "
+            "creating a new one"
+        )

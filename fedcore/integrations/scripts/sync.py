@@ -1,0 +1,276 @@
+"""`fedcore.sync`: exchange the model where the call stands."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from fedcore.integrations.scripts.loaders import loader_samples, unwrap_loaders
+from fedcore.integrations.scripts.loop import Loop, current_job, current_loop
+from fedcore.integrations.scripts.schedules import with_schedules, without_schedules
+from fedcore.integrations.scripts.state import has_state
+from fedcore.tasks.errors import TaskRefusedError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from fedcore.tasks.task import Evaluated
+    from fedcore.tasks.torch.sharing import Share
+
+
+class Synced:
+    """The result of `sync`.
+
+    Attributes
+    ----------
+    model : object
+        For a tree of arrays, the new tree. Otherwise the object that was passed.
+    objects : tuple
+        The other objects, in the order in which they were passed. Trees of arrays and other plain
+        values are replaced by the restored ones.
+    epochs : int
+        The epochs that this worker has done. Those of an update that did not count are taken back,
+        so set the script's counter from this number.
+    rounds : int
+        The rounds in which it has done them.
+    is_global : bool
+        Whether the model is the global one. It is false between the epochs of one round.
+    is_over : bool
+        Whether the job has ended, and the model is the final one. Alone, it is never true.
+    """
+
+    def __init__(
+        self,
+        model: Any,
+        objects: Sequence[Any],
+        epochs: int,
+        rounds: int,
+        *,
+        is_global: bool = True,
+        is_over: bool = False,
+    ) -> None:
+        self._values = {"model": model, "objects": tuple(objects)}
+        self._read: set[str] = set()
+        self.epochs = epochs
+        self.rounds = rounds
+        self.is_global = is_global
+        self.is_over = is_over
+
+    @property
+    def model(self) -> Any:
+        """The model to go on with."""
+        self._read.add("model")
+        return self._values["model"]
+
+    @property
+    def objects(self) -> Any:
+        """The other objects to go on with."""
+        self._read.add("objects")
+        return self._values["objects"]
+
+
+class EpochsAlone:
+    """Counts the epochs of a script that runs without a job."""
+
+    done = -1
+    """The first call of `sync` comes before any training."""
+
+
+def sync(
+    model: Any,
+    *objects: Any,
+    samples: int | None = None,
+    evaluate: Callable[..., Mapping[str, Any] | Evaluated] | None = None,
+    share: Share | None = None,
+    agree: Any = None,
+) -> Synced:
+    """Exchange the model for the global one. If the script runs alone, only count the calls.
+
+    Inside `epochs`, call ``sync(model)`` after an epoch's training. The validation and checkpoints
+    that follow then see the global model, in the last epoch of each round.
+
+    Without `epochs`, call it once before training, which loads the global model and restores the
+    objects, and then at the end of each epoch, after the scheduler's step. An epoch is whatever the
+    script does between two calls. Stop when the result says that the job is over. See
+    docs/guides/scripts.md.
+
+    Parameters
+    ----------
+    model : torch.nn.Module or tree of arrays
+        A tree consists of dicts, lists, tuples or dataclasses, with arrays of any shape and dtype
+        as its leaves. Modules and NumPy arrays are updated in place. For other arrays, such as
+        JAX's, go on with the result's ``model``.
+    *objects
+        As for `epochs`. Later calls may leave them out. Without `epochs`, they may also be plain
+        values that can be pickled, such as an optimizer's state or a random key: pass these in
+        every call, and go on with the result's ``objects``.
+    samples : int, optional
+        As for `epochs`.
+    evaluate : callable, optional
+        As for `epochs`. For a model that is not updated in place, it must take the model.
+    share : "all", "trainable", patterns, or callable (name, tensor) -> bool, optional
+        As for `epochs`. It is read in the first call.
+    agree : JSON-like value, or mapping of names to such values, optional
+        As for `epochs`. It is read in the first call.
+
+    Returns
+    -------
+    Synced
+        The model, and the position in the job.
+
+    Raises
+    ------
+    TaskSetupError
+        In a job: the arguments differ from those of the first call or of `epochs`, the script has
+        ignored a new tree, or it keeps training after the job is over.
+
+    Examples
+    --------
+    A loop that counts steps, and takes 100 of them for an epoch:
+
+    >>> import fedcore
+    >>> import numpy as np
+    >>> model = {"w": np.zeros(1)}
+    >>> step = 100 * fedcore.sync(model, samples=1000).epochs
+    >>> while step < 300:
+    ...     model["w"] += 0.01 * (1 - model["w"])
+    ...     step += 1
+    ...     if step % 100 == 0:
+    ...         synced = fedcore.sync(model)
+    ...         step = 100 * synced.epochs
+    ...         if synced.is_over:
+    ...             break
+    """
+    job = current_job()
+    if job is None:
+        EpochsAlone.done += 1
+        return Synced(model, objects, EpochsAlone.done, EpochsAlone.done)
+
+    loop = current_loop()
+    if loop is None:
+        loop = _SyncLoop(model, objects, samples, evaluate, share, agree)
+    else:
+        loop.model.rebind(model)
+        _update_options(loop, samples, evaluate, share, agree)
+    if isinstance(loop, _SyncLoop):
+        return loop.sync(objects)
+
+    _check_passed_before(objects, loop.objects)
+    if loop.running:
+        loop.pause()
+    # A loop that has not paused counts the epoch only at the end of its body.
+    epochs = loop.epochs if loop.is_global else loop.epochs + 1
+    return _result(loop, objects, epochs)
+
+
+def _update_options(
+    loop: Loop, samples: int | None, evaluate: Any, share: Share | None, agree: Any
+) -> None:
+    """Apply the options of a call that is not the first."""
+    # The worker has registered with these.
+    for name, value in {"evaluate": evaluate, "share": share, "agree": agree}.items():
+        if value is not None and getattr(loop, name) is None:
+            raise TaskRefusedError(f"pass {name} to fedcore.epochs or the first fedcore.sync")
+    if evaluate is not None:
+        loop.evaluate = evaluate
+    if samples is not None:
+        loop.samples = samples
+
+
+def _check_passed_before(objects: Sequence[Any], earlier: Sequence[Any]) -> None:
+    """Raise `TaskRefusedError` for an object whose state the loop does not keep."""
+    passed, _ = unwrap_loaders(objects)
+    identities = set(map(id, without_schedules(earlier)))
+    for value in without_schedules(passed):
+        if id(value) not in identities:
+            raise TaskRefusedError(
+                f"this {type(value).__name__} was not passed to fedcore.epochs or the first "
+                "fedcore.sync, so a restart would lose it"
+            )
+
+
+def _result(loop: Loop, objects: Sequence[Any], epochs: int) -> Synced:
+    model = loop.model.value
+    return Synced(
+        model, objects, epochs, loop.rounds, is_global=loop.is_global, is_over=loop.is_over
+    )
+
+
+class _PlainValues:
+    """The objects that cannot be restored in place, by their position among the arguments."""
+
+    def __init__(self, objects: Sequence[Any]) -> None:
+        self.by_position = {}
+        for position, value in enumerate(objects):
+            if value is not None and not has_state(value):
+                self.by_position[position] = value
+
+    def state_dict(self) -> dict[int, Any]:
+        return self.by_position
+
+    def load_state_dict(self, state: dict[int, Any]) -> None:
+        self.by_position = state
+
+
+class _SyncLoop(Loop):
+    """The loop of a script that only calls `sync`."""
+
+    def __init__(
+        self,
+        model: Any,
+        objects: Sequence[Any],
+        samples: int | None,
+        evaluate: Any,
+        share: Share | None,
+        agree: Any,
+    ) -> None:
+        job = current_job()
+        assert job is not None
+        passed, loader = unwrap_loaders(list(filter(has_state, objects)))
+        if samples is None and loader is not None:
+            samples = loader_samples(loader, all_ranks=job.processes > 1)
+        self._plain = _PlainValues(objects)
+        self._last_result: Synced | None = None
+        stateful = [self._plain, *with_schedules(passed, job.epochs)]
+        super().__init__(
+            model, *stateful, samples=samples, evaluate=evaluate, share=share, agree=agree
+        )
+
+    def sync(self, objects: Sequence[Any]) -> Synced:
+        """End the current epoch, if there is one, and wait until the script may go on."""
+        plain = _PlainValues(objects).by_position
+        if plain.keys() != self._plain.by_position.keys():
+            raise TaskRefusedError("pass the same plain values to every call of fedcore.sync")
+        _check_passed_before(list(filter(has_state, objects)), self.objects)
+        self._check_result_was_used()
+        self._check_ends()
+
+        self._plain.by_position = plain
+        self.advance()
+
+        restored = dict(enumerate(objects)) | self._plain.by_position
+        self._last_result = _result(self, list(restored.values()), self.epochs)
+        return self._last_result
+
+    def _check_result_was_used(self) -> None:
+        """Refuse a script that has trained on with its local arrays instead of the new ones."""
+        if self._last_result is None:
+            return
+        is_replaced = {"model": not self.model.loads_in_place, "objects": self._plain.by_position}
+        for name, needs_reading in is_replaced.items():
+            if needs_reading and name not in self._last_result._read:  # noqa: SLF001 - not for users
+                raise TaskRefusedError(
+                    f"fedcore.sync cannot update the {name} in place; go on with "
+                    f"fedcore.sync(...).{name}"
+                )
+
+    def _check_ends(self) -> None:
+        """Stop a script that would train on for long after the job is over.
+
+        A script that is as long as the job has epochs left if it was restarted or has missed
+        rounds. It may run them, and gets the final model again after each.
+        """
+        if self.is_over and self.epochs_run >= (self.job.epochs or 0):
+            raise TaskRefusedError(
+                "the script trains on after the job's last round; size its loop with {epochs}, or "
+                "stop when fedcore.sync(...).is_over"
+            )
