@@ -28,7 +28,7 @@ class EvaluationJob(Engine):
         # those that have never registered.
         quorum = self.spec.quorum
         loss_grace_seconds = quorum.loss_grace_period_seconds or _NO_LIMIT_SECONDS
-        self.state.time_limit = quorum.round_timeout_seconds + loss_grace_seconds
+        self.state.time_limit = quorum.timeout_seconds + loss_grace_seconds
         indexes = () if self._is_evaluated else range(self.spec.workers.replicas)
         self.dispatcher.final.begin(kind, indexes, now)
 

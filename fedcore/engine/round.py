@@ -78,6 +78,10 @@ class Round:
     lost: int = 0
     """Number of workers that were lost during the round."""
     deadlines_missed: int = 0
+    extension_seconds: float = 0.0
+    """How far the deadline has been moved for workers that were still training."""
+    stalled: set[int] = field(default_factory=set)
+    """Indexes of the workers that were restarted in this round because their task hung."""
     evaluate_base: bool = False
     """Whether the participants evaluate the base before they train."""
     evaluations: dict[int, ClientMetrics] = field(default_factory=dict)

@@ -121,6 +121,8 @@ class Sessions:
         if state.round is None or worker.index not in state.round.participants:
             return
         participant = state.round.participants[worker.index]
+        if has_stalled:
+            state.round.stalled.add(worker.index)
 
         # Give a site that has used up its tries another one if the round cannot do without it: the
         # site may have been repaired, and the round's deadline may be days away.

@@ -255,7 +255,7 @@ class SharedState:
     @property
     def timeout_seconds(self) -> int:
         """Time limit of a stage that waits for workers."""
-        return self.time_limit or self.spec.quorum.round_timeout_seconds
+        return self.time_limit or self.spec.quorum.timeout_seconds
 
     @property
     def deadline(self) -> float | None:

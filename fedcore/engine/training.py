@@ -8,6 +8,7 @@ from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine import workload as wl
 from fedcore.engine.evaluation import evaluation_of, summarize_evaluation
 from fedcore.engine.exchange import WorkerExchange
+from fedcore.engine.membership import MISSED_HEARTBEATS
 from fedcore.engine.quorum import closing_outcome, grace_seconds
 from fedcore.engine.round import Answered, Participant, Round
 from fedcore.engine.state import Stage, rounded, rounded_or_none
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
 
 _RECENT_ROUNDS = 5
 """Number of closed rounds that the progress lists."""
+_MAX_EXTENSION_SECONDS = 86_400
+"""Limit to the extensions of one round's deadline, since a worker may only claim to be training."""
 _SHOWN_DIGITS = 12
 """How much of a model's checksum a message shows."""
 
@@ -209,11 +212,43 @@ class TrainingRounds:
         return state.exchange is None or worker.index in state.exchange.members
 
     def note_progress(self, worker: Worker, done: float, now: float) -> None:
-        """Store the fraction of its task that a worker has done."""
-        if self._state.stage is Stage.OPEN and worker.index in self._round.participants:
-            self._round.participants[worker.index].done = min(max(done, 0.0), 1.0)
+        """Store the fraction of its task that a worker has done, and give it time if need be."""
+        state = self._state
+        if state.stage is not Stage.OPEN:
+            return
+        current = self._round
+        if self._needs_extension(worker, now):
+            current.extension_seconds += state.timeout_seconds - state.remaining_seconds(now)
+            state.timer_started_at = now
+        if worker.index in current.participants:
+            current.participants[worker.index].done = min(max(done, 0.0), 1.0)
             for feature in self._features:
-                feature.on_progress(self._round, now)
+                feature.on_progress(current, now)
+
+    def _needs_extension(self, worker: Worker, now: float) -> bool:
+        """Return whether the round's time limit starts again for a worker that is training.
+
+        No default suits every epoch. If the training hangs, the worker's watchdog restarts it.
+        """
+        state = self._state
+        current = self._round
+        # A limit that the job has set is kept.
+        if state.spec.quorum.round_timeout_seconds is not None:
+            return False
+        # The decision can wait for the last heartbeats before the deadline.
+        if state.remaining_seconds(now) > MISSED_HEARTBEATS * worker.interval:
+            return False
+        # A task that has hung may well hang again.
+        if worker.index in current.stalled or current.extension_seconds > _MAX_EXTENSION_SECONDS:
+            return False
+        # Without a quorum, the round needs every worker that trains.
+        if current.quorum_at is None:
+            return worker.trains
+        # With one, it waits only for a worker that would otherwise miss every round.
+        participant = current.participants.get(worker.index)
+        if participant is None or state.spec.quorum.grace_seconds is not None:
+            return False
+        return participant.waited_for and participant.has_long_grace
 
     # -- updates -----------------------------------------------------------------------------------
 

@@ -130,3 +130,53 @@ def test_a_hung_worker_delays_only_one_round_and_is_awaited_again_when_it_recove
     job.submit(SLOW, 3)
     assert outcomes(job) == ["quorum", "quorum", "full"]
     assert not job.events("quorum_lost")
+
+
+def train(job, seconds, busy):
+    """Let some workers train in round 1, while the others only show that they are alive."""
+    for _ in range(0, seconds, 10):
+        job.wait(10)
+        for index in range(4):
+            if index in busy:
+                job.beat(index, 1, wait=0.0)
+            else:
+                job.send(msg.SignOfLife(f"s{index}.1"))
+
+
+def test_by_default_the_largest_site_counts_however_long_its_epoch_takes(bottle):
+    job = begin(bottle, {}, whole_epochs=True, roundTimeoutSeconds=None)
+    job.task(SLOW)
+    reach_quorum(job)
+    train(job, 2000, busy=[SLOW])
+    job.submit(SLOW, 1)
+    assert outcomes(job) == ["full"]
+
+
+def test_by_default_a_long_epoch_does_not_fail_the_job(bottle):
+    job = begin(bottle, {}, roundTimeoutSeconds=None)
+    for index in range(4):
+        job.task(index)
+    train(job, 2000, busy=range(4))
+    for index in range(4):
+        job.submit(index, 1)
+    assert outcomes(job) == ["full"]
+    assert not job.events("quorum_lost")
+
+
+@pytest.mark.parametrize(("timeout", "busy"), [(600, [SLOW]), (None, [])])
+def test_the_wait_is_not_extended_if_the_job_has_a_limit_or_the_worker_is_idle(
+    bottle, timeout, busy
+):
+    job = begin(bottle, {}, whole_epochs=True, roundTimeoutSeconds=timeout)
+    job.task(SLOW)
+    reach_quorum(job)
+    train(job, 610, busy)
+    assert outcomes(job) == ["quorum"]
+
+
+def test_a_round_is_not_extended_for_a_worker_that_has_hung_in_it(bottle):
+    job = begin(bottle, {}, roundTimeoutSeconds=None)
+    job.task(SLOW)
+    job.register(SLOW, stalled="its training made no progress for 60 s")
+    train(job, 610, busy=[SLOW])
+    assert job.events("quorum_lost")

@@ -502,7 +502,7 @@ class Rounds(RuleBasedStateMachine):
         if self.engine.round_open:
             deadline = self.engine.round_deadline
             assert deadline is not None
-            assert self.now <= deadline <= self.now + self.spec.quorum.round_timeout_seconds
+            assert self.now <= deadline <= self.now + self.spec.quorum.timeout_seconds
             assert self.engine.next_deadline() <= deadline
 
     @invariant()

@@ -606,7 +606,7 @@ class Client:
 
 def is_awaited(job, epochs):
     """Return whether a round waits until its timeout for a healthy worker with this task: only if
-    it cannot be given less work.
+    it cannot be given less work. The default timeout is extended for as long as it trains.
     """
     return job.grace_seconds is None and epochs <= job.min_epochs
 

@@ -83,7 +83,6 @@ def test_every_default_is_the_documented_one():
             "percent": 75,
             "minWorkers": 1,
             "graceSeconds": None,
-            "roundTimeoutSeconds": 600,
             "lossGracePeriodSeconds": 900,
             "workersPerRound": None,
         },

@@ -76,7 +76,7 @@ TARGET_ROUNDS = gauge("fedcore_target_rounds", "Number of rounds to complete (sp
 ROUND_START = gauge(
     "fedcore_round_start_timestamp_seconds", "Start of the open round, Unix time; 0 if none is open"
 )
-ROUND_TIMEOUT = gauge("fedcore_round_timeout_seconds", "quorum.roundTimeoutSeconds of the job")
+ROUND_TIMEOUT = gauge("fedcore_round_timeout_seconds", "Time limit of the round, with extensions")
 ROUNDS_ENDED = counter(
     "fedcore_rounds_total",
     (

@@ -124,6 +124,8 @@ def _state(engine: Engine, history: MetricsState) -> Iterator[Series]:
     spec = engine.spec
     end_reason = None if engine.end is None else engine.end.reason
     round_opened_at = history.round_opened_at if engine.round_open else 0.0
+    open_round = engine.state.open_round
+    extension_seconds = 0 if open_round is None else open_round.extension_seconds
     yield from _one_of(m.PHASE, engine.phase)
     yield from _one_of(m.FINISHED, end_reason)
     yield m.RUN_START, (), history.started_at
@@ -132,7 +134,7 @@ def _state(engine: Engine, history: MetricsState) -> Iterator[Series]:
     yield m.CURRENT_ROUND, (), engine.current_round
     yield m.TARGET_ROUNDS, (), spec.rounds
     yield m.ROUND_START, (), round_opened_at
-    yield m.ROUND_TIMEOUT, (), spec.quorum.round_timeout_seconds
+    yield m.ROUND_TIMEOUT, (), spec.quorum.timeout_seconds + extension_seconds
     yield m.DECLARED_WORKERS, (), spec.workers.trainers
 
 

@@ -82,7 +82,7 @@ class BaselineComparison(Feature):
             state.time_limit = None
             return
         # Allow as much time as all rounds and the final evaluation could have taken.
-        state.time_limit = state.spec.quorum.round_timeout_seconds * (state.current_round + 1)
+        state.time_limit = state.spec.quorum.timeout_seconds * (state.current_round + 1)
         for worker in state.members.live():
             if worker.trains and TaskKind.FINISH not in worker.kinds:
                 site = state.display_name(worker.index)

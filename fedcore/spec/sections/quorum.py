@@ -10,6 +10,8 @@ from fedcore._util.files.strict_model import Model
 from fedcore.spec.field_types import WEEK_SECONDS
 from fedcore.spec.rules import DEPENDENT_DEFAULT, broken_rule, rule, rules
 
+_TIMEOUT_SECONDS = 600
+
 
 class Quorum(Model):
     """Number of updates that a round needs, and how long it waits for them."""
@@ -17,7 +19,8 @@ class Quorum(Model):
     model_config = ConfigDict(
         json_schema_extra=rules(
             rule(
-                "!has(self.graceSeconds) || self.graceSeconds <= self.roundTimeoutSeconds",
+                "!has(self.graceSeconds) || self.graceSeconds <= (has(self.roundTimeoutSeconds) "
+                f"? self.roundTimeoutSeconds : {_TIMEOUT_SECONDS})",
                 "graceSeconds must not be greater than roundTimeoutSeconds",
             ),
             rule(
@@ -39,9 +42,13 @@ class Quorum(Model):
     If unset, a quarter of the time to quorum, at least 1 s; but until ``roundTimeoutSeconds`` for a
     live worker that cannot be given less work, or is uploading a masked update.
     """
-    round_timeout_seconds: int = Field(600, ge=1, le=WEEK_SECONDS)
+    round_timeout_seconds: int | None = Field(None, ge=1, le=WEEK_SECONDS)
     """Time limit for a round. If there is no quorum by then, the round continues and
-    ``lossGracePeriodSeconds`` starts counting."""
+    ``lossGracePeriodSeconds`` starts counting.
+
+    If unset, 600, which is extended for up to a day while a worker that the round needs is still
+    training.
+    """
     loss_grace_period_seconds: int = Field(
         900, ge=0, le=WEEK_SECONDS, json_schema_extra=DEPENDENT_DEFAULT
     )
@@ -51,9 +58,14 @@ class Quorum(Model):
     """Number of workers that each round samples at random. A worker that drops out is replaced. If
     unset, all workers are selected."""
 
+    @property
+    def timeout_seconds(self) -> int:
+        """``roundTimeoutSeconds``, or its default."""
+        return self.round_timeout_seconds or _TIMEOUT_SECONDS
+
     @model_validator(mode="after")
     def _check_grace(self) -> Self:
-        timeout = self.round_timeout_seconds
+        timeout = self.timeout_seconds
         if self.grace_seconds is not None and self.grace_seconds > timeout:
             raise broken_rule(
                 "graceSeconds",

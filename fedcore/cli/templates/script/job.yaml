@@ -9,7 +9,5 @@ spec:
     script:
       path: train.py               # it also runs alone: python train.py
       args: [--site, "{index}", --epochs, "{epochs}"]
-  quorum:
-    roundTimeoutSeconds: 60
   workers:
     replicas: 3
