@@ -465,7 +465,9 @@ class TaskRunner:
                     self._task.finish(model.tensors())
         except WorkerExitError as error:
             return report.model_copy(update={"declined": error.status.message[:MAX_REASON_CHARS]})
-        return report
+        # A script's task knows by now what its script has done with the model.
+        warnings = getattr(self._task, "model_warnings", ())
+        return report.model_copy(update={"warnings": tuple(warnings)}) if warnings else report
 
     # -- around each call of the user's code -------------------------------------------------------
 

@@ -13,7 +13,7 @@ from fedcore.engine.slots import suspended_slots
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.metrics.pooling import find_problem
 from fedcore.protocol.causes import DepartureCause
-from fedcore.protocol.events import FinishFailed
+from fedcore.protocol.events import FinishFailed, WorkerWarned
 from fedcore.protocol.messages import SubmitReply, TaskKind, TaskOrder, WorkOrder
 from fedcore.protocol.reasons import Rejection, Result
 
@@ -170,6 +170,8 @@ class FinalTasks:
         if self._kind is TaskKind.FINISH:
             for feature in features_for(self._features, state, worker.index):
                 feature.on_accept(worker, TaskKind.FINISH, content)
+            for warning in content.warnings:
+                state.record(WorkerWarned(worker=worker.name, warning=warning))
 
         if isinstance(submission.kind, DeclinedTask):
             if self._kind is TaskKind.FINISH:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
 from fedcore.engine.inputs_and_effects import Fault
+from fedcore.protocol.fingerprints import named_hashes, unnamed_hash
 from fedcore.protocol.messages import PROTOCOL, FaultCode, Hello, TaskKind
 
 if TYPE_CHECKING:
@@ -60,6 +61,7 @@ class Worker:
     session)."""
     live: bool = True
     fingerprint: str = ""
+    """The unnamed hash of its fingerprint."""
     trains: bool = True
     samples_unknown: bool = False
     eval_samples_unknown: bool = False
@@ -107,6 +109,8 @@ class Members:
     _fingerprints: dict[int, str] = field(default_factory=dict)
     """The most recent fingerprint of the unshared weights at each index, including those of refused
     workers."""
+    _labels: dict[int, dict[str, str]] = field(default_factory=dict)
+    """The named hashes in the most recent fingerprint at each index."""
     _by_index: dict[int, Worker] = field(default_factory=dict)
     _by_session: dict[str, Worker] = field(default_factory=dict)
     _replaced: set[str] = field(default_factory=set)
@@ -241,7 +245,7 @@ class Members:
             last_heard=now,
             registration_kind=self._registration_kind(hello, index),
             live=False,
-            fingerprint=hello.fingerprint,
+            fingerprint=unnamed_hash(hello.fingerprint),
             trains=trains,
             samples_unknown=hello.samples_unknown,
             eval_samples_unknown=hello.eval_samples_unknown,
@@ -322,11 +326,12 @@ class Members:
 
         Voting keeps one wrong worker from locking out the rest.
         """
-        if not hello.fingerprint:
+        fingerprint = unnamed_hash(hello.fingerprint)
+        if not fingerprint:
             return None
-        self._fingerprints[index] = hello.fingerprint
+        self._fingerprints[index] = fingerprint
         votes = Counter(self._fingerprints.values())
-        supporters = votes.pop(hello.fingerprint)
+        supporters = votes.pop(fingerprint)
         strongest_rival = max(votes.values(), default=0)
         if supporters > strongest_rival:
             return None
@@ -341,6 +346,22 @@ class Members:
             return Fault(FaultCode.BUSY, f"{problem}; {advice}")
         advice = "create it from the same file, or from the job's seed"
         return Fault(FaultCode.BAD_REQUEST, f"{problem}; {advice}")
+
+    def compare_labels(self, index: int, fingerprint: str) -> tuple[int, str] | None:
+        """Record a worker's named hashes, and find another worker that has different ones.
+
+        Return its index and the name of the value, or None. A value that only one of two workers
+        has is not compared, since they may read their data with different classes.
+        """
+        labels = named_hashes(fingerprint)
+        if not labels:
+            return None
+        self._labels[index] = labels
+        for other_index, other_labels in self._labels.items():
+            for name, digest in labels.items():
+                if other_labels.get(name, digest) != digest:
+                    return other_index, name
+        return None
 
     def _check_attempt(self, hello: Hello, index: int) -> Fault | None:
         """Refuse a worker that has been replaced, or whose attempt is already running."""

@@ -13,11 +13,12 @@ from fedcore.engine.feature import features_for
 from fedcore.engine.long_polls import PollKind, Polls
 from fedcore.engine.membership import Worker
 from fedcore.engine.round import Answered
-from fedcore.engine.state import rounded
+from fedcore.engine.state import EndRequest, rounded
 from fedcore.engine.welcome import make_welcome
 from fedcore.protocol.causes import Departure, DepartureCause
 from fedcore.protocol.events import SiteReported, WorkerLeft, WorkerLost, WorkerRegistered
 from fedcore.protocol.messages import FaultCode, HeartbeatReply, TaskKind, TaskOrder
+from fedcore.protocol.reasons import EndReason
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -77,12 +78,13 @@ class Sessions:
         worker = registration.worker
 
         # 2. End the session that this worker replaces, and remove the workers whose model
-        #    fingerprint has now lost the vote. If the worker was restarted after a stall, record
-        #    the stall as a departure of its previous process.
+        #    fingerprint has now lost the vote. Labels that differ end the job. If the worker was
+        #    restarted after a stall, record the stall as a departure of its previous process.
         if registration.previous_session:
             self._release_polls(registration.previous_session)
         if worker.fingerprint:
             self._remove_outvoted(worker.fingerprint, now)
+        self._end_if_labels_differ(worker, hello.fingerprint)
         if hello.stalled:
             detail = f"{hello.stalled}, and is being restarted"
             self._note_left(worker, Departure.with_detail(DepartureCause.STALLED, detail), now)
@@ -106,6 +108,23 @@ class Sessions:
         for worker in list(self._state.members.registered()):
             if worker.fingerprint and worker.fingerprint != fingerprint:
                 self.remove(worker, Departure(_OUTVOTED), now)
+
+    def _end_if_labels_differ(self, worker: Worker, fingerprint: str) -> None:
+        """Fail the job if two workers mean different things by their labels.
+
+        There is no vote: the majority may be the sites that lack a class.
+        """
+        state = self._state
+        difference = state.members.compare_labels(worker.index, fingerprint)
+        if difference is None:
+            return
+        other_index, name = difference
+        message = (
+            f"{state.display_name(other_index)} and {state.display_name(worker.index)} differ in "
+            f'"{name}"; compare must_agree in their logs, and give all sites the same value, such '
+            "as the full list of classes"
+        )
+        state.stop(EndRequest(EndReason.NON_RETRYABLE_EXIT, message))
 
     def _activate(self, worker: Worker) -> None:
         """Let a worker take part, and forget the failures of its predecessors."""

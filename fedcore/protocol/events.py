@@ -15,7 +15,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, TypeAdapter, ValidationError
 
 from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - as above
-from fedcore.protocol.reasons import Outcome, Phase, Result  # noqa: TC001 - as above
+from fedcore.protocol.reasons import ModelWarning, Outcome, Phase, Result  # noqa: TC001 - as above
 
 
 def current_time() -> datetime:
@@ -679,6 +679,16 @@ class FinishFailed(Event):
     reason: str
 
 
+class WorkerWarned(Event):
+    """A worker's script has saved only a local model, has reloaded one after its loop, or has
+    tensors that never changed. The job still succeeds.
+    """
+
+    event: Literal["worker_warned"] = "worker_warned"
+    worker: str
+    warning: ModelWarning
+
+
 class RunFinished(Event):
     """The job has ended. If the run is continued, ``run_continued`` replaces this line."""
 
@@ -759,6 +769,7 @@ LogEvent: TypeAlias = (
     | ClientStateLost
     | EpochCutShort
     | FinishFailed
+    | WorkerWarned
     | RunFinished
     | ModelDelivered
     | ResultsDelivered

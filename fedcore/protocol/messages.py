@@ -27,7 +27,7 @@ from fedcore.protocol.interval_types import Uncertainty
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA as DEFAULT_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MAX_DELTA as MAX_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MIN_DELTA as MIN_DELTA  # noqa: PLC0414 - exported
-from fedcore.protocol.reasons import Rejection  # noqa: TC001 - pydantic reads the annotations
+from fedcore.protocol.reasons import ModelWarning, Rejection
 
 if TYPE_CHECKING:
     import builtins
@@ -219,9 +219,10 @@ class Hello(Message):
     client: str = Field("", max_length=128)
     token: str = Field("", max_length=4096, repr=False)
     tasks: frozenset[TaskKind] = frozenset({TaskKind.TRAIN})
-    fingerprint: str = Field("", max_length=128)
+    fingerprint: str = Field("", max_length=1024)
     """Hash of the parts of the model that are never sent but must be the same on all workers, such
-    as a frozen backbone under trained adapters. If it is empty, it is not compared.
+    as a frozen backbone under trained adapters. If it is empty, it is not compared. Hashes of
+    labels may follow; see `fedcore.protocol.fingerprints`.
     """
     private: bool = False
     """Whether the worker follows `Welcome.privacy`. A job with a privacy plan refuses workers that
@@ -660,6 +661,8 @@ class ReportContent(Message):
     """The answer to `TaskOrder.baseline`."""
     baseline_problem: str = Field("", max_length=MAX_REASON_CHARS)
     """Why ``scores`` lacks a model."""
+    warnings: tuple[ModelWarning, ...] = Field((), max_length=len(ModelWarning))
+    """In the answer to ``finish``: what the worker has noticed about its script's model."""
     has_state: bool = False
     """Whether the worker has stored a client state with this update, which it will need in later
     rounds."""

@@ -111,3 +111,14 @@ class Rejection(StrEnum):
     SAMPLES = "samples"
     OUT_OF_RANGE = "out_of_range"
     METRICS = "metrics"
+
+
+class ModelWarning(StrEnum):
+    """A sign that a script's result is not what its author expects. The job still succeeds."""
+
+    SAVED_LOCAL = "saved_local_model"
+    """The script has saved a local model, and never a global one."""
+    RELOADED_LOCAL = "reloaded_local_model"
+    """After its loop, the script has gone back to a local model."""
+    UNCHANGED = "unchanged_tensors"
+    """Tensors that should train have never changed."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, printable
+from fedcore.protocol.reasons import ModelWarning
 from fedcore.spec.main_metric import TEST_PREFIX
 
 if TYPE_CHECKING:
@@ -17,6 +18,13 @@ _POOR_RESOLUTION = 0.05
 resolution."""
 _MAX_NAMES = 5
 _MAX_METRICS = 8
+_SCRIPT_WARNINGS = {
+    ModelWarning.SAVED_LOCAL: "saved a local model, and no global one; call fedcore.sync(model) "
+    "before saving, or save after training",
+    ModelWarning.RELOADED_LOCAL: "went back to a local model after training; call "
+    "fedcore.sync(model) before validating and saving",
+    ModelWarning.UNCHANGED: "has tensors that never changed; the worker's log names them",
+}
 
 
 def describe_caveats(summary: RunSummary, omitted_metrics: Collection[str] = ()) -> list[str]:
@@ -53,7 +61,7 @@ def describe_note(site: str, note: str) -> str:
 
 
 def _about_workers(summary: RunSummary) -> Iterator[str]:
-    """Warn of workers that never took part, could not finish, or lost their client state."""
+    """Warn of workers that never took part, could not finish, warned, or lost their state."""
     if summary.workers_left_out and summary.rounds_completed:
         workers = first_names(summary.workers_left_out, _MAX_NAMES)
         rounds = count(summary.rounds_completed, "round")
@@ -62,6 +70,8 @@ def _about_workers(summary: RunSummary) -> Iterator[str]:
     if summary.workers_unfinished:
         labels = [f"{name} ({reason})" for name, reason in summary.workers_unfinished.items()]
         yield f"{first_names(labels, _MAX_NAMES)} could not finish with the final model"
+    for warning, names in summary.warnings.items():
+        yield f"the script of {first_names(names, _MAX_NAMES)} {_SCRIPT_WARNINGS[warning]}"
     if summary.workers_lost_state:
         labels = [
             f"{name} (after round {number})" for name, number in summary.workers_lost_state.items()

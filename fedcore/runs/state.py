@@ -38,8 +38,9 @@ from fedcore.protocol.events import (
     UpdateReceived,
     VersionEvaluated,
     WorkerRegistered,
+    WorkerWarned,
 )
-from fedcore.protocol.reasons import EARLY_STOPS, Outcome, Result
+from fedcore.protocol.reasons import EARLY_STOPS, ModelWarning, Outcome, Result
 from fedcore.protocol.run_files import worker_name
 
 if TYPE_CHECKING:
@@ -129,6 +130,8 @@ class RunState:
     """Workers whose updates are in the model."""
     unfinished: dict[str, str] = field(default_factory=dict)
     """Workers that could not finish, with the reason."""
+    warned: dict[ModelWarning, set[str]] = field(default_factory=dict)
+    """The workers that have sent each warning."""
     delivered: set[str] = field(default_factory=set)
     """Sites that have received the final model after the end."""
     promised: dict[str, list[str]] = field(default_factory=dict)
@@ -295,6 +298,8 @@ class RunState:
                 self._register_worker(event)
             case FinishFailed():
                 self.unfinished[event.worker] = event.reason
+            case WorkerWarned():
+                self.warned.setdefault(event.warning, set()).add(event.worker)
             case ModelDelivered():
                 self._deliver_model(event)
             case ResultsPromised():
@@ -383,6 +388,7 @@ class RunState:
         if event.reason in EARLY_STOPS:
             self.stopped_early = True
         self.unfinished = {}
+        self.warned = {}
         self.traffic.add(event)
 
     def _deliver_model(self, event: ModelDelivered) -> None:

@@ -12,7 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from fedcore.protocol.events import RunFinished, current_time
 from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - pydantic reads the annotations
-from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase
+from fedcore.protocol.reasons import EXIT_CODE, EndReason, ModelWarning, Phase
 from fedcore.protocol.run_files import worker_name
 from fedcore.runs.state import RunState
 from fedcore.spec.main_metric import TEST_PREFIX
@@ -136,6 +136,8 @@ class RunSummary(_SummaryModel):
     """Number of updates by their result."""
     workers_left_out: list[str] = []
     workers_unfinished: dict[str, str] = {}
+    warnings: dict[ModelWarning, list[str]] = {}
+    """The workers that have sent each warning about their script."""
 
     sites: list[str] = []
     validation_sites: list[str] = []
@@ -375,6 +377,11 @@ def _add_workers(summary: RunSummary, state: RunState) -> None:
     summary.workers_unfinished = {
         state.display_name(worker): reason for worker, reason in state.unfinished.items()
     }
+    if state.warned:
+        summary.warnings = {
+            warning: sorted(map(state.display_name, workers))
+            for warning, workers in state.warned.items()
+        }
     if state.workers_with_state:
         summary.workers_with_state = state.workers_with_state
     if state.epochs_cut_short:

@@ -365,13 +365,13 @@ class SimulatedClients:
         self._refused_clients.add(index)
 
     def _check_fingerprint(self, fingerprint: str) -> None:
-        """Raise `WorkerExitError` unless a client has the same frozen weights as earlier ones."""
+        """Raise `WorkerExitError` unless a client has the fingerprint of the earlier ones."""
         if not fingerprint:
             return
         if self._fingerprint not in {None, fingerprint}:
             raise WorkerExitError.invalid(
-                "its fingerprint differs from that of other clients; create frozen weights from a "
-                "file or from the job's seed"
+                "its fingerprint differs from that of other clients; give all the same classes, "
+                "and create frozen weights from a file or from the job's seed"
             )
         self._fingerprint = fingerprint
 

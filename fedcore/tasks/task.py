@@ -175,7 +175,7 @@ class HasFingerprint(Protocol):
     def fingerprint(self) -> str:
         """Return a hash, of up to 128 characters, of what all workers must have but is not sent.
 
-        A worker whose hash differs from that of the first one is refused. An empty string is not
+        A worker whose hash differs from that of most others is refused. An empty string is not
         compared.
         """
         ...

@@ -47,7 +47,7 @@ HELLO = frozenset(
     }
 )
 
-_FAILURES = {"declined", "rejection", "baseline_problem"}
+_FAILURES = {"declined", "rejection", "baseline_problem", "warnings"}
 _CLIENT_STATE = {"has_state", "lost_state", "skipped_rest"}
 MASKED_REPORT = frozenset(
     {"base", *_COUNTS, *_FAILURES, *_CLIENT_STATE, "seconds", "epsilon", "scores", "sum"}

@@ -7,6 +7,7 @@ import pytest
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.saved_state import EngineState
 from fedcore.protocol.causes import Departure
+from fedcore.protocol.fingerprints import named_hash
 from fedcore.protocol.messages import FaultCode, Hello, TaskKind, UpdateReport
 from fedcore.protocol.reasons import EndReason, Phase, Rejection
 
@@ -627,6 +628,24 @@ def test_first_worker_gives_way_if_its_frozen_weights_differ_from_those_of_most(
     assert [event["worker"] for event in job.events("worker_left")] == ["a"]
     assert arrive(job, "b", index=1, fingerprint="2").index == 1
     assert arrive(job, "a", index=0, fingerprint="1").code is FaultCode.BAD_REQUEST
+
+
+def test_labels_that_differ_fail_the_job_even_if_the_others_have_a_quorum(bottle):
+    job = bottle(4)
+    for index in range(3):
+        arrive(job, f"w{index}", index=index, fingerprint=named_hash("classes", "cat, dog"))
+    arrive(job, "w3", index=3, fingerprint=named_hash("classes", "cat, cow, dog"))
+    assert job.engine.end.reason == "NonRetryableExit"
+    assert job.engine.end.message.startswith('w0 and w3 differ in "classes"')
+
+
+def test_labels_are_compared_only_between_workers_that_have_them(bottle):
+    job = bottle(3)
+    classes = named_hash("classes", "cat, dog")
+    assert arrive(job, "a", index=0, fingerprint="1" + classes).index == 0
+    assert arrive(job, "b", index=1, fingerprint="1").index == 1
+    assert arrive(job, "c", index=2, fingerprint=named_hash("agree", "7") + classes).index == 2
+    assert job.engine.end is None
 
 
 def arrive(job, name, *, attempt=1, index=None, session=None, fingerprint=""):

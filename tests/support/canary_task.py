@@ -73,7 +73,7 @@ class Canary:
 
     def fingerprint(self):
         _hook("fingerprint")
-        return CANARY * 20 if WHERE == "a long fingerprint" else ""
+        return CANARY * 200 if WHERE == "a long fingerprint" else ""
 
     def initial_weights(self, seed):
         _hook("initial_weights")

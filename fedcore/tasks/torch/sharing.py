@@ -86,6 +86,12 @@ class TensorSharing:
         self.frozen = [name for name in unsent if name in fixed and not name.startswith(replaced)]
         """The names of the tensors that the model uses, and that must not change."""
 
+    @property
+    def has_personal_head(self) -> bool:
+        """Whether the last parameter is personal, so that each site may have its own classes."""
+        names = list(dict(self._module.named_parameters()))
+        return bool(names) and names[-1] in self.personal
+
     def load(self, weights: Weights, personal: Weights) -> None:
         """Copy the global model and personal tensors into the module.
 

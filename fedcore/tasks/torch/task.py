@@ -24,6 +24,7 @@ from fedcore._util.process.notes import leave_note
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.context import Context, current_context
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError
+from fedcore.tasks.labels import labels_fingerprint
 from fedcore.tasks.seeds import publicly_seeded, restore_secret_seed, seed_generators
 from fedcore.tasks.stall_clock_reset import report_progress
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
@@ -283,11 +284,21 @@ class TorchTask:
         self._train_data = LazyData(pooled)
 
     def fingerprint(self) -> str:
-        """Return a hash of the frozen tensors that are not shared, or an empty string if none."""
+        """Return hashes of the frozen tensors that are not shared, and of the data's classes."""
         if self._share == "all":
-            return ""
+            return self._hash_classes()
         self._get_module()  # which hashes the frozen tensors
-        return self._frozen.fingerprint
+        if self._sharing.has_personal_head:
+            return self._frozen.fingerprint
+        return self._frozen.fingerprint + self._hash_classes()
+
+    def _hash_classes(self) -> str:
+        context = self._context
+        # The classes may come from the records, of which a private job sends nothing without noise.
+        if context is None or context.private:
+            return ""
+        data = self._eval_data if context.evaluate_only else self._train_data
+        return "" if data is None else labels_fingerprint([data.get()])
 
     def initial_weights(self, seed: int) -> Weights:
         """Create a new module, and return its shared tensors.

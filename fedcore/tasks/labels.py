@@ -1,0 +1,130 @@
+"""Find the values that must mean the same at all sites, such as the names of the classes.
+
+Sites that number their classes differently train without an error, and get a wrong model. So the
+hashes of such values go into the task's fingerprint, which the coordinator compares.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from fedcore._util.process.log import log_event
+from fedcore.protocol.fingerprints import named_hash
+from fedcore.tasks.errors import TaskRefusedError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+_WRAPPED = ("loader", "dataloader", "dataset", "datasets", "subset", "reader", "module", "config")
+"""The attributes through which loaders, datasets and models hold the object that has the labels."""
+_MAX_DEPTH = 8
+_MAX_NAMES = 8
+_MAX_NAME_CHARS = 32
+_LOGGED_CHARS = 2000
+
+
+def labels_fingerprint(sources: Iterable[object], agree: object = None) -> str:
+    """Return the named hashes to append to a fingerprint, and log the values behind them.
+
+    Parameters
+    ----------
+    sources : iterable
+        Loaders, datasets and models, which are searched for ``class_to_idx``, ``classes`` and
+        ``label2id``.
+    agree : object
+        See `fedcore.epochs`.
+
+    Raises
+    ------
+    TaskRefusedError
+        ``agree`` cannot be written as JSON.
+    """
+    # The parts of a dataset usually repeat one numbering, and sites may have any number of parts.
+    numberings: dict[str, dict[str, object]] = {}
+    for source in _unwrap(sources, _MAX_DEPTH):
+        for name, numbering in _read_labels(source).items():
+            if isinstance(numbering, Mapping) and numbering:
+                labels = {str(label): str(number) for label, number in numbering.items()}
+                numberings.setdefault(name, {})[_to_json(labels)] = labels
+
+    values: dict[str, object] = {}
+    for name, by_text in numberings.items():
+        values[name] = [by_text[text] for text in sorted(by_text)]
+    if isinstance(agree, Mapping) and _has_names(agree):
+        values.update(agree)
+    else:
+        values["agree"] = agree
+    return "".join(
+        _hash_and_log(name, _to_json(value)) for name, value in values.items() if value is not None
+    )
+
+
+def _unwrap(sources: Iterable[object], depth: int) -> Iterator[object]:
+    """Yield some objects, and those that they wrap."""
+    for source in sources:
+        yield source
+        for attribute in _WRAPPED:
+            inner = getattr(source, attribute, None)
+            if inner is None or not depth:
+                continue
+            # Any other list holds samples, which need not be searched.
+            if attribute == "datasets" and isinstance(inner, list | tuple):
+                yield from _unwrap(inner, depth - 1)
+            else:
+                yield from _unwrap([inner], depth - 1)
+
+
+def _read_labels(source: object) -> dict[str, object]:
+    """Return what may be an object's mappings from labels to numbers, by name."""
+    numbering = getattr(source, "class_to_idx", None)
+    classes = getattr(source, "classes", None)
+    # Only a list of distinct names is a numbering. Other datasets use this attribute for the label
+    # of each sample, or for the class numbers that occur, and those differ between sites.
+    if numbering is None and isinstance(classes, list | tuple):
+        names = {name for name in classes if isinstance(name, str)}
+        if len(names) == len(classes):
+            numbering = {name: number for number, name in enumerate(classes)}
+    return {"classes": numbering, "label2id": getattr(source, "label2id", None)}
+
+
+def _has_names(agree: Mapping[Any, object]) -> bool:
+    """Return whether ``agree`` maps a few names to values, instead of being a value itself.
+
+    The names are sent, so the words of a vocabulary must not be taken for them.
+    """
+    if len(agree) > _MAX_NAMES:
+        return False
+    for name in agree:
+        if not isinstance(name, str) or len(name) > _MAX_NAME_CHARS:
+            return False
+        if not (name.isidentifier() and name.isascii()):
+            return False
+    return not all(map(_is_scalar, agree.values()))
+
+
+def _is_scalar(value: object) -> bool:
+    return isinstance(value, str | int | float) or getattr(value, "ndim", None) == 0
+
+
+def _to_json(value: object) -> str:
+    try:
+        return json.dumps(value, sort_keys=True, default=_to_plain)
+    except (TypeError, AttributeError) as error:
+        raise TaskRefusedError(
+            "agree must consist of numbers, strings, lists, sets, dicts and arrays", str(error)
+        ) from error
+
+
+def _to_plain(value: Any) -> object:
+    if isinstance(value, set | frozenset):
+        return sorted(value)
+    return value.tolist()
+
+
+@cache  # the clients of a simulation share one log
+def _hash_and_log(name: str, text: str) -> str:
+    log_event("must_agree", name=name, value=text[:_LOGGED_CHARS])
+    return named_hash(name, text)
