@@ -458,7 +458,6 @@ spec:
                 type: object
                 default:
                   minWorkers: 1
-                  roundTimeoutSeconds: 600
                 properties:
                   percent:
                     description: Percentage of the selected workers whose updates a round needs, rounded up. If unset, 75. With secure aggregation, the default is raised to what the protocol needs, and to 100 in a job with up to four sites.
@@ -480,11 +479,13 @@ spec:
                     minimum: 0
                     maximum: 3600
                   roundTimeoutSeconds:
-                    description: Time limit for a round. If there is no quorum by then, the round continues and ``lossGracePeriodSeconds`` starts counting.
+                    description: 'Time limit for a round. If there is no quorum by then, the round continues and ``lossGracePeriodSeconds`` starts counting.
+
+
+                      If unset, 600, which is extended for up to a day while a worker that the round needs is still training.'
                     type: integer
                     minimum: 1
                     maximum: 604800
-                    default: 600
                   lossGracePeriodSeconds:
                     description: Time without a quorum after which the job fails with QuorumLost. 0 means no limit. If unset, 900, or a week in a job with sites.
                     type: integer
@@ -497,7 +498,7 @@ spec:
                     maximum: 1000
                 x-kubernetes-validations:
                 - message: graceSeconds must not be greater than roundTimeoutSeconds
-                  rule: '!has(self.graceSeconds) || self.graceSeconds <= self.roundTimeoutSeconds'
+                  rule: '!has(self.graceSeconds) || self.graceSeconds <= (has(self.roundTimeoutSeconds) ? self.roundTimeoutSeconds : 600)'
                 - message: minWorkers must not be greater than workersPerRound
                   rule: '!has(self.workersPerRound) || self.minWorkers <= self.workersPerRound'
               workload:

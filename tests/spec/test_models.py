@@ -83,6 +83,7 @@ def test_every_default_is_the_documented_one():
             "percent": 75,
             "minWorkers": 1,
             "graceSeconds": None,
+            "roundTimeoutSeconds": None,
             "lossGracePeriodSeconds": 900,
             "workersPerRound": None,
         },
