@@ -56,13 +56,12 @@ class Mean(lightning.LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.5)  # one step leads to the site's own mean
 
 loader = DataLoader(torch.full((4,), 10.0 * site), batch_size=4)
-trainer = fedcore.federate(lightning.Trainer(max_epochs=1, logger=False))
+checkpoint = lightning.pytorch.callbacks.ModelCheckpoint(save_last=True)
+trainer = fedcore.federate(lightning.Trainer(max_epochs=1, logger=False, callbacks=checkpoint))
 trainer.fit(Mean(), loader, [DataLoader(torch.zeros(size), batch_size=4) for size in [(9, 1), (1, 9)][site]])
 print("final loss:", trainer.test(dataloaders=loader)[0]["test_loss"])
-try:
-    trainer.test(dataloaders=loader, ckpt_path="best")
-except ValueError as error:
-    print("refused:", error)
+for name in ("best", "last"):
+    print("final loss:", trainer.test(dataloaders=loader, ckpt_path=name)[0]["test_loss"])
 """  # noqa: E501
 PREPROCESSING = """
 import os, keras, numpy as np, fedcore
@@ -75,10 +74,8 @@ model.compile(keras.optimizers.SGD(0.001), "mse")
 model.evaluate(x, x, verbose=0)  # compiles it with the site's own scaler
 fedcore.federate(model)
 model.fit(x, x, validation_data=(x, x), verbose=0, callbacks=[keras.callbacks.ModelCheckpoint("best.weights.h5", save_weights_only=True)])
-try:
-    model.load_weights("best.weights.h5")
-except ValueError as error:
-    print("refused:", error)
+model.load_weights("best.weights.h5")
+print("final loss:", model.evaluate(x, x, verbose=0))
 """  # noqa: E501
 
 
@@ -174,8 +171,7 @@ def test_lightning_pools_each_validation_set_by_its_own_size_and_tests_the_globa
     assert (metrics["site_dataloader_idx_0"], metrics["site_dataloader_idx_1"]) == pytest.approx(
         (0.1, 0.9)
     )
-    assert final_losses(logs) == [25, 25]
-    assert logs.count("refused: a checkpoint of fit() as ckpt_path cannot be used") == 2
+    assert final_losses(logs) == [25] * 6  # a site's local model would have 0
 
 
 @pytest.mark.parametrize("name", SAMPLES)
@@ -212,6 +208,12 @@ def test_the_schedule_of_hugging_faces_trainer_spans_the_job(tmp_path):
             "max_epochs=4, max_time={'hours': 1}",
             "Timer cannot be used",
         ),
+        (
+            "lightning",
+            "max_epochs=4",
+            "max_epochs=4, accelerator='cpu', devices=2",
+            "the trainer uses 2 processes, but the worker has started 1",
+        ),
         ("keras", "epochs=4", "epochs=3", "set epochs to 4"),
     ],
 )
@@ -234,7 +236,7 @@ def test_keras_computes_with_the_scaler_of_the_global_model_and_loads_no_local_c
     ]
     reported = json.loads((tmp_path / "run/summary.json").read_text())["metrics"]["loss"]
     assert reported == pytest.approx(np.square(predicted - x).mean(), rel=1e-5)
-    assert logs.count("refused: load_weights with the file of a ModelCheckpoint") == 2
+    assert np.mean(final_losses(logs)) == pytest.approx(reported, rel=1e-5)
 
 
 def test_keras_workers_with_different_fixed_scalers_are_refused(tmp_path):

@@ -1,5 +1,4 @@
-"""`federate`: let the trainer of Hugging Face, Lightning or Keras take part in a job, by adding one
-line to a script.
+"""`federate`: let the trainer of Hugging Face, Lightning or Keras take part in a job.
 
 Read `training` first, which has what the frameworks share. Each of the other modules adapts one
 framework.
@@ -10,24 +9,30 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, TypeVar
 
 from fedcore.integrations.scripts.loop import current_job
-from fedcore.integrations.scripts.trainers.training import ONE_PROCESS, refuse
+from fedcore.integrations.scripts.trainers.training import refuse
 
 if TYPE_CHECKING:
     from fedcore.tasks.torch.sharing import Share
 
 _T = TypeVar("_T")
+_TRAINER_CLASSES = {
+    "transformers": "Trainer",
+    "lightning.pytorch": "Trainer",
+    "pytorch_lightning": "Trainer",
+    "keras": "Model",
+}
 
 
 def federate(trainer: _T, *, share: Share | None = None) -> _T:
-    """Let the next ``train()`` or ``fit()`` of a trainer take part in the job that runs this
-    script.
+    """Let a trainer's next ``train()`` or ``fit()`` take part in the job that runs this script.
 
     Without a job, do nothing.
 
     The call then lasts for the whole job, whatever number of epochs the script asks for. Between
     rounds, the global model is loaded and evaluated on the trainer's validation data; at the end,
     the model holds the final global model. The optimizer, the schedule and the order of the data
-    continue from round to round, and survive a restart. See docs/guides/scripts.md.
+    continue from round to round, and survive a restart. The trainers of Hugging Face and Lightning
+    can use several processes (``task.script.processes``). See docs/guides/scripts.md.
 
     Parameters
     ----------
@@ -47,44 +52,37 @@ def federate(trainer: _T, *, share: Share | None = None) -> _T:
     TypeError
         ``trainer`` is none of these.
     TaskSetupError
-        Raised by ``train()`` or ``fit()`` for an option that cannot take effect in a job, such as
-        early stopping.
+        Raised here, or by ``train()`` or ``fit()``, for an option that cannot take effect in a job,
+        such as early stopping.
     """
-    classes = {(kind.__module__.partition(".")[0], kind.__name__) for kind in type(trainer).__mro__}
-    known = {
-        ("transformers", "Trainer"),
-        ("lightning", "Trainer"),
-        ("pytorch_lightning", "Trainer"),
-        ("keras", "Model"),
-    }
-    package = next((package for package, _ in classes & known), None)
-    if package is None:
-        raise TypeError(
-            "federate takes a transformers or Lightning Trainer, or a Keras model, not "
-            f"{type(trainer).__name__}"
-        )
-    if (job := current_job()) is None:
+    package = _find_package(trainer)
+    job = current_job()
+    if job is None:
         return trainer
-    refuse(
-        job.processes > 1 or getattr(trainer, "world_size", 1) > 1,
-        "a trainer with several processes",
-        ONE_PROCESS,
-    )
+    # Each module imports its framework.
     if package == "transformers":
         from fedcore.integrations.scripts.trainers import transformers
 
-        transformers.federate(trainer, share)
+        transformers.federate(trainer, share=share)
     elif package == "keras":
         from fedcore.integrations.scripts.trainers import keras
 
-        refuse(
-            share not in (None, "all"), "share", "all weights of a Keras model are sent; remove it"
-        )
-        keras.federate(trainer)
+        refuse(job.processes > 1, "Keras with several processes", "remove task.script.processes")
+        keras.federate(trainer, share=share)
     else:
         from fedcore.integrations.scripts.trainers import lightning
 
-        lightning.federate(
-            trainer, "lightning.pytorch" if package == "lightning" else package, share
-        )
+        lightning.federate(trainer, package, share=share)
     return trainer
+
+
+def _find_package(trainer: object) -> str:
+    """Return the package of the framework that a trainer belongs to, without importing any."""
+    for base in type(trainer).__mro__:
+        for package, class_name in _TRAINER_CLASSES.items():
+            if base.__name__ == class_name and base.__module__.startswith(f"{package}."):
+                return package
+    raise TypeError(
+        "federate takes a transformers or Lightning Trainer, or a Keras model, not "
+        f"{type(trainer).__name__}"
+    )

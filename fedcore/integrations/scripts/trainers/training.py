@@ -1,12 +1,10 @@
-"""What the trainers of all frameworks share: the epochs of a job, the length of a schedule, and the
-wording of refusals.
-"""
+"""What the trainers of all frameworks share: the job's epochs, output folders and refusals."""
 
 from __future__ import annotations
 
 import math
 import os
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.text import count
 from fedcore.integrations.scripts.loop import ROUNDING, Loop, current_job
@@ -15,10 +13,7 @@ from fedcore.metrics import ratio
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
-
-    from fedcore.tasks import Evaluated
-    from fedcore.tasks.torch.sharing import Share
+    from collections.abc import Iterator, Sequence
 
 EARLY_STOPPING = "one worker cannot end a job; remove it, and use spec.evaluation.patience"
 RESUMING = (
@@ -26,10 +21,10 @@ RESUMING = (
     "start from a model"
 )
 NO_LENGTH = "a job counts samples and epochs; use data with a length"
-ONE_PROCESS = (
-    "fedcore.federate supports one process for each worker; use one device, or a loop over "
-    "fedcore.epochs"
+JOB_DECIDES_LENGTH = (
+    "the job decides how long to train; remove it, and set spec.rounds and spec.workload.epochs"
 )
+REPLACES_GLOBAL_MODEL = "it would replace the global model with a local one; remove it"
 
 
 def refuse(condition: object, option: str, advice: str) -> None:
@@ -38,14 +33,33 @@ def refuse(condition: object, option: str, advice: str) -> None:
         raise TaskRefusedError(f"{option} cannot be used in a federated job: {advice}")
 
 
-def require(package: str, owner: Any, *attributes: str) -> None:
-    """Raise `TaskSetupError` if the installed version of a package lacks attributes that are not
-    public.
+def refuse_stop(should_stop: object) -> None:
+    """Raise `TaskRefusedError` if one of the script's callbacks has asked the trainer to stop."""
+    refuse(should_stop, "a callback that stops training", EARLY_STOPPING)
+
+
+def require(requirement: str, owner: Any, *attributes: str) -> None:
+    """Raise `TaskRefusedError` if the installed version of a package lacks private attributes."""
+    for name in attributes:
+        if not hasattr(owner, name):
+            raise TaskRefusedError(
+                f"fedcore.federate needs {requirement}, and the installed version has no {name}; "
+                "install one that docs/reference/scripts.md lists as tested"
+            )
+
+
+def check_processes(trainer_processes: int, hint: str) -> None:
+    """Raise `TaskRefusedError` unless the trainer uses exactly the processes of the worker.
+
+    With more, it would start processes that cannot reach the job. With fewer, each process would
+    train on all data by itself.
     """
-    if missing := [name for name in attributes if not hasattr(owner, name)]:
-        raise TaskSetupError(
-            f"fedcore.federate does not support this version of {package}, which has no "
-            f"{missing[0]}; see docs/reference/scripts.md"
+    job = current_job()
+    assert job is not None
+    if trainer_processes != job.processes:
+        raise TaskRefusedError(
+            f"the trainer uses {count(trainer_processes, 'process', 'processes')}, but the worker "
+            f"has started {job.processes}; set task.script.processes; {hint}"
         )
 
 
@@ -59,31 +73,33 @@ def job_epochs() -> float:
     return job.epochs
 
 
-def own_folder(folder: str) -> str:
-    """Return a subfolder for this worker if the job has several, which may share a disk.
-
-    A baseline gets a folder of its own.
-    """
+def worker_folder(folder: str) -> str:
+    """Return where this worker writes what the script directs to a folder."""
     job = current_job()
-    if job is not None and job.writable:
+    assert job is not None
+    # A baseline must not overwrite the job's files, and can write only to its sandbox.
+    if job.writable:
         return job.writable[0] + "/output" + os.path.abspath(folder)  # noqa: PTH100 - as below
-    return (
-        folder
-        if job is None or (job.index, job.replicas) == (0, 1)
-        else os.path.join(folder, f"worker-{job.index}")  # noqa: PTH118 - may be a URL
-    )
+    if job.index == 0 and job.replicas == 1:
+        return folder
+    # Several workers may share a disk.
+    return os.path.join(folder, f"worker-{job.index}")  # noqa: PTH118 - may be a URL
 
 
-def weighted(metrics: Mapping[str, Any], samples: int) -> dict[str, Any]:
-    """Return the metrics of one of several validation sets, so that they are pooled by that set's
-    own number of samples.
-    """
-    return {
-        name: ratio(value * samples, samples)
-        if isinstance(value, float) and math.isfinite(value)
-        else value
-        for name, value in metrics.items()
-    }
+def weighted(value: Any, samples: int) -> Any:
+    """Return a metric of one of several validation sets, to be pooled by that set's own size."""
+    if isinstance(value, float) and math.isfinite(value):
+        return ratio(value * samples, samples)
+    return value
+
+
+class Schedule(NamedTuple):
+    """The length of a learning rate schedule."""
+
+    option: str
+    """The trainer's option that sets it."""
+    epochs: float
+    """Negative if it has no end."""
 
 
 class Training(Loop):
@@ -93,19 +109,13 @@ class Training(Loop):
     ----------
     model : object
         Its weights are sent, and replaced by the global model.
-    kept : sequence
+    objects : sequence
         Objects with ``state_dict`` and ``load_state_dict``, and ``DataLoader`` objects. They become
         client state.
-    samples : int
-        Number of training samples.
-    schedule : (str, float) or None
-        The option that gives the length of the learning rate schedule, and that length in epochs.
-        None: any number of epochs will do.
-    evaluate : callable () -> Evaluated, or None
-    share : Share or None
-        Which tensors of a PyTorch model are sent.
-    whole_epochs : bool
-        Whether the trainer cannot train a fraction of an epoch.
+    schedule : Schedule or None
+        None if any number of epochs will do.
+    **options
+        Those of `Loop`.
 
     Raises
     ------
@@ -114,22 +124,12 @@ class Training(Loop):
     """
 
     def __init__(
-        self,
-        model: Any,
-        kept: Sequence[Any],
-        *,
-        samples: int,
-        schedule: tuple[str, float] | None,
-        evaluate: Callable[[], Evaluated] | None,
-        share: Share | None = None,
-        whole_epochs: bool = True,
+        self, model: Any, objects: Sequence[Any], schedule: Schedule | None, **options: Any
     ) -> None:
         self._schedule = schedule
         self._check_schedule(job_epochs(), TaskRefusedError)
-        kept = with_schedules(kept, None if schedule is None else schedule[1])
-        super().__init__(
-            model, *kept, samples=samples, evaluate=evaluate, share=share, whole_epochs=whole_epochs
-        )
+        length = None if schedule is None else schedule.epochs
+        super().__init__(model, *with_schedules(objects, length), **options)
 
     def __iter__(self) -> Iterator[int]:
         for epoch in super().__iter__():
@@ -138,10 +138,11 @@ class Training(Loop):
             yield epoch
 
     def _check_schedule(self, epochs: float, error: type[TaskSetupError]) -> None:
-        if self._schedule is not None and 0 <= self._schedule[1] < epochs - ROUNDING:
-            option, length = self._schedule
+        schedule = self._schedule
+        if schedule is not None and 0 <= schedule.epochs < epochs - ROUNDING:
             raise error(
                 f"the job has {count(epochs, 'epoch')}, but the learning rate schedule covers "
-                f"only {length:g}; set {option} to {math.ceil(epochs - ROUNDING)} and make the "
-                "schedule as long, or reduce spec.rounds"
+                f"only {schedule.epochs:g}; set {schedule.option} to "
+                f"{math.ceil(epochs - ROUNDING)} and make the schedule as long, or reduce "
+                "spec.rounds"
             )
