@@ -33,7 +33,9 @@ CHANGES = {
     },
     "keras": {
         "\ny = ": "\nx += 0.2 * SITE\ny = ",
-        "epochs=4": "epochs=4, callbacks=[keras.callbacks.ModelCheckpoint(OUTPUT + '/{epoch}.keras')]",
+        "epochs=4": (
+            "epochs=4, callbacks=[keras.callbacks.ModelCheckpoint(OUTPUT + '/{epoch}.keras')]"
+        ),
     },
 }
 """Give each site its own data, and write checkpoints to an absolute path."""
