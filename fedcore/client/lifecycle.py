@@ -19,6 +19,7 @@ from fedcore.aggregation.codecs.codec import PLAIN, SealedUpdate
 from fedcore.aggregation.codecs.registry import make_codec
 from fedcore.aggregation.tensors.update import ModelBytes, Update
 from fedcore.aggregation.tensors.validation import Rejected
+from fedcore.client.errors import WorkerExitError
 from fedcore.client.state import StateStore, read_array
 from fedcore.protocol.messages import MAX_REASON_CHARS, TaskKind
 
@@ -164,8 +165,7 @@ class Client:
         base_model = ModelBytes(file.layout, base)
 
         report = self._runner.train(order, file, activity, request)
-        # Tell the coordinator if it expected a stored state and none was found.
-        report = self._flag_gaps_in_state(report)
+        report = self._annotate(report)
         if report.declined:
             return Contribution(report)
         if activity.superseded.is_set():
@@ -212,23 +212,41 @@ class Client:
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file``."""
         self._restore(order)
-        return self._flag_gaps_in_state(self._runner.evaluate(order, file))
+        return self._annotate(self._runner.evaluate(order, file))
 
     def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Hand over the final model in ``file``."""
         self._restore(order)
-        return self._flag_gaps_in_state(self._runner.finish(order, file))
+        return self._annotate(self._runner.finish(order, file))
 
-    def _flag_gaps_in_state(self, report: UpdateReport) -> UpdateReport:
+    def _annotate(self, report: UpdateReport) -> UpdateReport:
+        """Add any gap in the client state, and the epsilon that a script claims.
+
+        Every kind of report has the claim, because the coordinator turns away a late upload without
+        reading its report.
+        """
         if self._lost_state:
-            return report.model_copy(update={"lost_state": True})
+            report = report.model_copy(update={"lost_state": True})
         # Only the task of a script has this attribute.
-        if getattr(self.task, "skipped_rest", False) is True:
-            return report.model_copy(update={"skipped_rest": True})
+        elif getattr(self.task, "skipped_rest", False) is True:
+            report = report.model_copy(update={"skipped_rest": True})
+        if self._claimed_epsilon:
+            report = report.model_copy(update={"claimed_epsilon": self._claimed_epsilon})
         return report
+
+    @property
+    def _claimed_epsilon(self) -> float:
+        """The epsilon in the ledger of a script that trains with Opacus; 0 for all other tasks."""
+        return getattr(self.task, "claimed_epsilon", 0.0)
 
     def _restore(self, order: TaskOrder) -> Weights:
         """Roll back to the state after the last aggregated update; return the codec's part."""
+        # A script may go on from its initial state, but must not count its epsilon from zero.
+        if self._claimed_epsilon < (order.claimed_epsilon or 0.0):
+            raise WorkerExitError.invalid(
+                "the privacy ledger lacks steps that this worker has reported; restore its state "
+                "directory, or start a new run with persistent storage"
+            )
         snapshots = self._store.discard_after(last_counted(order), has_state=bool(order.has_state))
         self._has_snapshot = bool(snapshots)
         self._lost_state = bool(order.has_state) and not snapshots

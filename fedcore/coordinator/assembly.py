@@ -14,7 +14,7 @@ from fedcore.engine.features.strategy import StrategyRounds
 from fedcore.engine.round_protocol import PlainRounds
 from fedcore.engine.state import SharedState
 from fedcore.privacy.client_level.rounds import ClientPrivateRounds
-from fedcore.privacy.rounds import PrivateRounds
+from fedcore.privacy.rounds import PrivacyClaims, PrivateRounds
 from fedcore.privacy.secure_aggregation.rounds import SecureRounds
 from fedcore.simulation.baselines.rounds import BaselineComparison
 from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
@@ -118,6 +118,8 @@ def _select_features(
 
     if spec.privacy_plan is not None:
         features.append(PrivateRounds(state, protocol))
+    if spec.task.script is not None:
+        features.append(PrivacyClaims(state))
     return features
 
 

@@ -11,6 +11,7 @@ from fedcore._util.text import count, first_names
 from fedcore.engine.feature import Feature, refuse
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.causes import DeclineCause
+from fedcore.protocol.events import EpsilonClaimed
 from fedcore.protocol.reasons import EndReason
 
 if TYPE_CHECKING:
@@ -71,16 +72,12 @@ class PrivateRounds(Feature):
         self.epsilon = max(self.epsilon or 0.0, content.epsilon)
         # Simulated clients have a ledger each, so their worker's rounds say nothing about it.
         if self.state.spec.simulation is None:
-            self._charged_rounds[self._ledger_owner(worker)] = round_number
+            self._charged_rounds[_ledger_owner(self.state, worker)] = round_number
 
     def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
         """Set ``charged``, so that a worker that has lost its ledger does not count from zero."""
-        charged = self._charged_rounds.get(self._ledger_owner(worker))
+        charged = self._charged_rounds.get(_ledger_owner(self.state, worker))
         return order.model_copy(update={"charged": charged})
-
-    def _ledger_owner(self, worker: Worker) -> str:
-        # Not the index, which may pass to another site or worker with a ledger of its own.
-        return self.state.spec.workers.display_name(worker.index, worker.name)
 
     def check_open(self, current: Round) -> EndRequest | None:
         """Stop training if too few workers have budget left for the round's quorum."""
@@ -132,3 +129,38 @@ class PrivateRounds(Feature):
         """Read the spent budget."""
         self.epsilon = saved.get("epsilon")
         self._charged_rounds = dict(saved.get("charged_rounds", {}))
+
+
+class PrivacyClaims(Feature):
+    """Records the epsilon that a script reports for its own noise."""
+
+    def __init__(self, state: SharedState) -> None:
+        super().__init__(state)
+        self._epsilons: dict[str, float] = {}
+        """The largest claim so far, by `_ledger_owner`."""
+
+    def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:  # noqa: ARG002 - a claim covers all rounds
+        """Record a higher claim, even if it comes with a rejected or stale update."""
+        owner = _ledger_owner(self.state, worker)
+        epsilon = content.claimed_epsilon or 0.0
+        if epsilon > self._epsilons.get(owner, 0.0):
+            self._epsilons[owner] = epsilon
+            self.state.record(EpsilonClaimed(worker=worker.name, epsilon=epsilon))
+
+    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+        """Remind a worker of its claim, so that it notices a lost ledger."""
+        epsilon = self._epsilons.get(_ledger_owner(self.state, worker))
+        return order.model_copy(update={"claimed_epsilon": epsilon})
+
+    def save(self) -> dict[str, Any]:
+        """Save the claims."""
+        return {"claimed_epsilons": dict(self._epsilons)}
+
+    def restore(self, saved: Mapping[str, Any]) -> None:
+        """Read the claims."""
+        self._epsilons = dict(saved.get("claimed_epsilons", {}))
+
+
+def _ledger_owner(state: SharedState, worker: Worker) -> str:
+    # Not the index, which may pass to another site or worker with a ledger of its own.
+    return state.spec.workers.display_name(worker.index, worker.name)

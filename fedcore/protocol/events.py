@@ -668,6 +668,15 @@ class EpochCutShort(Event):
     """Round whose last epoch it was."""
 
 
+class EpsilonClaimed(Event):
+    """A script that trains with Opacus reported a higher epsilon. FedCore cannot verify it."""
+
+    event: Literal["epsilon_claimed"] = "epsilon_claimed"
+    worker: str
+    epsilon: float
+    """For all steps of this worker so far, at a delta of 1e-5."""
+
+
 class FinishFailed(Event):
     """A worker could not finish with the final model: its task's ``finish`` failed, or took too
     long. The job still succeeds.
@@ -768,6 +777,7 @@ LogEvent: TypeAlias = (
     | CheckpointWritten
     | ClientStateLost
     | EpochCutShort
+    | EpsilonClaimed
     | FinishFailed
     | WorkerWarned
     | RunFinished

@@ -554,6 +554,9 @@ class TaskOrder(Message):
     charged: int | None = None
     """With differential privacy: the last round for which the worker has reported an epsilon. A
     ledger without that round is not the one that the worker has used, or an old copy of it."""
+    claimed_epsilon: float | None = None
+    """The largest `UpdateReport.claimed_epsilon` of this worker. A ledger with less is not the one
+    that the worker has used, or an old copy of it."""
     stall_seconds: int | None = Field(None, ge=1, lt=2**31)
     """For train, evaluate and finish: ``task.stallSeconds``, if the job sets it."""
     layout_only: bool = False
@@ -633,6 +636,9 @@ class ReportContent(Message):
     epsilon: float | None = Field(None, ge=0, le=MAX_EPSILON)
     """With a `PrivacyPlan`: how much of the job's budget this worker has spent, including this
     update and the reserve for metrics."""
+    claimed_epsilon: float | None = None
+    """For a script that adds its own noise: the epsilon of all its steps so far, by its own
+    accountant, at `fedcore.protocol.privacy_delta.DEFAULT_DELTA`."""
     seconds: float = Field(0.0, ge=0, le=MAX_TRAIN_SECONDS)
     """Duration of the training by the worker's clock, without transfers and evaluation."""
     clients: int = Field(0, ge=0, lt=2**31)

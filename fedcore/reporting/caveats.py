@@ -61,7 +61,10 @@ def describe_note(site: str, note: str) -> str:
 
 
 def _about_workers(summary: RunSummary) -> Iterator[str]:
-    """Warn of workers that never took part, could not finish, warned, or lost their state."""
+    """Warn of workers that never took part, could not finish, warned, or lost their state.
+
+    Also give the epsilon that their scripts claim.
+    """
     if summary.workers_left_out and summary.rounds_completed:
         workers = first_names(summary.workers_left_out, _MAX_NAMES)
         rounds = count(summary.rounds_completed, "round")
@@ -84,6 +87,13 @@ def _about_workers(summary: RunSummary) -> Iterator[str]:
         yield (
             f"{name} was restarted, and skipped the code after fedcore.sync in the last epoch of "
             f"round {', '.join(map(str, numbers))}"
+        )
+    claims = summary.claimed_epsilons
+    if claims:
+        yield (
+            f"the script claims epsilon {max(claims.values()):.2f} at delta "
+            f"{summary.claimed_delta:g} for the updates of "
+            f"{first_names(sorted(claims), _MAX_NAMES)}; this is unverified, and covers no metrics"
         )
 
 

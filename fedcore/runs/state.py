@@ -18,6 +18,7 @@ from fedcore.protocol.events import (
     CodeChanged,
     CoordinatorResumed,
     EpochCutShort,
+    EpsilonClaimed,
     Event,
     FileDamaged,
     FinishFailed,
@@ -113,6 +114,8 @@ class RunState:
     evaluated: VersionEvaluated | None = None
     """The latest of those."""
     epsilon: float | None = None
+    claimed_epsilons: dict[str, float] = field(default_factory=dict)
+    """The largest epsilon that each worker's script has claimed. No rollback undoes it."""
     updates: dict[str, int] = field(
         default_factory=lambda: dict.fromkeys(_RESULT_NAMES.values(), 0)
     )
@@ -296,6 +299,9 @@ class RunState:
         match event:
             case WorkerRegistered():
                 self._register_worker(event)
+            case EpsilonClaimed():
+                earlier = self.claimed_epsilons.get(event.worker, 0.0)
+                self.claimed_epsilons[event.worker] = max(earlier, event.epsilon)
             case FinishFailed():
                 self.unfinished[event.worker] = event.reason
             case WorkerWarned():

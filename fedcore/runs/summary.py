@@ -12,6 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from fedcore.protocol.events import RunFinished, current_time
 from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - pydantic reads the annotations
+from fedcore.protocol.privacy_delta import DEFAULT_DELTA
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, ModelWarning, Phase
 from fedcore.protocol.run_files import worker_name
 from fedcore.runs.state import RunState
@@ -130,6 +131,9 @@ class RunSummary(_SummaryModel):
 
     evaluators: int = 0
     epsilon: float | None = None
+    claimed_epsilons: dict[str, float] = {}
+    """By worker: the epsilon that its script claims, at ``claimed_delta``."""
+    claimed_delta: float | None = None
     duration_s: float = 0.0
     quorum: QuorumCounts = Field(default_factory=QuorumCounts)
     updates: dict[str, int | None] = {}
@@ -389,6 +393,11 @@ def _add_workers(summary: RunSummary, state: RunState) -> None:
             state.display_name(worker): sorted(rounds)
             for worker, rounds in state.epochs_cut_short.items()
         }
+    if state.claimed_epsilons:
+        summary.claimed_epsilons = {
+            state.display_name(worker): value for worker, value in state.claimed_epsilons.items()
+        }
+        summary.claimed_delta = DEFAULT_DELTA
     if state.state_lost:
         summary.workers_lost_state = {
             state.display_name(worker): number for worker, number in state.state_lost.items()

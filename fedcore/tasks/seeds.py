@@ -12,6 +12,7 @@ noise on two different inputs would cancel.
 from __future__ import annotations
 
 import hashlib
+import os
 import random
 import sys
 from contextlib import contextmanager
@@ -104,6 +105,16 @@ def seed_generators(seed: int) -> None:
 def reseed(*parts: object, inputs: Sequence[object] = ()) -> None:
     """Seed the generators as a nested `seeded` block would, where no block can enclose the code."""
     _Seeder.for_call(parts, current_secret(), inputs).seed()
+
+
+def unpredictable_generator(device: Any = "cpu") -> Any:
+    """Return a generator of PyTorch that is seeded by the operating system."""
+    generator = sys.modules["torch"].Generator(device)
+    generator.seed()
+    # A CPU generator uses only 32 bits of a seed.
+    if generator.device.type == "cpu":
+        _replace_state(generator, os.urandom(4 * _TWISTER_WORDS))
+    return generator
 
 
 def current_secret() -> SeedSecret | None:
@@ -208,10 +219,7 @@ class _Seeder(MetaPathFinder):
         _seed_torch(int.from_bytes(self._derive("gpu", 8)))
 
         # The CPU generator has used only 32 bits of that seed, so replace its whole state.
-        words = np.frombuffer(self._derive("torch", 4 * _TWISTER_WORDS), "<u4")
-        state = torch.default_generator.get_state()
-        state.numpy()[_TORCH_WORDS].view(np.uint64)[:] = words
-        torch.default_generator.set_state(state)
+        _replace_state(torch.default_generator, self._derive("torch", 4 * _TWISTER_WORDS))
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -260,6 +268,13 @@ def _digest_arrays(arrays: Mapping[str, NDArray[Any]]) -> bytes:
         array = np.asarray(arrays[name])
         digests.append(_digest([name, array.dtype.str, array.shape, array.tobytes()]))
     return _digest(digests)
+
+
+def _replace_state(generator: Any, words: bytes) -> None:
+    """Overwrite all words of the Mersenne Twister in a CPU generator of PyTorch."""
+    state = generator.get_state()
+    state.numpy()[_TORCH_WORDS].view(np.uint64)[:] = np.frombuffer(words, "<u4")
+    generator.set_state(state)
 
 
 def _seed_torch(seed: int) -> None:

@@ -49,8 +49,9 @@ HELLO = frozenset(
 
 _FAILURES = {"declined", "rejection", "baseline_problem", "warnings"}
 _CLIENT_STATE = {"has_state", "lost_state", "skipped_rest"}
+_EPSILONS = {"epsilon", "claimed_epsilon"}
 MASKED_REPORT = frozenset(
-    {"base", *_COUNTS, *_FAILURES, *_CLIENT_STATE, "seconds", "epsilon", "scores", "sum"}
+    {"base", *_COUNTS, *_FAILURES, *_CLIENT_STATE, *_EPSILONS, "seconds", "scores", "sum"}
 )
 """With secure aggregation. ``scores`` is empty unless the policy reveals the site's comparison."""
 _EVALUATION = {"metrics", "statistics", "intervals", "failed_metrics"}

@@ -23,8 +23,7 @@ def test_the_comparison_does_not_deny_a_feature(feature):
 def test_claims_about_privacy_come_with_their_limits(page):
     text = " ".join((REPOSITORY / page).read_text(encoding="utf-8").split())
     assert "must trust the organizer not to try" in text
-    assert (
-        "not available for regression, boosting, scripts, Flower apps or validation sites" in text
-    )
+    assert "not available for regression, boosting, Flower apps or validation sites" in text
+    assert re.search(r"with Opacus\S*, which a site cannot enforce", text)
     assert "Run directories and buckets can hold patient data" in text
     assert not re.search(r"(?i)\b(data|records?) (never leaves?|stays on|leaving)", text)

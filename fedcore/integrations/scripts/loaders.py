@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore.integrations.scripts.opacus import poisson_sampler
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
@@ -56,6 +57,9 @@ def loader_samples(
         Whether to include the samples that a ``DistributedSampler`` gives to other processes.
     """
     data, samplers = getattr(loader, "dataset", loader), _samplers(loader)
+    # The size of a Poisson sample is random, and must stay secret.
+    if poisson_sampler(loader) is not None:
+        return len(data)
     size = next(
         (one.batch_size for one in (loader, *samplers) if getattr(one, "batch_size", None)), None
     )

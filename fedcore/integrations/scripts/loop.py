@@ -37,6 +37,7 @@ from fedcore.integrations.scripts.messages import (
     ScriptReply,
     ScriptSnapshot,
 )
+from fedcore.integrations.scripts.opacus import History, OpacusTraining
 from fedcore.integrations.scripts.state import ClientState, wrap_model
 from fedcore.integrations.scripts.torchrun import refuse_in_child
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
@@ -154,6 +155,8 @@ class Loop:
         self._connection = _process.connection
         self._files = ScriptFiles(Path(self.job.files))
         self._state = ClientState([self, self.model, *objects], self._files)
+        # After the client state, which must not save the generators that this gives to Opacus.
+        self._opacus = OpacusTraining(model, objects)
 
         # The position in the job.
         self.trained = 0.0
@@ -254,7 +257,7 @@ class Loop:
             reply = None
             match command:
                 case ScriptCommand.LOAD:
-                    self._load(argument)
+                    self._load(*argument)
                 case ScriptCommand.COLLECT:
                     reply = self._snapshot()
                     self.model.drop_gradients()  # the next round restores those that it needs
@@ -354,8 +357,9 @@ class Loop:
             self._whole_epochs,
         )
 
-    def _load(self, state: bytes) -> None:
+    def _load(self, state: bytes, noisy_steps: History) -> None:
         self._state.load(state)  # first, because an object's state may include the model
+        self._opacus.restore(noisy_steps)
         _release_memory()
         weights = self._files.read_weights(self.model.memory())
         self.model.load(weights)
@@ -363,7 +367,8 @@ class Loop:
         self._logged.clear()
         # The restored generators would repeat their noise, or follow the script's public seed.
         if draws_privacy_noise():
-            reseed("round", self.job.index, os.environ.get("RANK"), inputs=[weights, state])
+            inputs = [weights, state, noisy_steps]
+            reseed("round", self.job.index, os.environ.get("RANK"), inputs=inputs)
 
     def _snapshot(self) -> ScriptSnapshot:
         weights = self.model.weights()
@@ -373,7 +378,12 @@ class Loop:
         digest = "" if is_only_process else self._digest(weights)
         metrics = {name: _mean(values) for name, values in self._logged.items()}
         return ScriptSnapshot(
-            self._state.save(), digest, self.samples, metrics, self.model.has_trained_other
+            self._state.save(),
+            digest,
+            self.samples,
+            metrics,
+            self.model.has_trained_other,
+            self._opacus.spent(),
         )
 
     def _digest(self, weights: Weights) -> str:

@@ -9,6 +9,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from fedcore.integrations.scripts.opacus import PrivacySpent
 
 JOB_VARIABLE = "FEDCORE_SCRIPT_JOB"
 """Environment variable with the `ScriptJob` as JSON."""
@@ -44,7 +48,8 @@ class ScriptCommand(Enum):
     The script answers each but ``STOP`` with a `ScriptReply`.
     """
 
-    LOAD = auto()  # the client state; the global model is in the file of weights
+    # The client state, and the steps taken with Opacus. The global model is in the file of weights.
+    LOAD = auto()
     # The fraction of an epoch to train, and whether it ends the round. Answered with whether the
     # script has paused in `fedcore.sync`.
     EPOCH = auto()
@@ -90,6 +95,8 @@ class ScriptSnapshot:
     metrics: dict[str, float]
     has_trained_other: bool
     """Whether an optimizer has stepped parameters that the script has not passed to its loop."""
+    privacy_spent: PrivacySpent | None
+    """None unless the script has trained with Opacus."""
 
 
 @dataclass(frozen=True, slots=True)

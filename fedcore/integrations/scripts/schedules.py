@@ -12,6 +12,7 @@ import warnings
 from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
+from fedcore.integrations.scripts.opacus import is_from_opacus
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
@@ -112,6 +113,7 @@ def _is_scheduler(value: object) -> bool:
         hasattr(getattr(inner, "optimizer", None), "param_groups")
         and hasattr(inner, "step")
         and not hasattr(inner, "param_groups")
+        and not is_from_opacus(inner)  # it schedules the noise or the clipping, not the rate
     )
 
 

@@ -14,6 +14,7 @@ import numpy as np
 
 from fedcore.integrations.scripts.loaders import is_loader, loader_objects, unwrap_loader
 from fedcore.integrations.scripts.model import ScriptModel, TreeModel
+from fedcore.integrations.scripts.opacus import OpacusState, is_from_opacus
 from fedcore.integrations.scripts.pickling import dump_state, load_state
 from fedcore.integrations.scripts.trees import is_tree
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
@@ -111,6 +112,8 @@ def _find_parts(value: Any) -> list[_Part] | None:
     """Return how to read and restore the state of an object, or None if it offers no way."""
     if is_loader(value):
         return _parts_of_all(loader_objects(value))
+    if is_from_opacus(value) and not is_torch(value, "Module", "torch.nn"):
+        value = OpacusState(value)
     for getter, setter in _ACCESSORS.items():
         if hasattr(value, getter) and hasattr(value, setter):
             return [_Part(getattr(value, getter), getattr(value, setter))]

@@ -36,6 +36,7 @@ from fedcore.integrations.scripts.messages import (
     ScriptReply,
     ScriptSnapshot,
 )
+from fedcore.integrations.scripts.opacus import StepLedger
 from fedcore.integrations.scripts.sandbox import copy_project, writable_folders
 from fedcore.integrations.scripts.torchrun import (
     launcher_arguments,
@@ -90,6 +91,7 @@ class ScriptTask:
         self._files = ScriptFiles(files)
         processes = requested_processes(context.parameters)
         self._checkpoints = ScriptCheckpoints(context.state, self._files)
+        self._ledger = StepLedger(files.with_name("opacus.json"))
         self._job = ScriptJob(
             "",
             argv,
@@ -119,6 +121,11 @@ class ScriptTask:
         weakref.finalize(self, self._initial_weights.close)
         self.whole_epochs = self._description.whole_epochs
         """Whether the script cannot train a fraction of an epoch."""
+
+    @property
+    def claimed_epsilon(self) -> float:
+        """The epsilon of all steps that the script has taken with Opacus, or 0."""
+        return self._ledger.spent.epsilon
 
     def samples(self) -> int | None:
         """Return the number of training samples, or None if the script logs it later."""
@@ -159,6 +166,9 @@ class ScriptTask:
         trained = self._files.read_weights({})
         self._files.weights.unlink()
         first = snapshots[0]
+        # Opacus's processes take each step together, so the first one speaks for all.
+        if first.privacy_spent is not None:
+            self._ledger.record(first.privacy_spent)
         if any(one.digest != first.digest for one in snapshots):
             raise TaskSetupError(
                 "the script's processes trained different models; wrap the model in "
@@ -273,7 +283,8 @@ class ScriptTask:
 
     def _send_model(self, script: _Script, weights: Weights, states: Sequence[bytes]) -> None:
         self._files.write_weights(weights)
-        script.ask(ScriptCommand.LOAD, states)
+        noisy_steps = self._ledger.spent.history
+        script.ask(ScriptCommand.LOAD, [(state, noisy_steps) for state in states])
         self._files.weights.unlink()
 
     def _fractions(self, epochs: float) -> list[float]:

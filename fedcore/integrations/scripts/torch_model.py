@@ -11,6 +11,7 @@ from torch import nn
 
 from fedcore.integrations.scripts.checks import LoopChecks
 from fedcore.integrations.scripts.model import ScriptModel
+from fedcore.integrations.scripts.opacus import is_from_opacus
 from fedcore.integrations.scripts.optimizers import AddedGroups, PendingGradients
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.torch.precision import half_precision_parameters
@@ -164,10 +165,14 @@ def _roles(module: nn.Module, sent: Sequence[str], objects: Sequence[Any]) -> di
 
 
 def _unwrap(module: nn.Module) -> nn.Module:
-    """Remove the wrappers for several devices and of ``torch.compile``, whose prefixes would change
-    the names of the tensors.
+    """Remove the wrappers whose prefixes would change the names of the tensors.
+
+    These are the wrappers for several devices, of ``torch.compile``, and of Opacus.
     """
     if isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
         return _unwrap(module.module)
-    compiled = dict(module.named_children()).get("_orig_mod")
-    return module if compiled is None else _unwrap(compiled)
+    wrapped_names = {"_module", "module"} if is_from_opacus(module) else {"_orig_mod"}
+    for name, child in module.named_children():
+        if name in wrapped_names:
+            return _unwrap(child)
+    return module
