@@ -18,7 +18,7 @@ from fedcore.tasks.errors import TaskRefusedError
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-_WRAPPED = ("loader", "dataloader", "dataset", "datasets", "subset", "reader", "module", "config")
+_WRAPPED = ("loader", "dataset", "datasets", "subset", "reader", "module", "model", "config")
 """The attributes through which loaders, datasets and models hold the object that has the labels."""
 _MAX_DEPTH = 8
 _MAX_NAMES = 8

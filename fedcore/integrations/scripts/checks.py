@@ -7,21 +7,28 @@ The checks only observe: they use PyTorch's global hooks, and change none of the
 
 from __future__ import annotations
 
+import warnings
+import weakref
 from contextlib import contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any
-from weakref import WeakSet
 
+import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
+from fedcore.integrations.scripts.erasure import ErasureCheck
 from fedcore.integrations.scripts.schedules import scheduled_optimizers
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.stall_clock_reset import report_progress
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 _SEVERAL_MODULES = (
     "to federate several modules, pass them as one model, such as nn.ModuleDict({'encoder': "
@@ -30,7 +37,7 @@ _SEVERAL_MODULES = (
 
 
 class LoopChecks:
-    """Watches the optimizers and modules that a loop uses.
+    """Watches the optimizers and modules that a loop uses, and reports their work as progress.
 
     Parameters
     ----------
@@ -38,6 +45,8 @@ class LoopChecks:
         The model.
     objects : sequence
         The other objects that the script has passed.
+    trained : mapping of str to Tensor
+        The parameters that are sent and may be trained, by name.
 
     Raises
     ------
@@ -46,47 +55,78 @@ class LoopChecks:
         them.
     """
 
-    def __init__(self, module: nn.Module, objects: Sequence[Any]) -> None:
+    def __init__(
+        self, module: nn.Module, objects: Sequence[Any], trained: Mapping[str, torch.Tensor]
+    ) -> None:
         self._module = module
-        self._others = [one for one in objects if isinstance(one, nn.Module)]
-        self._optimizers = [one for one in objects if isinstance(one, Optimizer)]
-        self._known = {
-            id(parameter) for one in (module, *self._others) for parameter in one.parameters()
-        }
+        self._trained = trained
+        self._other_modules = [value for value in objects if isinstance(value, nn.Module)]
+        self._optimizers = [value for value in objects if isinstance(value, Optimizer)]
         # A wrapper, such as that of Accelerate or Opacus, lets an inner optimizer take the step.
-        self._passed = [inner for one in objects for inner in _with_inner_optimizers(one)]
+        self._passed_optimizers = _find_optimizers(objects)
+        all_modules = nn.ModuleList([module, *self._other_modules])
+        self._passed_parameters = set(map(id, all_modules.parameters()))
+        self._check_optimizers(objects)
+
+        self.erasure = ErasureCheck(list(trained.values()), self._passed_optimizers)
+        self._names_with_gradient: set[str] = set()
+        self._has_stepped = False
         self.has_trained_other = False
-        """Whether an optimizer has stepped parameters that the script has not passed. The loop
-        resets it in each round."""
-        if not _parameter_ids(self._optimizers) <= self._known:
+        """Whether, since the last load, an optimizer has stepped parameters that the script has not
+        passed."""
+
+        _watchers().add(self)
+        # This hook slows down all modules a little, so it does not outlast the loop.
+        hook = register_module_forward_pre_hook(_report_forward)
+        self._remove_hook = weakref.finalize(self, hook.remove)
+        # A compiled module warns that such a hook runs once more, which does no harm here.
+        warnings.filterwarnings("ignore", ".*when there are global hooks on modules")
+
+    def _check_optimizers(self, objects: Sequence[Any]) -> None:
+        if not _parameter_ids(self._optimizers) <= self._passed_parameters:
             raise TaskRefusedError(
                 "the optimizer has parameters that are not the model's, and would never be sent; "
                 f"{_SEVERAL_MODULES}"
             )
-        scheduled = {
-            id(inner)
-            for one in scheduled_optimizers(objects)
-            for inner in _with_inner_optimizers(one)
-        }
+        with_passed_scheduler = set(map(id, _find_optimizers(scheduled_optimizers(objects))))
         for optimizer in self._optimizers:
-            if "initial_lr" in optimizer.param_groups[0] and scheduled.isdisjoint(
-                map(id, _with_inner_optimizers(optimizer))
-            ):
+            # A scheduler leaves this entry in its optimizer.
+            has_scheduler = "initial_lr" in optimizer.param_groups[0]
+            layers = map(id, _find_optimizers([optimizer]))
+            if has_scheduler and with_passed_scheduler.isdisjoint(layers):
                 raise TaskRefusedError(
                     "the optimizer has a learning rate scheduler; pass that to fedcore.epochs "
                     "too, to keep its state"
                 )
-        _watchers().add(self)
 
-    def on_step(self, optimizer: Optimizer) -> None:
-        """Observe a step.
+    def after_load(self) -> None:
+        """Begin a round, whose global model has been loaded."""
+        self.has_trained_other = False
+        self._has_stepped = False
+        self.erasure.after_load()
 
-        Raises `TaskRefusedError` if the optimizer has replaced one that the script has passed.
+    def before_send(self) -> list[str]:
+        """End a round, and return the names of the parameters that have had a gradient.
+
+        Raises `TaskRefusedError` if the round has erased the global model.
         """
-        if any(optimizer is one for one in self._passed):
+        self.erasure.before_send()
+        self._note_gradients()
+        return sorted(self._names_with_gradient)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Raise `TaskRefusedError` if an optimizer has replaced one that the script has passed."""
+        report_progress()
+        self.erasure.after_step()
+        # The script may clear its gradients before the round ends.
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._note_gradients()
+
+        if any(optimizer is passed for passed in self._passed_optimizers):
             return
         stepped = _parameter_ids([optimizer])
-        self.has_trained_other |= stepped.isdisjoint(self._known)
+        self.has_trained_other |= stepped.isdisjoint(self._passed_parameters)
         if not stepped.isdisjoint(_parameter_ids(self._optimizers)):
             raise TaskRefusedError(
                 "the loop steps a different optimizer from the one it passed to fedcore.epochs, "
@@ -94,24 +134,34 @@ class LoopChecks:
                 "call add_param_group to train more parameters"
             )
 
+    def _note_gradients(self) -> None:
+        """Record which parameters have a gradient. Frozen layers and unused heads have none."""
+        for name, parameter in self._trained.items():
+            gradient = parameter.grad
+            if gradient is None or name in self._names_with_gradient:
+                continue
+            if gradient.is_sparse or gradient.any():
+                self._names_with_gradient.add(name)
+
     def stop(self) -> None:
         """Stop watching, since the code after the loop may train as it likes."""
         _watchers().discard(self)
+        self._remove_hook()
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
         """Raise `TaskRefusedError` at the end if other modules that the script has passed were run,
         but no part of the model.
         """
-        if not self._others:
+        if not self._other_modules:
             yield
             return
         called: set[nn.Module] = set()
         with register_module_forward_pre_hook(lambda module, _inputs: called.add(module)):
             yield
-        if called.isdisjoint(self._module.modules()) and any(
-            not called.isdisjoint(one.modules()) for one in self._others
-        ):
+        has_run_model = not called.isdisjoint(self._module.modules())
+        has_run_other = not called.isdisjoint(nn.ModuleList(self._other_modules).modules())
+        if has_run_other and not has_run_model:
             raise TaskRefusedError(
                 "evaluate runs a module that stays at this worker, such as a moving average, "
                 f"instead of the global model; evaluate the model; {_SEVERAL_MODULES}"
@@ -119,30 +169,45 @@ class LoopChecks:
 
 
 @cache
-def _watchers() -> WeakSet[LoopChecks]:
-    watchers: WeakSet[LoopChecks] = WeakSet()
+def _watchers() -> weakref.WeakSet[LoopChecks]:
+    """Return the checks that see the steps of all optimizers."""
+    watchers: weakref.WeakSet[LoopChecks] = weakref.WeakSet()
 
-    def on_step(optimizer: Optimizer, *_arguments: Any) -> None:
+    def before_step(optimizer: Optimizer, *_arguments: Any) -> None:
         for watcher in watchers:
-            watcher.on_step(optimizer)
+            watcher.erasure.before_step(optimizer)
 
-    register_optimizer_step_post_hook(on_step)
+    def after_step(optimizer: Optimizer, *_arguments: Any) -> None:
+        for watcher in watchers:
+            watcher.after_step(optimizer)
+
+    register_optimizer_step_pre_hook(before_step)
+    register_optimizer_step_post_hook(after_step)
     return watchers
 
 
+def _report_forward(_module: nn.Module, _inputs: object) -> None:
+    # The compiler could not trace the report.
+    if not torch.compiler.is_compiling():
+        report_progress()
+
+
 def _parameter_ids(optimizers: Iterable[Optimizer]) -> set[int]:
-    return {
-        id(parameter)
-        for optimizer in optimizers
-        for group in optimizer.param_groups
-        for parameter in group["params"]
-    }
+    ids: set[int] = set()
+    for optimizer in optimizers:
+        for group in optimizer.param_groups:
+            ids.update(map(id, group["params"]))
+    return ids
 
 
-def _with_inner_optimizers(outer: object, depth: int = 3) -> list[object]:
-    inner = (
-        [one for one in getattr(outer, "__dict__", {}).values() if isinstance(one, Optimizer)]
-        if depth
-        else []
-    )
-    return [outer, *(found for one in inner for found in _with_inner_optimizers(one, depth - 1))]
+def _find_optimizers(objects: Iterable[object], depth: int = 3) -> list[Optimizer]:
+    """Return the optimizers among some objects, and those that the objects wrap."""
+    optimizers = []
+    for outer in objects:
+        if isinstance(outer, Optimizer):
+            optimizers.append(outer)
+        if depth:
+            attributes = getattr(outer, "__dict__", {}).values()
+            inner = [value for value in attributes if isinstance(value, Optimizer)]
+            optimizers += _find_optimizers(inner, depth - 1)
+    return optimizers

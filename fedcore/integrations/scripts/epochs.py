@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import nullcontext
 from itertools import islice
 from operator import length_hint
 from typing import TYPE_CHECKING, Any
-
-import numpy as np
 
 from fedcore._util.text import count as pluralize
 from fedcore.integrations.scripts.loaders import loader_samples, unwrap_loaders
@@ -15,12 +14,13 @@ from fedcore.integrations.scripts.loop import ROUNDING, Loop, current_job
 from fedcore.integrations.scripts.model import TreeModel
 from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
 from fedcore.integrations.scripts.sync import EpochsAlone
+from fedcore.integrations.scripts.unchanged import updating_in_place
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from fedcore.tasks.task import Evaluated, Weights
+    from fedcore.tasks.task import Evaluated
     from fedcore.tasks.torch.sharing import Share
 
 
@@ -66,7 +66,8 @@ def epochs(
         the frozen ones must not change, and the rest is personal. By default, ``"trainable"`` for a
         model with PEFT's adapters or quantized by bitsandbytes, otherwise all.
     agree : JSON-like value, or mapping of names to such values, optional
-        What must be equal at all sites, such as a vocabulary or the list of labels.
+        What must be equal at all sites, such as a vocabulary or the list of labels. The job fails
+        otherwise. Class names on the loader's dataset or the model are compared anyway.
 
     Yields
     ------
@@ -116,15 +117,14 @@ def epochs(
     has_schedule = any(map(has_length, passed))
     for position in loop:
         values.check_length(job.epochs, position, has_schedule=has_schedule)
-        arrays = _copy_arrays(loop) if position == 0 else {}
         rates = rates_set_by_hand(passed)
-        yield values.at(position)
+        is_checked = position == 0 and isinstance(loop.model, TreeModel)
+        with updating_in_place(loop.model.weights) if is_checked else nullcontext():
+            yield values.at(position)
         # Rates that the script changes by hand are a schedule too. A group that was added is none.
         if rates_set_by_hand(passed)[: len(rates)] != rates:
             has_schedule = True
             values.check_length(job.epochs, position, has_schedule=True)
-        if arrays and not loop.is_global:
-            _check_changed(arrays, loop.model.weights())
 
 
 class _EpochValues:
@@ -192,18 +192,3 @@ class _EpochValues:
                 f"the loop no longer starts at epoch {first}; a job resumes by itself, so do not "
                 "resume from the script's checkpoints"
             )
-
-
-def _copy_arrays(loop: Loop) -> Weights:
-    """Return a copy of a model that is a tree of arrays, and nothing for any other model."""
-    if not isinstance(loop.model, TreeModel):
-        return {}
-    return {name: array.copy() for name, array in loop.model.weights().items()}
-
-
-def _check_changed(before: Weights, after: Weights) -> None:
-    if all(np.array_equal(array, after.get(name, ())) for name, array in before.items()):
-        raise TaskRefusedError(
-            "the first epoch did not change the model; update the dict in place instead of "
-            "creating a new one"
-        )

@@ -22,7 +22,7 @@ import time
 from collections import defaultdict
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -38,9 +38,11 @@ from fedcore.integrations.scripts.messages import (
     ScriptSnapshot,
 )
 from fedcore.integrations.scripts.opacus import History, OpacusTraining
+from fedcore.integrations.scripts.saved_models import SavedModels
 from fedcore.integrations.scripts.state import ClientState, wrap_model
 from fedcore.integrations.scripts.torchrun import refuse_in_child
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from fedcore.tasks.labels import labels_fingerprint
 from fedcore.tasks.seeds import draws_privacy_noise, reseed
 from fedcore.tasks.stall_clock_reset import on_progress
 from fedcore.tasks.task import Evaluated
@@ -151,6 +153,9 @@ class Loop:
         self.evaluate = evaluate
         self.share = share
         self.agree = agree
+        self.data: object = None
+        """Training data that is not among the objects, but may have labels."""
+        self.saved_models = SavedModels(self.model.marker, self.job.argv[1:])
         self._whole_epochs = whole_epochs
         self._connection = _process.connection
         self._files = ScriptFiles(Path(self.job.files))
@@ -251,6 +256,7 @@ class Loop:
 
         Return that command.
         """
+        self.saved_models.scan()
         while True:
             self._connection.send((ScriptReply.DONE, reply))
             command, argument = self._receive()
@@ -259,7 +265,8 @@ class Loop:
                 case ScriptCommand.LOAD:
                     self._load(*argument)
                 case ScriptCommand.COLLECT:
-                    reply = self._snapshot()
+                    should_change = self.model.before_send()
+                    reply = replace(self._snapshot(), should_change=should_change)
                     self.model.drop_gradients()  # the next round restores those that it needs
                     _release_memory()  # for the worker, which now reads the weights
                 case ScriptCommand.EVALUATE:
@@ -275,6 +282,7 @@ class Loop:
                     break
         if self.is_over:
             self.model.release()
+            self.saved_models.after_loop()
         return command
 
     def _receive(self) -> tuple[ScriptCommand, Any]:
@@ -349,10 +357,13 @@ class Loop:
             self.samples = samples
 
     def _describe(self) -> Description:
+        labeled = [self.model.value, self.data, *self.objects]
+        if self.model.has_personal_head:
+            labeled = []
         return Description(
             self._snapshot(),
             self.model.roles,
-            self.model.fingerprint,
+            self.model.fingerprint + labels_fingerprint(labeled, self.agree),
             self.evaluate is not None,
             self._whole_epochs,
         )
@@ -363,6 +374,7 @@ class Loop:
         _release_memory()
         weights = self._files.read_weights(self.model.memory())
         self.model.load(weights)
+        self.saved_models.after_load()
         self.is_global = True
         self._logged.clear()
         # The restored generators would repeat their noise, or follow the script's public seed.

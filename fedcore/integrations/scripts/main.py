@@ -50,6 +50,9 @@ def main() -> None:
             traceback.print_exc()
             connection.send((ScriptReply.FAILED, _describe_failure(error, job)))
             sys.exit(1)
+    script_loop = loop.current_loop()
+    if script_loop is not None:
+        connection.send((ScriptReply.WARNED, script_loop.saved_models.warnings()))
     connection.send((ScriptReply.ENDED, _count_epochs()))
 
 

@@ -67,6 +67,7 @@ class ScriptReply(Enum):
 
     DONE = auto()
     PROGRESS = auto()  # the fraction of the current epoch that is done, or None if it is unknown
+    WARNED = auto()  # a list of `fedcore.protocol.reasons.ModelWarning`, before ENDED
     FAILED = auto()  # a `ScriptFailure`
     ENDED = auto()  # the script has run to its end, after this many epochs
 
@@ -97,6 +98,8 @@ class ScriptSnapshot:
     """Whether an optimizer has stepped parameters that the script has not passed to its loop."""
     privacy_spent: PrivacySpent | None
     """None unless the script has trained with Opacus."""
+    should_change: list[str] = field(default_factory=list)
+    """After a round: the names of the tensors that training is expected to change."""
 
 
 @dataclass(frozen=True, slots=True)

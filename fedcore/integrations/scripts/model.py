@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore.integrations.scripts.saved_models import MARKER_VALUES, choose_marker_tensor
 from fedcore.integrations.scripts.trees import map_leaves, named_leaves
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
@@ -21,6 +22,8 @@ class ScriptModel:
     """What the script has passed as its model."""
     loads_in_place = True
     """Whether `load` changes the object that the script holds, instead of replacing `value`."""
+    has_personal_head = False
+    """Whether the last layer stays at the worker, so that each site may have its own classes."""
 
     def __init__(self, model: Any) -> None:
         self.value = model
@@ -53,6 +56,23 @@ class ScriptModel:
         state = self.value.state_dict()
         _check_shapes(named_leaves(state), weights)
         self.value.load_state_dict(map_leaves(lambda name, _array: weights[name], state))
+
+    def before_send(self) -> list[str]:
+        """Check a round's training, and return the names of the tensors that should change."""
+        return list(self._trained_arrays())
+
+    def marker(self) -> bytes:
+        """Return the bytes by which the current weights can be recognized in a file."""
+        arrays = self._trained_arrays()
+        name = choose_marker_tensor({name: array.size for name, array in arrays.items()})
+        return b"" if name is None else arrays[name].flat[:MARKER_VALUES].tobytes()
+
+    def _trained_arrays(self) -> Weights:
+        return {
+            name: array
+            for name, array in self.weights().items()
+            if array.dtype.kind == "f" and name not in self.roles
+        }
 
     def memory(self) -> Weights:
         """Return the arrays that may be overwritten with the values for `load`, with the shapes and

@@ -32,13 +32,7 @@ class PendingGradients:
 
     def state_dict(self) -> list[Tensor | None]:
         """Return a gradient or None for each parameter, with its shape and dtype."""
-        gradients = [parameter.grad for parameter in self._module.parameters()]
-        return [
-            None
-            if one is None or getattr(one, _VERSION_AT_STEP, None) == _version(one)
-            else one.detach()
-            for one in gradients
-        ]
+        return [_pending(parameter.grad) for parameter in self._module.parameters()]
 
     def load_state_dict(self, state: list[Tensor | None]) -> None:
         """Restore what `state_dict` has returned."""
@@ -53,11 +47,9 @@ class AddedGroups:
     """
 
     def __init__(self, module: nn.Module, optimizer: Optimizer) -> None:
-        self._module, self._optimizer, self._initial_count = (
-            module,
-            optimizer,
-            len(optimizer.param_groups),
-        )
+        self._module = module
+        self._optimizer = optimizer
+        self._initial_count = len(optimizer.param_groups)
 
     def state_dict(self) -> list[list[int]]:
         """Return, for each added group, the positions of its parameters in the module.
@@ -70,13 +62,15 @@ class AddedGroups:
         positions = {
             id(parameter): position for position, parameter in enumerate(self._module.parameters())
         }
-        groups = [group["params"] for group in self._optimizer.param_groups[self._initial_count :]]
-        if any(id(parameter) not in positions for group in groups for parameter in group):
-            raise TaskRefusedError(
-                "the loop has given its optimizer a parameter that is not the model's; add that "
-                "group before the loop"
-            )
-        return [[positions[id(parameter)] for parameter in group] for group in groups]
+        state = []
+        for group in self._optimizer.param_groups[self._initial_count :]:
+            if any(id(parameter) not in positions for parameter in group["params"]):
+                raise TaskRefusedError(
+                    "the loop has given its optimizer a parameter that is not the model's; add "
+                    "that group before the loop"
+                )
+            state.append([positions[id(parameter)] for parameter in group["params"]])
+        return state
 
     def load_state_dict(self, state: list[list[int]]) -> None:
         """Restore what `state_dict` has returned."""
@@ -84,6 +78,13 @@ class AddedGroups:
         self._optimizer.param_groups[self._initial_count :] = [
             {"params": [parameters[position] for position in group]} for group in state
         ]
+
+
+def _pending(gradient: Tensor | None) -> Tensor | None:
+    """Return a gradient, unless a step has used it and nothing has been added since."""
+    if gradient is None or getattr(gradient, _VERSION_AT_STEP, None) == _version(gradient):
+        return None
+    return gradient.detach()
 
 
 @cache

@@ -45,29 +45,30 @@ def copy_project(project: Path, sandbox: Path, data: Path | None) -> Path:
             "the baseline of a script needs Linux 5.13 or newer with Landlock, to protect the "
             "files of the federated run"
         )
-    project, root = project.resolve(), sandbox / "copy"
+    project = project.resolve()
+    data = None if data is None else data.resolve()
+    copy = sandbox / "copy"
     try:
-        root.mkdir()
+        copy.mkdir()
         # Keeps the copy out of other copies, and its code out of the checksum that a site has
         # approved.
-        (root / "CACHEDIR.TAG").write_text("Signature: 8a477f597d28d172789f06886806bc55\n", "ascii")
-        copied = (
-            {}
-            if Project(project, ()).is_installed
-            else dict(_list_copied(project, data and data.resolve()))
-        )
-        if (size := sum(copied.values())) > _SHARE_OF_DISK * shutil.disk_usage(root).free:
-            advice = "move the data out of it, and leave a symbolic link"
+        (copy / "CACHEDIR.TAG").write_text("Signature: 8a477f597d28d172789f06886806bc55\n", "ascii")
+        sizes: dict[Path, int] = {}
+        if not Project(project, ()).is_installed:
+            sizes = dict(_list_copied(project, data))
+        total_bytes = sum(sizes.values())
+        if total_bytes > _SHARE_OF_DISK * shutil.disk_usage(copy).free:
             raise TaskSetupError(
-                f"a baseline needs a copy of the project, whose {size / 1e9:.1f} GB are too much "
-                f"for the disk; {advice}"
+                f"a baseline needs a copy of the project, whose {total_bytes / 1e9:.1f} GB are too "
+                "much for the disk; move the data out of it, and leave a symbolic link"
             )
-        _copy(Path(project.anchor), root / "root", {project, *project.parents, *copied})
+        # The copy starts at the root of the file system, so that paths with ".." work.
+        _copy(Path(project.anchor), copy / "root", {project, *project.parents, *sizes})
     except OSError as error:
         raise TaskSetupError(
             f"cannot copy the project for a baseline: {error.strerror}", str(error)
         ) from error
-    return root / "root" / project.relative_to(project.anchor)
+    return copy / "root" / project.relative_to(project.anchor)
 
 
 def writable_folders(project: Path, sandbox: Path) -> list[str]:
@@ -78,39 +79,36 @@ def writable_folders(project: Path, sandbox: Path) -> list[str]:
         os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"),  # noqa: PTH111 - never raises
         os.environ.get("HF_HOME"),
     ]
-    shared = [
-        Path(folder).resolve()
-        for folder in ("/dev", "/proc", *caches)
-        if folder and Path(folder).is_dir()
-    ]
     # The temporary folder is not in the sandbox, whose path may be too long for the sockets of a
     # DataLoader.
-    folders = [
-        sandbox.resolve(),
-        temporary_state_dir(),
-        *(folder for folder in shared if not project.resolve().is_relative_to(folder)),
-    ]
+    folders = [sandbox.resolve(), temporary_state_dir()]
+    for name in ("/dev", "/proc", *caches):
+        if not name or not Path(name).is_dir():
+            continue
+        folder = Path(name).resolve()
+        # The project must stay protected even if it lies in a cache.
+        if not project.resolve().is_relative_to(folder):
+            folders.append(folder)
     return list(map(str, folders))
 
 
 def confine(writable: Sequence[str]) -> None:
     """Let this process write only to the result of `writable_folders`."""
-    os.environ["TMPDIR"] = tempfile.tempdir = writable[1]
+    _sandbox, temporary, *_shared = writable
+    os.environ["TMPDIR"] = temporary
+    tempfile.tempdir = temporary
     restrict_writes(map(Path, writable))
 
 
 def explain_denial(error: BaseException) -> str:
-    """Return advice to append to the description of a confined script's error, if it may come from
-    the confinement.
-    """
-    denied = isinstance(error, PermissionError) or any(
-        text in str(error) for text in ("Permission denied", "cannot be opened")
-    )
+    """Return advice to append to a confined script's error, if the confinement may be its cause."""
+    # Libraries that write from C++ or Rust report a denial only in their text.
+    sounds_denied = "Permission denied" in str(error) or "cannot be opened" in str(error)
+    if not isinstance(error, PermissionError) and not sounds_denied:
+        return ""
     return (
         "; a baseline can write only to its copy of the project, so use a relative path, or write "
         "after the loop"
-        if denied
-        else ""
     )
 
 
@@ -129,16 +127,17 @@ def _list_copied(folder: Path, data: Path | None) -> Iterator[tuple[Path, int]]:
 
 
 def _copy(source: Path, target: Path, copied: set[Path]) -> None:
+    """Copy the paths in ``copied`` that are at or below ``source``, and link the others."""
     if source not in copied:
         target.symlink_to(source)
     elif source.is_dir():
         target.mkdir()
-        # A folder above the project may not be listable.
-        for path in (
-            source.iterdir()
-            if os.access(source, os.R_OK)
-            else [one for one in copied if one.parent == source != one]
-        ):
+        if os.access(source, os.R_OK):
+            children = list(source.iterdir())
+        else:
+            # A folder above the project may not be listable.
+            children = [path for path in copied - {source} if path.parent == source]
+        for path in children:
             with suppress(FileNotFoundError):
                 _copy(path, target / path.name, copied)
     else:

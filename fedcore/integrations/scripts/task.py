@@ -43,6 +43,8 @@ from fedcore.integrations.scripts.torchrun import (
     launcher_variables,
     requested_processes,
 )
+from fedcore.integrations.scripts.unchanged import hash_unchanged, still_unchanged
+from fedcore.protocol.reasons import ModelWarning
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.project_lookup import find_script
 from fedcore.tasks.seeds import current_secret
@@ -111,6 +113,10 @@ class ScriptTask:
         self.skipped_rest = False
         """Whether the last call went on from a state that lacks the rest of its epoch, because
         the script was restarted after `fedcore.sync`."""
+        self.model_warnings: list[ModelWarning] = []
+        """What `finish` has found wrong."""
+        self._unchanged: dict[str, int] | None = None
+        """The hashes of the tensors that the first round should have changed, but did not."""
         self._script: _Script | None = _Script(self._folder, self._job)
         self._description = self._script.descriptions[0]
         states = [description.snapshot.state for description in self._script.descriptions]
@@ -144,7 +150,7 @@ class ScriptTask:
         return self._description.roles
 
     def fingerprint(self) -> str:
-        """Return a hash of the frozen parameters that are not sent."""
+        """Return hashes of the frozen parameters that are not sent, and of the labels."""
         return self._description.fingerprint
 
     def train(self, weights: Weights, work: Work) -> Trained:
@@ -187,6 +193,8 @@ class ScriptTask:
                 "the number of samples is unknown; pass the DataLoader to fedcore.epochs, or call "
                 "fedcore.log(samples=N)"
             )
+        if self._unchanged is None:
+            self._unchanged = hash_unchanged(weights, trained, first.should_change)
         self._checkpoints.save(_states(snapshots), is_paused=is_paused)
         metrics = {
             name: fmean(one.metrics[name] for one in snapshots if name in one.metrics)
@@ -262,8 +270,16 @@ class ScriptTask:
                 script.may_end = True
                 script.ask(ScriptCommand.FINISH)
             self._script.wait()
+            self.model_warnings = self._script.warnings
         finally:
             self._script = None  # it starts again if the job is extended
+        unchanged = still_unchanged(self._unchanged or {}, weights)
+        if unchanged:
+            self.model_warnings.append(ModelWarning.UNCHANGED)
+            self._context.log(
+                f"warning: these tensors never changed: {', '.join(unchanged)}; train them, or "
+                "freeze them or leave them out"
+            )
 
     def _load(self, weights: Weights) -> _Script:
         """Give the script the global model and its client state, and start it if necessary."""
@@ -318,6 +334,7 @@ class _Script:
         self.may_end = False
         """Whether the script has been told that the job is over."""
         self.has_ended = False
+        self.warnings: list[ModelWarning] = []
         self.descriptions: list[Description] = []
         private = Path(tempfile.mkdtemp(prefix="fedcore-"))
         job = replace(job, socket=str(private / "script"))
@@ -406,7 +423,9 @@ class _Script:
                 reply, value = self._receive(connection)
                 if reply is ScriptReply.ENDED:
                     self._accept_end(value)
-                if reply is not ScriptReply.PROGRESS:
+                if reply is ScriptReply.WARNED:
+                    self.warnings = self.warnings or value  # often only one process saves
+                elif reply is not ScriptReply.PROGRESS:
                     replies[connection] = value
                 elif value is None:
                     report_progress()

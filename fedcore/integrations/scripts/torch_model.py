@@ -13,6 +13,7 @@ from fedcore.integrations.scripts.checks import LoopChecks
 from fedcore.integrations.scripts.model import ScriptModel
 from fedcore.integrations.scripts.opacus import is_from_opacus
 from fedcore.integrations.scripts.optimizers import AddedGroups, PendingGradients
+from fedcore.integrations.scripts.saved_models import MARKER_VALUES, choose_marker_tensor
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.torch.precision import half_precision_parameters
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing, default_share
@@ -32,29 +33,37 @@ class TorchModel(ScriptModel):
 
     def __init__(self, module: nn.Module, share: Share | None, objects: Sequence[Any]) -> None:
         self.value = module
-        module = self._module = _unwrap(module)
+        module = _unwrap(module)
         if any(map(nn.parameter.is_lazy, module.parameters())):
             raise TaskRefusedError(
                 "the model has lazy layers without weights; run it on one batch before the loop"
             )
-        self._checks, self._names = LoopChecks(module, objects), set(named_tensors(module))
-        self._sharing = TensorSharing(
-            module, default_share(module) if share is None else share, frozen_parts_train=True
-        )
+        self._module = module
+        tensors = named_tensors(module)
+        self._names = set(tensors)
+        if share is None:
+            share = default_share(module)
+        self._sharing = TensorSharing(module, share, frozen_parts_train=True)
         self._frozen = FrozenTensors(module, self._sharing.frozen)
         self.fingerprint = self._frozen.fingerprint
+        self.has_personal_head = self._sharing.has_personal_head
         self.roles = _roles(module, self._sharing.sent, objects)
+
+        # A tensor without a role is a parameter that is trained.
+        self._trained = {
+            name: tensors[name] for name in self._sharing.sent if name not in self.roles
+        }
+        self._checks = LoopChecks(module, objects, self._trained)
         self._gradients = PendingGradients(module)
-        self._groups = [
-            AddedGroups(module, one) for one in objects if isinstance(one, torch.optim.Optimizer)
-        ]
-        if half := half_precision_parameters(module):
+        optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
+        self._groups = [AddedGroups(module, optimizer) for optimizer in optimizers]
+
+        half_names = list(half_precision_parameters(module))
+        if half_names:
             warnings.warn(
-                (
-                    f"{len(half)} trained parameters, such as {next(iter(half))}, are stored in "
-                    "half precision, which rounds small steps away; keep them in float32 and use "
-                    "mixed precision"
-                ),
+                f"{len(half_names)} trained parameters, such as {half_names[0]}, are stored in "
+                "half precision, which rounds small steps away; keep them in float32 and use "
+                "mixed precision",
                 stacklevel=1,
             )
 
@@ -76,7 +85,8 @@ class TorchModel(ScriptModel):
             A frozen tensor has changed, or tensors were added or removed, so these tensors no
             longer describe the model.
         """
-        if changed := self._names ^ named_tensors(self._module).keys():
+        changed = self._names ^ named_tensors(self._module).keys()
+        if changed:
             raise TaskRefusedError(
                 f"the loop has added or removed tensors of the model: {list_names(changed)}; do "
                 "that before the loop"
@@ -87,7 +97,20 @@ class TorchModel(ScriptModel):
     def load(self, weights: Weights) -> None:
         """Copy arrays with the names, shapes and dtypes of `weights` into the module."""
         self._sharing.load(weights, {})
-        self._checks.has_trained_other = False
+        self._checks.after_load()
+
+    def before_send(self) -> list[str]:
+        """Check a round's training, and return the names of the tensors that should change."""
+        return self._checks.before_send()
+
+    def marker(self) -> bytes:
+        """Return the bytes by which the current weights can be recognized in a file."""
+        sizes = {name: tensor.numel() for name, tensor in self._trained.items()}
+        name = choose_marker_tensor(sizes)
+        if name is None:
+            return b""
+        values = self._trained[name].detach().flatten()[:MARKER_VALUES]
+        return values.cpu().contiguous().view(torch.uint8).numpy().tobytes()
 
     def memory(self) -> Weights:
         """Return those of `weights` that share the module's memory, with their shapes
@@ -151,13 +174,11 @@ def _roles(module: nn.Module, sent: Sequence[str], objects: Sequence[Any]) -> di
 
     A frozen parameter that an optimizer holds counts as trained: it may be unfrozen.
     """
-    trained = {
-        id(parameter)
-        for one in objects
-        for group in getattr(one, "param_groups", ())
-        for parameter in group["params"]
-    }
-    # They are updated by hand.
+    trained: set[int] = set()
+    for optimizer in objects:
+        for group in getattr(optimizer, "param_groups", ()):
+            trained.update(map(id, group["params"]))
+    # If no parameter needs a gradient, the script updates them by hand.
     if not any(parameter.requires_grad for parameter in module.parameters()):
         trained = {id(parameter) for parameter in module.parameters()}
     tensors = named_tensors(module)

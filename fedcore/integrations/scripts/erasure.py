@@ -1,0 +1,154 @@
+"""Refuse PyTorch training that erases the global model by going back to the local one.
+
+Some optimizers compute the weights from a copy in their state, and some callbacks reload their best
+weights. Each site then trains alone, and the job only averages the results.
+
+A step towards the local model proves nothing by itself, because the site's gradients point there
+too. So each rule needs further evidence. Only a small sample of the weights is kept.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from fedcore.tasks.errors import TaskRefusedError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from torch.optim import Optimizer
+
+_SAMPLED_TENSORS = 32
+_SAMPLED_VALUES = 128
+_WATCHED_STEPS = 16
+"""Lookahead goes back to its slow weights only after several steps, usually 5 or 6."""
+_HARMLESS_STATE = {"momentum_buffer", "exp_avg", "exp_avg_sq", "square_avg", "sum", "ax"}
+"""Entries of the usual optimizers that can resemble the weights, but never overwrite them."""
+
+
+class ErasureCheck:
+    """Follows a sample of the weights through the rounds. Its methods raise `TaskRefusedError`.
+
+    Parameters
+    ----------
+    parameters : sequence of Tensor
+        The parameters that are trained and sent.
+    optimizers : sequence of Optimizer
+        Those that the script has passed, with the optimizers that they wrap.
+    """
+
+    def __init__(self, parameters: Sequence[Tensor], optimizers: Sequence[Optimizer]) -> None:
+        self._parameters = parameters[-_SAMPLED_TENSORS:]
+        self._optimizers = optimizers
+        self._global = _sample(self._parameters)
+        self._local = self._global
+        """The weights that were last sent."""
+        self._before_step = self._global
+        self._steps = _WATCHED_STEPS
+        """Steps since the global model was loaded; `_WATCHED_STEPS` once none needs watching."""
+        self._writes_after_step: int | None = None
+        self._bases: dict[int, int] = {}
+        """For the hash of each update, the hash of the global model that it was trained from."""
+
+    def after_load(self) -> None:
+        """Note the global model."""
+        self._global = _sample(self._parameters)
+        self._writes_after_step = None
+        # Nothing can be erased if the models are equal, as with one worker or identical sites.
+        is_same_model = torch.equal(self._global, self._local)
+        self._steps = _WATCHED_STEPS if is_same_model or not self._bases else 0
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Check what has happened to the weights since the load, or since the previous step."""
+        if self._steps >= _WATCHED_STEPS:
+            return
+        # An optimizer of something else, such as of the inputs, does not count.
+        watched = set(self._parameters)
+        if all(watched.isdisjoint(group["params"]) for group in optimizer.param_groups):
+            return
+        weights = _sample(self._parameters)
+        if self._steps > 0:
+            self._check_move(weights - self._before_step)
+        elif torch.equal(weights, self._local):
+            raise _reload_error()
+        elif not any(map(self._has_old_weights, [optimizer, *self._optimizers])):
+            self._steps = _WATCHED_STEPS
+        self._before_step = weights
+        self._steps += 1
+
+    def after_step(self) -> None:
+        """Note how often the weights have been written, to notice any later write."""
+        self._writes_after_step = self._count_writes()
+
+    def before_send(self) -> None:
+        """Check the round's last step, and that the update is not that of an earlier round."""
+        weights = _sample(self._parameters)
+        if 0 < self._steps < _WATCHED_STEPS:
+            self._check_move(weights - self._before_step)
+        self._local = weights
+
+        # An update is repeated without a reload if its round is repeated, or if the optimizer
+        # reaches the same optimum from any start.
+        update = _hash(weights)
+        base = _hash(self._global)
+        first_base = self._bases.setdefault(update, base)
+        is_repeated = base not in {first_base, update}
+        was_overwritten = self._writes_after_step not in {None, self._count_writes()}
+        if is_repeated and was_overwritten:
+            raise _reload_error()
+
+    def _check_move(self, move: Tensor) -> None:
+        """Refuse a step that leads back to the local model, by an optimizer with old weights."""
+        way_back = self._local - self._global
+        is_aligned = torch.cosine_similarity(move, way_back, dim=0) > 0.5
+        # MADGRAD goes a tenth of the way in each step. If the way is much shorter than a step, it
+        # is only a rounding error.
+        fraction = move.norm() / way_back.norm()
+        if is_aligned and 0.05 < fraction < 20:
+            raise TaskRefusedError(
+                "the optimizer computes the weights from a copy in its state, which erases the "
+                "global model; call optimizer.state.clear() at the start of each epoch, also on "
+                "any optimizer that it wraps"
+            )
+
+    def _has_old_weights(self, optimizer: Optimizer) -> bool:
+        """Return whether an optimizer's state has a copy of weights from before the load."""
+        sizes = [len(_sample([parameter])) for parameter in self._parameters]
+        for parameter, local, loaded in zip(
+            self._parameters, self._local.split(sizes), self._global.split(sizes), strict=True
+        ):
+            for name, entry in optimizer.state.get(parameter, {}).items():
+                if name in _HARMLESS_STATE or getattr(entry, "shape", None) != parameter.shape:
+                    continue
+                copy = _sample([entry])
+                resembles_weights = torch.dist(copy, local) < 0.9 * local.norm()
+                # The script may have updated the copy itself.
+                if resembles_weights and not torch.equal(copy, loaded):
+                    return True
+        return False
+
+    def _count_writes(self) -> int:
+        return sum(parameter._version for parameter in self._parameters)  # noqa: SLF001 - has no public name
+
+
+def _sample(tensors: Iterable[Tensor]) -> Tensor:
+    """Return a copy of evenly spaced values of some tensors, as a float32 vector on the CPU."""
+    parts = [torch.zeros(0, dtype=torch.float32, device="cpu")]
+    for tensor in tensors:
+        stride = tensor.numel() // _SAMPLED_VALUES + 1
+        parts.append(tensor.detach().flatten()[::stride].real.to("cpu", torch.float32, copy=True))
+    return torch.cat(parts)
+
+
+def _hash(sample: Tensor) -> int:
+    return hash(sample.numpy().tobytes())
+
+
+def _reload_error() -> TaskRefusedError:
+    return TaskRefusedError(
+        "the loop reloads weights of an earlier round, which erases the global model; remove the "
+        "early stopping or checkpoint that does so, and use spec.evaluation.patience"
+    )

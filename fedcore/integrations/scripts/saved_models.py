@@ -1,0 +1,154 @@
+"""Notice whether the models that a script saves and reloads are local or global.
+
+Most libraries write their files from C++ or Rust, where no hook of Python sees them. But nearly all
+formats store the bytes of an array as they are. So the files that have changed are searched for a
+*marker*: the bytes of a few weights. Compressed or converted weights are not found.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from fedcore._util.files.project import is_tool_folder
+from fedcore.protocol.reasons import ModelWarning
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+_MAX_FOLDERS = 200
+_MAX_ENTRIES = 200
+"""These limit the time spent in a project that contains its data."""
+_CHUNK_BYTES = 1 << 20
+MARKER_VALUES = 8
+
+
+def choose_marker_tensor(sizes: Mapping[str, int]) -> str | None:
+    """Return the name of the tensor whose first values are the marker, given all sizes.
+
+    It is the last one that is large enough, because the output layer changes in every step.
+    """
+    return max(
+        reversed(list(sizes)), key=lambda name: min(sizes[name], MARKER_VALUES), default=None
+    )
+
+
+class SavedModels:
+    """Watches the files in the working directory, and below the paths among ``arguments``.
+
+    ``read_marker`` returns the marker of the model as it is now.
+    """
+
+    def __init__(self, read_marker: Callable[[], bytes], arguments: Sequence[str]) -> None:
+        self._read_marker = read_marker
+        paths = [Path(argument.rpartition("=")[2]) for argument in arguments]
+        outside = [path for path in paths if path.is_absolute() or ".." in path.parts]
+        self._roots = [Path.cwd(), *(path.absolute() for path in outside)]
+        self._stamps = dict(self._list_files())
+        self._global_marker = read_marker()
+        self._local_markers: set[bytes] = set()
+        self._local_files: set[str] = set()
+        self._has_saved_global = False
+        self._has_reloaded = False
+        self._has_trained = False
+
+    def after_load(self) -> None:
+        """Note the global model."""
+        self._global_marker = self._read_marker()
+        # With one worker or identical sites, the local model has become the global one.
+        if self._global_marker in self._local_markers:
+            self._has_saved_global |= bool(self._local_files)
+            self._local_markers.clear()
+            self._local_files.clear()
+
+    def scan(self) -> None:
+        """Search the files that have changed since the last call for the model's weights."""
+        marker = self._read_marker()
+        is_local = marker != self._global_marker
+        if is_local:
+            self._local_markers.add(marker)
+        for path, stamp in self._list_files():
+            if self._stamps.get(path) == stamp:
+                continue
+            self._stamps[path] = stamp
+            # The initial model, which a script may save before it trains, is no result.
+            if self._has_trained and _contains(path, self._global_marker):
+                self._has_saved_global = True
+                self._local_files.discard(path)
+            elif is_local and _contains(path, marker):
+                self._local_files.add(path)
+        self._has_trained |= is_local
+
+    def after_loop(self) -> None:
+        """Start to watch whether the script reads one of its local models."""
+        if self._local_files:
+            sys.addaudithook(self._on_audit_event)
+
+    def warnings(self) -> list[ModelWarning]:
+        """Return what is wrong, once the script has ended."""
+        # These two come first, because the scan opens files and adds a marker.
+        has_reloaded = self._has_reloaded or self._read_marker() in self._local_markers
+        has_saved_local = bool(self._local_files)
+        self.scan()
+        if has_reloaded:
+            return [ModelWarning.RELOADED_LOCAL]
+        if has_saved_local and not self._has_saved_global:
+            return [ModelWarning.SAVED_LOCAL]
+        return []
+
+    def _on_audit_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event != "open":
+            return
+        file, mode, _flags = arguments
+        if mode != "r" or not isinstance(file, str | Path):
+            return
+        path = os.path.realpath(file)
+        # The script may have replaced the file with the global model since the loop.
+        if path in self._local_files:
+            with suppress(OSError):
+                self._has_reloaded |= _stamp(path) == self._stamps[path]
+
+    def _list_files(self) -> Iterator[tuple[str, tuple[int, int]]]:
+        """Yield the real path and the stamp of each file, those near the top first."""
+        queue = list(self._roots)
+        # The queue grows while it is read.
+        for folder in islice(queue, _MAX_FOLDERS):
+            for path in _list_folder(folder):
+                with suppress(OSError):  # another worker may have removed it
+                    if path.is_file():
+                        yield os.path.realpath(path), _stamp(path)
+                    # FedCore's own folders have both local and global models.
+                    elif path.name != ".fedcore" and not is_tool_folder(path):
+                        queue.append(path)
+
+
+def _list_folder(folder: Path) -> list[Path]:
+    """Return the first entries of a folder, or the path itself if it is a file."""
+    try:
+        with os.scandir(folder) as entries:
+            return [Path(entry) for entry in islice(entries, _MAX_ENTRIES)]
+    except OSError:
+        return [folder] if os.path.isfile(folder) else []  # noqa: PTH113 - never raises
+
+
+def _stamp(path: str | Path) -> tuple[int, int]:
+    status = Path(path).stat()
+    return status.st_mtime_ns, status.st_size
+
+
+def _contains(path: str, marker: bytes) -> bool:
+    """Return whether a file has a marker. Zeros are in any file, so they do not count."""
+    if not any(marker):
+        return False
+    # The file is not mapped, because another worker may truncate it meanwhile.
+    with suppress(OSError), Path(path).open("rb") as file:
+        window = b""
+        while chunk := file.read(_CHUNK_BYTES):
+            window = window[-len(marker) :] + chunk
+            if marker in window:
+                return True
+    return False

@@ -1,0 +1,231 @@
+"""Scripts that would succeed with a wrong result are refused or warned, and similar ones are not.
+
+Site 0 has data for the first weight only, and site 1 for the second. Both weights should become 1.
+"""
+
+from textwrap import indent
+
+import numpy as np
+import pytest
+
+from fedcore.reporting.caveats import describe_caveats
+from fedcore.runs.locks import COORDINATOR_LOCK
+from fedcore.runs.summary import RunSummary
+from tests.reference.jobs import Faults, Scenario
+
+pytest.importorskip("torch")
+
+import torch
+
+from fedcore.integrations.scripts import checks
+from tests.reference.scripts.threads import run_script
+
+pytestmark = pytest.mark.torch
+
+SCRIPT = """
+import copy, pickle, sys, torch, fedcore
+from torch import nn
+from torch.optim import SGD, Adam
+
+class MasterWeights(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {{}})
+
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            master = self.state[parameter].setdefault("master", parameter.clone())
+            parameter.copy_(master.sub_(parameter.grad / 2))
+
+class Lookahead(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {{}})
+
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            state = self.state[parameter]
+            slow = state.setdefault("slow", parameter.clone())
+            state["step"] = state.get("step", 0) + 1
+            parameter.sub_(parameter.grad / 4)
+            if state["step"] % 3 == 0:
+                parameter.copy_(slow.lerp_(parameter, 0.5))
+
+site, steps, others, agree = int(sys.argv[1]), 3, [], None
+model = nn.Linear(2, 1, bias=False)
+nn.init.constant_(model.weight, 0.3)
+optimizer = SGD(model.parameters(), 0.5)
+{before}
+for epoch in fedcore.epochs(3, model, optimizer, *others, samples=1, agree=agree):
+{start}
+    for _ in range(steps):
+        optimizer.zero_grad()
+        (model(torch.eye(2)[site]) - 1).square().sum().backward()
+        optimizer.step()
+{end}
+{after}
+"""
+MASTER = "optimizer = MasterWeights(model.parameters())"
+LOOKAHEAD = "optimizer = Lookahead(model.parameters())"
+SAVE = "torch.save(model.state_dict(), f'{site}.pt')"
+SAVE_GLOBAL = "torch.save(model.state_dict(), f'final-{site}.pt')"
+KEEP_FIRST = "if epoch == 0: best = copy.deepcopy(model.state_dict())"
+LOADER = """
+data = torch.utils.data.TensorDataset(torch.zeros(1))
+data.classes = ["blue", "lime", "red"][site:]
+others = [torch.utils.data.DataLoader(torch.utils.data.Subset(data + data, [0]))]
+"""
+
+
+def run_text(folder, text, replicas=2, rounds=3):
+    spec = {
+        "rounds": rounds,
+        "workers.replicas": replicas,
+        "workload.epochs": 1,
+        "task.script.path": "train.py",
+        "task.script.args": ["{index}"],
+    }
+    # A real coordinator has this lock, so its models are not taken for the script's files.
+    (folder / "run").mkdir()
+    (folder / "run" / COORDINATOR_LOCK).touch()
+    return run_script(text, Scenario(0, spec, Faults()), folder)
+
+
+def run(folder, before="", start="", end="", after="", **job):
+    text = SCRIPT.format(
+        before=before, start=indent(start, "    "), end=indent(end, "    "), after=after
+    )
+    return run_text(folder, text, **job)
+
+
+def case(name, expected=None, *, slow=True, **parts):
+    return pytest.param(parts, expected, id=name, marks=[pytest.mark.slow] if slow else [])
+
+
+@pytest.mark.parametrize(
+    ("parts", "reason"),
+    [
+        case("class folders", 'differ in "classes"', before=LOADER, slow=False),
+        case("a vocabulary", 'differ in "words"', before="agree = {'words': ['a', site]}"),
+        case("master weights", "optimizer.state.clear()", before=MASTER, slow=False),
+        case("Lookahead", "optimizer.state.clear()", before=LOOKAHEAD),
+        case(
+            "early stopping",
+            "reloads weights of an earlier round",
+            end=f"{KEEP_FIRST}\nmodel.load_state_dict(best)",
+        ),
+        case(
+            "resuming in each epoch",
+            "reloads weights of an earlier round",
+            start="if epoch: model.load_state_dict(best)",
+            end=KEEP_FIRST,
+        ),
+    ],
+)
+def test_a_job_fails_with_the_reason(tmp_path, parts, reason):
+    summary = run(tmp_path, **parts).record.summary
+    assert summary["phase"] == "Failed"
+    assert reason in summary["message"]
+    assert "lime" not in summary["message"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("optimizer", "step"), [(MASTER, 1), (LOOKAHEAD, (1 - 0.5**3) / 2)])
+def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
+    outcome = run(tmp_path, optimizer, start="optimizer.state.clear()")
+    # In each round, one of two sites moves each weight by this part of its distance from 1.
+    expected = 1 - 0.7 * (1 - step / 2) ** 3
+    np.testing.assert_allclose(outcome.finished[0]["model"].weight.detach(), expected, rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("parts", "warning"),
+    [
+        case("torch.save", "saved_local_model", end=SAVE, slow=False),
+        case(
+            "pickle",
+            "saved_local_model",
+            end="with open(f'{site}.pkl', 'wb') as file: pickle.dump(model, file)",
+        ),
+        case(
+            "safetensors",
+            "saved_local_model",
+            before="from safetensors.torch import save_file",
+            end="save_file(model.state_dict(), f'{site}.safetensors')",
+        ),
+        case(
+            "the best file",
+            "reloaded_local_model",
+            end=SAVE,
+            after=f"{SAVE_GLOBAL}; best = torch.load(f'{{site}}.pt')",
+        ),
+        case(
+            "the best copy",
+            "reloaded_local_model",
+            end=KEEP_FIRST,
+            after="model.load_state_dict(best)",
+        ),
+        case(
+            "a layer that the optimizer lacks",
+            "unchanged_tensors",
+            before="model = nn.Sequential(model, nn.Linear(1, 1))",
+        ),
+        case("SGD that reaches the local optimum in one step", slow=False),
+        case("momentum", before="optimizer = SGD(model.parameters(), 0.3, 0.9); steps = 1"),
+        case("Adam", before="optimizer = Adam(model.parameters(), 0.3)"),
+        case("ASGD", before="optimizer = torch.optim.ASGD(model.parameters(), 0.3)"),
+        case("one worker", before=LOOKAHEAD, end=SAVE, replicas=1),
+        case("identical sites", before=f"{LOOKAHEAD}; site = 0", end=SAVE),
+        case("also a global model", end=SAVE, after=SAVE_GLOBAL),
+        case("a log", end="with open('log', 'a') as file: print(epoch, file=file)"),
+        case("classes that need not agree", before=f"{LOADER}agree = {{'classes': None}}"),
+        case(
+            "an unused head and a frozen layer",
+            before="model = nn.Sequential(model, nn.Linear(1, 1).requires_grad_(False)); "
+            "model[0].unused = nn.Linear(1, 1); optimizer = SGD(model.parameters(), 0.1)",
+        ),
+    ],
+)
+def test_the_result_has_a_warning_only_if_something_is_wrong(tmp_path, parts, warning):
+    summary = run(tmp_path, **parts).record.summary
+    assert summary["phase"] == "Succeeded", summary["message"]
+    assert list(summary.get("warnings", {})) == ([warning] if warning else [])
+    caveats = " ".join(describe_caveats(RunSummary.from_json(summary)))
+    assert ("the script of" in caveats) == bool(warning)
+
+
+ESTIMATOR = """
+import types, numpy as np, fedcore
+estimator = types.SimpleNamespace(coef=np.zeros(1), intercept=np.zeros(1))
+for epoch in fedcore.epochs(3, dict(vars(estimator)), samples=1):
+    estimator.coef += 1
+    {intercept}
+"""
+
+
+def test_an_array_that_the_estimator_replaces_is_named(tmp_path):
+    text = ESTIMATOR.format(intercept="estimator.intercept = estimator.intercept + 1")
+    assert (
+        "did not change the model's intercept;"
+        in run_text(tmp_path, text, 1).record.summary["message"]
+    )
+
+
+@pytest.mark.slow
+def test_a_constant_array_is_only_a_warning(tmp_path, capsys):
+    summary = run_text(tmp_path, ESTIMATOR.format(intercept=""), 1).record.summary
+    assert list(summary["warnings"]) == ["unchanged_tensors"]
+    assert "never changed: intercept;" in capsys.readouterr().err
+
+
+def test_steps_and_forward_passes_count_as_progress(monkeypatch):
+    reports = []
+    monkeypatch.setattr(checks, "report_progress", lambda: reports.append(None))
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    watcher = checks.LoopChecks(model, [optimizer], {})
+    for work in (optimizer.step, lambda: model(torch.ones(1))):
+        reports.clear()
+        work()
+        assert reports
+    watcher.stop()
