@@ -105,7 +105,7 @@ def case(name, expected=None, *, slow=True, **parts):
 @pytest.mark.parametrize(
     ("parts", "reason"),
     [
-        case("class folders", 'differ in "classes"', before=LOADER, slow=False),
+        case("class folders", 'differ in "classes"', before=LOADER),
         case("a vocabulary", 'differ in "words"', before="agree = {'words': ['a', site]}"),
         case("master weights", "optimizer.state.clear()", before=MASTER, slow=False),
         case("Lookahead", "optimizer.state.clear()", before=LOOKAHEAD),
@@ -170,7 +170,7 @@ def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
             "unchanged_tensors",
             before="model = nn.Sequential(model, nn.Linear(1, 1))",
         ),
-        case("SGD that reaches the local optimum in one step", slow=False),
+        case("SGD that reaches the local optimum in one step"),
         case("momentum", before="optimizer = SGD(model.parameters(), 0.3, 0.9); steps = 1"),
         case("Adam", before="optimizer = Adam(model.parameters(), 0.3)"),
         case("ASGD", before="optimizer = torch.optim.ASGD(model.parameters(), 0.3)"),
@@ -203,6 +203,7 @@ for epoch in fedcore.epochs(3, dict(vars(estimator)), samples=1):
 """
 
 
+@pytest.mark.slow
 def test_an_array_that_the_estimator_replaces_is_named(tmp_path):
     text = ESTIMATOR.format(intercept="estimator.intercept = estimator.intercept + 1")
     assert (

@@ -124,6 +124,7 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
             whole_epochs=False,
             **self._options,
         )
+        self._training.data = trainer.train_dataset
         for _ in self._training:
             self._train_fraction(arguments)
         trainer.control.should_training_stop = True
