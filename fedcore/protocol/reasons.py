@@ -114,11 +114,14 @@ class Rejection(StrEnum):
 
 
 class ModelWarning(StrEnum):
-    """A sign that a script's result is not what its author expects. The job still succeeds."""
+    """A sign that a script's result is not what its author expects. The job still succeeds.
 
-    SAVED_LOCAL = "saved_local_model"
+    Each value completes "the script ...", so that a summary in JSON can be read as it is.
+    """
+
+    SAVED_LOCAL = "saved only a local model"
     """The script has saved a local model, and never a global one."""
-    RELOADED_LOCAL = "reloaded_local_model"
+    RELOADED_LOCAL = "reloaded a local model"
     """After its loop, the script has gone back to a local model."""
-    UNCHANGED = "unchanged_tensors"
+    UNCHANGED = "left tensors unchanged"
     """Tensors that should train have never changed."""

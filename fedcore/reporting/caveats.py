@@ -18,12 +18,10 @@ _POOR_RESOLUTION = 0.05
 resolution."""
 _MAX_NAMES = 5
 _MAX_METRICS = 8
-_SCRIPT_WARNINGS = {
-    ModelWarning.SAVED_LOCAL: "saved a local model, and no global one; call fedcore.sync(model) "
-    "before saving, or save after training",
-    ModelWarning.RELOADED_LOCAL: "went back to a local model after training; call "
-    "fedcore.sync(model) before validating and saving",
-    ModelWarning.UNCHANGED: "has tensors that never changed; the worker's log names them",
+_SCRIPT_ADVICE = {
+    ModelWarning.SAVED_LOCAL: "call fedcore.sync(model) before saving, or save after training",
+    ModelWarning.RELOADED_LOCAL: "call fedcore.sync(model) before validating and saving",
+    ModelWarning.UNCHANGED: "the worker's log names them",
 }
 
 
@@ -74,7 +72,7 @@ def _about_workers(summary: RunSummary) -> Iterator[str]:
         labels = [f"{name} ({reason})" for name, reason in summary.workers_unfinished.items()]
         yield f"{first_names(labels, _MAX_NAMES)} could not finish with the final model"
     for warning, names in summary.warnings.items():
-        yield f"the script of {first_names(names, _MAX_NAMES)} {_SCRIPT_WARNINGS[warning]}"
+        yield f"the script of {first_names(names, _MAX_NAMES)} {warning}; {_SCRIPT_ADVICE[warning]}"
     if summary.workers_lost_state:
         labels = [
             f"{name} (after round {number})" for name, number in summary.workers_lost_state.items()

@@ -24,7 +24,7 @@ _DEFAULTS = {
     Outcome: "full",
     Result: "accepted",
     Phase: "Succeeded",
-    ModelWarning: "saved_local_model",
+    ModelWarning: "saved only a local model",
 }
 
 

@@ -41,6 +41,7 @@ _IMPORTANT = {
     "run_interrupted",
     "round_progressed",
     "finish_failed",
+    "worker_warned",
     "spec_changed",
     "job_status",
     "job_event",

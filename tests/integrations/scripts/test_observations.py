@@ -141,33 +141,33 @@ def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
 @pytest.mark.parametrize(
     ("parts", "warning"),
     [
-        case("torch.save", "saved_local_model", end=SAVE, slow=False),
+        case("torch.save", "saved only a local model", end=SAVE, slow=False),
         case(
             "pickle",
-            "saved_local_model",
+            "saved only a local model",
             end="with open(f'{site}.pkl', 'wb') as file: pickle.dump(model, file)",
         ),
         case(
             "safetensors",
-            "saved_local_model",
+            "saved only a local model",
             before="from safetensors.torch import save_file",
             end="save_file(model.state_dict(), f'{site}.safetensors')",
         ),
         case(
             "the best file",
-            "reloaded_local_model",
+            "reloaded a local model",
             end=SAVE,
             after=f"{SAVE_GLOBAL}; best = torch.load(f'{{site}}.pt')",
         ),
         case(
             "the best copy",
-            "reloaded_local_model",
+            "reloaded a local model",
             end=KEEP_FIRST,
             after="model.load_state_dict(best)",
         ),
         case(
             "a layer that the optimizer lacks",
-            "unchanged_tensors",
+            "left tensors unchanged",
             before="model = nn.Sequential(model, nn.Linear(1, 1))",
         ),
         case("SGD that reaches the local optimum in one step"),
@@ -215,7 +215,7 @@ def test_an_array_that_the_estimator_replaces_is_named(tmp_path):
 @pytest.mark.slow
 def test_a_constant_array_is_only_a_warning(tmp_path, capsys):
     summary = run_text(tmp_path, ESTIMATOR.format(intercept=""), 1).record.summary
-    assert list(summary["warnings"]) == ["unchanged_tensors"]
+    assert list(summary["warnings"]) == ["left tensors unchanged"]
     assert "never changed: intercept;" in capsys.readouterr().err
 
 
