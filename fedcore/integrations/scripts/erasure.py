@@ -117,8 +117,10 @@ class ErasureCheck:
     def _has_old_weights(self, optimizer: Optimizer) -> bool:
         """Return whether an optimizer's state has a copy of weights from before the load."""
         sizes = [len(_sample([parameter])) for parameter in self._parameters]
+        local_parts = torch.split(self._local, sizes)
+        global_parts = torch.split(self._global, sizes)
         for parameter, local, loaded in zip(
-            self._parameters, self._local.split(sizes), self._global.split(sizes), strict=True
+            self._parameters, local_parts, global_parts, strict=True
         ):
             for name, entry in optimizer.state.get(parameter, {}).items():
                 if name in _HARMLESS_STATE or getattr(entry, "shape", None) != parameter.shape:
