@@ -23,7 +23,7 @@ _TRAINER_CLASSES = {
 }
 
 
-def federate(trainer: _T, *, share: Share | None = None) -> _T:
+def federate(trainer: _T, *, share: Share | None = None, agree: object = None) -> _T:
     """Let a trainer's next ``train()`` or ``fit()`` take part in the job that runs this script.
 
     Without a job, do nothing.
@@ -41,6 +41,8 @@ def federate(trainer: _T, *, share: Share | None = None) -> _T:
     share : "all", "trainable", patterns, or callable (name, tensor) -> bool, optional
         Which tensors of a PyTorch model are sent; see `fedcore.epochs`. Of a Keras model, all
         weights are sent.
+    agree : JSON-like value, or mapping of names to such values, optional
+        What must be equal at all sites, such as a vocabulary; see `fedcore.epochs`.
 
     Returns
     -------
@@ -63,16 +65,16 @@ def federate(trainer: _T, *, share: Share | None = None) -> _T:
     if package == "transformers":
         from fedcore.integrations.scripts.trainers import transformers
 
-        transformers.federate(trainer, share=share)
+        transformers.federate(trainer, share=share, agree=agree)
     elif package == "keras":
         from fedcore.integrations.scripts.trainers import keras
 
         refuse(job.processes > 1, "Keras with several processes", "remove task.script.processes")
-        keras.federate(trainer, share=share)
+        keras.federate(trainer, share=share, agree=agree)
     else:
         from fedcore.integrations.scripts.trainers import lightning
 
-        lightning.federate(trainer, package, share=share)
+        lightning.federate(trainer, package, share=share, agree=agree)
     return trainer
 
 
