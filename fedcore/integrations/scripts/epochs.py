@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from itertools import islice
 from operator import length_hint
 from typing import TYPE_CHECKING, Any
@@ -13,7 +13,7 @@ from fedcore.integrations.scripts.loaders import loader_samples, unwrap_loaders
 from fedcore.integrations.scripts.loop import ROUNDING, Loop, current_job
 from fedcore.integrations.scripts.model import TreeModel
 from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
-from fedcore.integrations.scripts.sync import EpochsAlone
+from fedcore.integrations.scripts.sync import EpochsAlone, check_loads_in_place
 from fedcore.integrations.scripts.unchanged import updating_in_place
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
@@ -109,17 +109,18 @@ def epochs(
     loop = Loop(
         model, values, *stateful, samples=samples, evaluate=evaluate, share=share, agree=agree
     )
-    if not loop.model.loads_in_place:
-        raise TaskRefusedError(
-            "fedcore.epochs cannot update this model in place; use fedcore.sync, which returns it"
-        )
+    check_loads_in_place(loop)
 
     has_schedule = any(map(has_length, passed))
+    check: AbstractContextManager[None]
     for position in loop:
         values.check_length(job.epochs, position, has_schedule=has_schedule)
         rates = rates_set_by_hand(passed)
-        is_checked = position == 0 and isinstance(loop.model, TreeModel)
-        with updating_in_place(loop.model.weights) if is_checked else nullcontext():
+        if position == 0 and isinstance(loop.model, TreeModel):
+            check = updating_in_place(loop)
+        else:
+            check = nullcontext()
+        with check:
             yield values.at(position)
         # Rates that the script changes by hand are a schedule too. A group that was added is none.
         if rates_set_by_hand(passed)[: len(rates)] != rates:

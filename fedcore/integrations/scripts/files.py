@@ -58,23 +58,20 @@ class ScriptFiles:
         read into it. The others are mapped.
         """
         with self.weights.open("rb") as file:
-            arrays, layout = map_arrays(file), _layout(file)
+            arrays = map_arrays(file)
+            layout = _layout(file)
             for name, target in targets.items():
-                if (
-                    name in arrays
-                    and (target.shape, target.dtype) == (arrays[name].shape, arrays[name].dtype)
-                    and target.flags.carray
-                ):
+                if name in arrays and _fits_into(arrays[name], target):
                     file.seek(layout.header_bytes + layout.tensor(name).offset)
                     file.readinto(raw_bytes(target))
                     arrays[name] = target
         return arrays
 
     def write_state(self, arrays: Weights) -> str:
-        """Store arrays of any shape and supported dtype durably, and return the name of
-        their file.
-        """
-        part, checksum = self.folder / f"{os.getpid()}{_SUFFIX}", xxh3_128()
+        """Store arrays of any shape and supported dtype durably, and return their file's name."""
+        # The name is the checksum, so it is known only at the end.
+        part = self.folder / f"{os.getpid()}{_SUFFIX}"
+        checksum = xxh3_128()
         with part.open("wb") as file:
             for piece in _pieces(arrays):
                 checksum.update(piece)
@@ -91,8 +88,7 @@ class ScriptFiles:
         sync_directory(self.folder)
 
     def map_state(self, name: str) -> Weights:
-        """Return the arrays that `write_state` has stored under a name, with their shapes and
-        dtypes.
+        """Return the arrays of a file of `write_state`, with their shapes and dtypes.
 
         Raises
         ------
@@ -121,13 +117,18 @@ def map_arrays(file: BinaryIO) -> Weights:
 
     Writing to them does not change the file.
     """
-    memory, layout = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY), _layout(file)
-    return {
-        tensor.name: np.ndarray(
-            tensor.shape, DTYPES[tensor.dtype].numpy, memory, layout.header_bytes + tensor.offset
-        )
-        for tensor in map(layout.tensor, layout.names)
-    }
+    memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+    layout = _layout(file)
+    arrays: Weights = {}
+    for name in layout.names:
+        tensor = layout.tensor(name)
+        offset = layout.header_bytes + tensor.offset
+        arrays[name] = np.ndarray(tensor.shape, DTYPES[tensor.dtype].numpy, memory, offset)
+    return arrays
+
+
+def _fits_into(array: Array, target: Array) -> bool:
+    return target.shape == array.shape and target.dtype == array.dtype and target.flags.carray
 
 
 def _layout(file: BinaryIO) -> Layout:

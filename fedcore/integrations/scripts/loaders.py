@@ -56,42 +56,42 @@ def loader_samples(
     all_ranks : bool
         Whether to include the samples that a ``DistributedSampler`` gives to other processes.
     """
-    data, samplers = getattr(loader, "dataset", loader), _samplers(loader)
+    data = getattr(loader, "dataset", loader)
     # The size of a Poisson sample is random, and must stay secret.
     if poisson_sampler(loader) is not None:
         return len(data)
-    size = next(
-        (one.batch_size for one in (loader, *samplers) if getattr(one, "batch_size", None)), None
-    )
+    samplers = _samplers(loader)
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    has_standard_batches = any(_is(sampler, "BatchSampler") for sampler in samplers)
+
+    # Find what an epoch iterates over.
     if _is(data, "IterableDataset") or not samplers or not hasattr(samplers[-1], "__len__"):
         source = data
-    elif (own := getattr(loader, "batch_sampler", None)) is not None and not any(
-        _is(one, "BatchSampler") for one in samplers
-    ):
-        return _count_indices(own, data, batches)
+    elif batch_sampler is not None and not has_standard_batches:
+        return _count_indices(batch_sampler, data, batches)
+    elif all_ranks and _is(samplers[-1], "DistributedSampler"):
+        source = samplers[-1].dataset
     else:
-        source = (
-            samplers[-1].dataset
-            if all_ranks and _is(samplers[-1], "DistributedSampler")
-            else samplers[-1]
-        )
+        source = samplers[-1]
     if not hasattr(source, "__len__"):
         return None
-    return min(len(source), batches * size) if size and batches is not None else len(source)
+
+    # The batch size is that of the outermost part that has one.
+    for part in (loader, *samplers):
+        if batches is not None and getattr(part, "batch_size", None):
+            return min(len(source), batches * int(part.batch_size))
+    return len(source)
 
 
 def loader_objects(loader: Any) -> list[Any]:
-    """Return the objects, other than the global generators, on whose state the order of a loader's
-    next epoch depends.
-    """
+    """Return the objects that decide a loader's next order, apart from the global generators."""
     samplers = _samplers(loader)
-    generators = [getattr(one, "generator", None) for one in (loader, *samplers)]
-    stateful = [one for one in samplers if hasattr(one, "load_state_dict")]
-    return [
-        *(one for one in generators if one is not None),
-        *stateful,
-        *([_Iteration(loader)] if hasattr(loader, "iteration") else []),
-    ]
+    generators = [getattr(part, "generator", None) for part in (loader, *samplers)]
+    objects = [generator for generator in generators if generator is not None]
+    objects += [sampler for sampler in samplers if hasattr(sampler, "load_state_dict")]
+    if hasattr(loader, "iteration"):
+        objects.append(_Iteration(loader))
+    return objects
 
 
 class _Iteration:
@@ -108,15 +108,15 @@ class _Iteration:
 
 
 def _is(value: object, name: str) -> bool:
-    return "torch.utils.data" in sys.modules and isinstance(
-        value, getattr(sys.modules["torch.utils.data"], name)
-    )
+    module = sys.modules.get("torch.utils.data")
+    return module is not None and isinstance(value, getattr(module, name))
 
 
 def _samplers(outer: Any) -> list[Any]:
     """Return the sampler that a loader iterates over, followed by those that it wraps."""
     for name in ("batch_sampler", "sampler"):
-        if (inner := getattr(outer, name, None)) is not None:
+        inner = getattr(outer, name, None)
+        if inner is not None:
             return [inner, *_samplers(inner)]
     return []
 
@@ -128,17 +128,13 @@ def _count_indices(batch_sampler: Any, data: Any, batches: int | None) -> int | 
     """
     if not hasattr(batch_sampler, "__len__"):
         return None
-    states = random.getstate(), np.random.get_state()  # noqa: NPY002 - a sampler may draw from it
+    if batches is None:
+        batches = len(batch_sampler)
+    sampler_copy = deepcopy(batch_sampler, {id(data): data})  # but not of the data
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()  # noqa: NPY002 - a sampler may draw from it
     with sys.modules["torch"].random.fork_rng(devices=[]):
-        count = sum(
-            map(
-                len,
-                islice(
-                    deepcopy(batch_sampler, {id(data): data}),
-                    len(batch_sampler) if batches is None else batches,
-                ),
-            )
-        )
-    random.setstate(states[0])
-    np.random.set_state(states[1])  # noqa: NPY002 - as above
+        count = sum(map(len, islice(sampler_copy, batches)))
+    random.setstate(python_state)
+    np.random.set_state(numpy_state)  # noqa: NPY002 - as above
     return count

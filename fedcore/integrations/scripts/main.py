@@ -1,6 +1,4 @@
-"""Run a script as ``python train.py`` would, but connected to the worker that has started this
-process.
-"""
+"""Run a script as ``python train.py`` would, but connected to the worker that has started it."""
 
 from __future__ import annotations
 
@@ -37,8 +35,13 @@ def main() -> None:
     connection.send((ScriptReply.DONE, rank))
     loop.attach(job, connection)
     sys.argv = job.argv
-    sys.path[: 0 if sys.flags.safe_path else 1] = [str(Path(job.argv[0]).resolve().parent)]
-    secret = SeedSecret(lambda: job.seed_secret, job.always_secret) if job.seed_secret else None
+    # The script's folder takes the place of the working directory, which ``python -m`` has added.
+    if not sys.flags.safe_path:
+        del sys.path[0]
+    sys.path.insert(0, str(Path(job.argv[0]).resolve().parent))
+    secret = None
+    if job.seed_secret:
+        secret = SeedSecret(lambda: job.seed_secret, job.always_secret)
     try:
         with (
             seeded("script", job.seed, rank, secret=secret, is_setup=True),

@@ -41,9 +41,7 @@ class ScriptModel:
 
     @property
     def has_trained_other(self) -> bool:
-        """Whether, since `load`, an optimizer has stepped parameters that the script has not passed
-        to its loop.
-        """
+        """Whether, since `load`, an optimizer has stepped parameters that were not passed."""
         return False
 
     def weights(self) -> Weights:
@@ -75,8 +73,9 @@ class ScriptModel:
         }
 
     def memory(self) -> Weights:
-        """Return the arrays that may be overwritten with the values for `load`, with the shapes and
-        dtypes of `weights`.
+        """Return those of `weights` that may be overwritten with the values for `load`.
+
+        They keep their shapes and dtypes.
         """
         return {}
 

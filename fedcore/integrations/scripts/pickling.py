@@ -23,30 +23,28 @@ need no file."""
 
 
 def dump_state(state: object, files: ScriptFiles) -> bytes:
-    """Return a line with the name of the file that has the large arrays, or an empty line, and then
-    the pickle.
+    """Return a line with the name of the file of large arrays, followed by the pickle.
+
+    The line is empty if there are no such arrays.
     """
-    pickler = _StatePickler(stream := io.BytesIO())
+    stream = io.BytesIO()
+    pickler = _StatePickler(stream)
     pickler.dump(state)
-    return (
-        (files.write_state(pickler.arrays) if pickler.arrays else "").encode()
-        + b"\n"
-        + stream.getvalue()
-    )
+    name = ""
+    if pickler.arrays:
+        name = files.write_state(pickler.arrays)
+    return name.encode() + b"\n" + stream.getvalue()
 
 
 def load_state(saved: bytes, files: ScriptFiles) -> Any:
     """Return the state that `dump_state` has saved. Raises like `ScriptFiles.map_state`."""
-    name = state_file(saved)
-    return _StateUnpickler(
-        io.BytesIO(saved[len(name) + 1 :]), files.map_state(name) if name else {}
-    ).load()
+    name, _, pickled = saved.partition(b"\n")
+    arrays = files.map_state(name.decode()) if name else {}
+    return _StateUnpickler(io.BytesIO(pickled), arrays).load()
 
 
 def state_file(saved: bytes) -> str:
-    """Return the name of the file that a result of `dump_state` refers to; an empty string if there
-    is none.
-    """
+    """Return the name of the file that a result of `dump_state` needs, or an empty string."""
     return saved[: saved.index(b"\n")].decode()
 
 
@@ -74,19 +72,23 @@ class _StatePickler(pickle.Pickler):
         torch = sys.modules.get("torch")
         if torch is None or not isinstance(value, torch.Tensor) or value.layout is torch.strided:
             return NotImplemented
-        torch.save(value, stream := io.BytesIO())
+        stream = io.BytesIO()
+        torch.save(value, stream)
         return _load_tensor, (stream.getvalue(),)
 
     def persistent_id(self, value: Any) -> _Stored | None:
-        if id(value) not in self._seen:
-            if (data := _large_bytes(value)) is None:
-                return None
-            device = None if isinstance(value, np.ndarray) else str(value.device)
-            stored = _Stored(str(len(self.arrays)), value.dtype, tuple(value.shape), device)
-            # So that it is aligned in the file.
-            self.arrays[stored.name] = data.view(f"u{min(value.itemsize, 8)}")
-            self._seen[id(value)] = stored, value
-        return self._seen[id(value)][0]
+        if id(value) in self._seen:
+            stored, _ = self._seen[id(value)]
+            return stored
+        data = _large_bytes(value)
+        if data is None:
+            return None
+        device = None if isinstance(value, np.ndarray) else str(value.device)
+        stored = _Stored(str(len(self.arrays)), value.dtype, tuple(value.shape), device)
+        # Items of the original width keep the data aligned in the file.
+        self.arrays[stored.name] = data.view(f"u{min(value.itemsize, 8)}")
+        self._seen[id(value)] = stored, value
+        return stored
 
 
 class _StateUnpickler(pickle.Unpickler):
@@ -97,14 +99,15 @@ class _StateUnpickler(pickle.Unpickler):
 
     def persistent_load(self, stored: _Stored) -> Any:
         if stored.name not in self._loaded:
-            data = self._arrays[stored.name].view(np.uint8)
-            value = (
-                (data if stored.device is None else sys.modules["torch"].from_numpy(data))
-                .view(stored.dtype)
-                .reshape(stored.shape)
-            )
-            self._loaded[stored.name] = value if stored.device is None else value.to(stored.device)
+            self._loaded[stored.name] = self._rebuild(stored)
         return self._loaded[stored.name]
+
+    def _rebuild(self, stored: _Stored) -> Any:
+        data = self._arrays[stored.name].view(np.uint8)
+        if stored.device is None:
+            return data.view(stored.dtype).reshape(stored.shape)
+        tensor = sys.modules["torch"].from_numpy(data)
+        return tensor.view(stored.dtype).reshape(stored.shape).to(stored.device)
 
 
 def _load_tensor(saved: bytes) -> Any:
@@ -113,26 +116,21 @@ def _load_tensor(saved: bytes) -> Any:
 
 
 def _large_bytes(value: Any) -> NDArray[np.uint8] | None:
-    """Return the memory of a large, contiguous array or tensor, or None for a value that these
-    bytes would not describe.
+    """Return the memory of a large, contiguous array or tensor.
+
+    Return None for any value that these bytes would not describe, such as one of a subclass.
     """
-    if (
-        type(value) is np.ndarray
-        and value.nbytes >= _MIN_BYTES
-        and value.dtype.kind in "biufc"
-        and value.flags.c_contiguous
-    ):
-        return value.reshape(-1).view(np.uint8)
+    if type(value) is np.ndarray:
+        is_plain = value.dtype.kind in "biufc" and value.flags.c_contiguous
+        if is_plain and value.nbytes >= _MIN_BYTES:
+            return value.reshape(-1).view(np.uint8)
     torch = sys.modules.get("torch")
     if torch is None or type(value) is not torch.Tensor or value.layout is not torch.strided:
         return None
-    if (
-        value.nbytes < _MIN_BYTES
-        or not value.is_contiguous()
-        or value.requires_grad
-        or value.is_quantized
-        or vars(value)
-    ):
+    if value.nbytes < _MIN_BYTES or not value.is_contiguous():
+        return None
+    # These have more than their values: a flag, scales, or attributes of the script's.
+    if value.requires_grad or value.is_quantized or vars(value):
         return None
     data: NDArray[np.uint8] = value.cpu().reshape(-1).view(torch.uint8).numpy()
     return data

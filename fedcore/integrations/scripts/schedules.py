@@ -18,6 +18,9 @@ from fedcore.tasks.errors import TaskRefusedError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+_SCHEDULED = ("lr", "momentum", "betas")
+"""The settings of an optimizer that PyTorch's schedulers change."""
+
 
 def has_length(value: object) -> bool:
     """Return whether a value is a scheduler that follows a plan, unlike ``ReduceLROnPlateau``."""
@@ -25,9 +28,7 @@ def has_length(value: object) -> bool:
 
 
 def scheduled_optimizers(objects: Sequence[Any]) -> list[Any]:
-    """Return the optimizer of each scheduler among the objects, or among the result of
-    `with_schedules`.
-    """
+    """Return the optimizer of each scheduler among the objects."""
     return [value.optimizer for value in without_schedules(objects) if _is_scheduler(value)]
 
 
@@ -37,29 +38,27 @@ def without_schedules(objects: Sequence[Any]) -> list[Any]:
 
 
 def rates_set_by_hand(objects: Sequence[Any]) -> list[float]:
-    """Return the learning rates of the optimizers among the objects, unless there is also a
-    scheduler.
-    """
-    groups = (
-        []
-        if scheduled_optimizers(objects)
-        else [group for one in objects for group in getattr(one, "param_groups", ())]
-    )
-    return [float(group["lr"]) for group in groups if group.get("lr") is not None]
+    """Return the learning rates of the optimizers among the objects, if there is no scheduler."""
+    if scheduled_optimizers(objects):
+        return []
+    rates = []
+    for value in objects:
+        groups = getattr(value, "param_groups", ())
+        rates += [float(group["lr"]) for group in groups if group.get("lr") is not None]
+    return rates
 
 
 def with_schedules(objects: Sequence[Any], epochs: float | None) -> list[Any]:
-    """Return the objects whose state is kept, with the schedulers wrapped for a script of
-    ``epochs`` epochs.
+    """Return the objects, with their schedulers wrapped for a script of ``epochs`` epochs.
 
     The schedulers come last, because they correct the rates that their optimizers restore.
     """
     optimizers = scheduled_optimizers(objects)
-    schedulers = [_unwrap(one) for one in objects if has_length(one)]
-    schedules = [
-        _Schedule(one, epochs, is_alone=optimizers.count(one.optimizer) == 1) for one in schedulers
-    ]
-    return [*(one for one in objects if not has_length(one)), *schedules]
+    wrapped = [value for value in objects if not has_length(value)]
+    for scheduler in filter(has_length, without_schedules(objects)):
+        is_alone = optimizers.count(scheduler.optimizer) == 1
+        wrapped.append(_Schedule(scheduler, epochs, is_alone=is_alone))
+    return wrapped
 
 
 class _Schedule:
@@ -69,12 +68,17 @@ class _Schedule:
     """
 
     def __init__(self, scheduler: Any, epochs: float | None, *, is_alone: bool) -> None:
-        self.scheduler, self._is_alone = scheduler, is_alone
+        self.scheduler = scheduler
+        self._is_alone = is_alone
         self._start = deepcopy(scheduler.state_dict())
-        self._start_rates = [deepcopy(group["lr"]) for group in scheduler.optimizer.param_groups]
+        self._start_groups = [
+            {name: deepcopy(group[name]) for name in _SCHEDULED if name in group}
+            for group in scheduler.optimizer.param_groups
+        ]
         # The state of a LambdaLR does not show its length. Other objects in a state may have their
         # address in their repr.
-        self._plan = repr((None if epochs is None else float(epochs), _numbers(self._start)))
+        length = None if epochs is None else float(epochs)
+        self._plan = repr((length, _numbers(self._start)))
 
     def state_dict(self) -> tuple[str, Any]:
         return self._plan, self.scheduler.state_dict()
@@ -88,17 +92,16 @@ class _Schedule:
 
     def _replay(self, saved: Any) -> None:
         scheduler = self.scheduler
-        if not self._is_alone or not isinstance(
-            scheduler, sys.modules["torch"].optim.lr_scheduler.LRScheduler
-        ):
+        is_standard = isinstance(scheduler, sys.modules["torch"].optim.lr_scheduler.LRScheduler)
+        if not self._is_alone or not is_standard:
             raise TaskRefusedError(
                 "the learning rate schedule has a different length than in earlier rounds, and "
                 f"its {type(scheduler).__name__} cannot be continued; that needs one PyTorch "
                 "scheduler for each optimizer, such as a SequentialLR. Start a new run from the "
                 "last model with spec.task.initialWeights"
             )
-        for group, rate in zip(scheduler.optimizer.param_groups, self._start_rates, strict=True):
-            group["lr"] = deepcopy(rate)
+        for group, start in zip(scheduler.optimizer.param_groups, self._start_groups, strict=True):
+            group.update(deepcopy(start))
         scheduler.load_state_dict(deepcopy(self._start))
         with warnings.catch_warnings():
             # A step of the scheduler before one of the optimizer.
@@ -129,15 +132,19 @@ def _position(state: Any) -> int:
 
     A ``ChainedScheduler`` does not count them itself.
     """
-    return int(state["last_epoch"]) if "last_epoch" in state else _position(state["_schedulers"][0])
+    if "last_epoch" in state:
+        return int(state["last_epoch"])
+    return _position(state["_schedulers"][0])
 
 
 def _numbers(value: object) -> list[float]:
     """Return the numbers in nested dicts, lists and tuples."""
-    if isinstance(value, dict | list | tuple):
-        return [
-            number
-            for item in (value.values() if isinstance(value, dict) else value)
-            for number in _numbers(item)
-        ]
-    return [value] if isinstance(value, int | float) else []
+    if isinstance(value, int | float):
+        return [value]
+    if isinstance(value, dict):
+        value = list(value.values())
+    numbers = []
+    if isinstance(value, list | tuple):
+        for item in value:
+            numbers += _numbers(item)
+    return numbers

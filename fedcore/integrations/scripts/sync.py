@@ -155,11 +155,21 @@ def sync(
         return loop.sync(objects)
 
     _check_passed_before(objects, loop.objects)
+    check_loads_in_place(loop)
     if loop.running:
         loop.pause()
     # A loop that has not paused counts the epoch only at the end of its body.
     epochs = loop.epochs if loop.is_global else loop.epochs + 1
     return _result(loop, objects, epochs)
+
+
+def check_loads_in_place(loop: Loop) -> None:
+    """Refuse a model that `fedcore.epochs` could not hand back to the script."""
+    if not loop.model.loads_in_place:
+        raise TaskRefusedError(
+            "fedcore.epochs cannot update this model in place; use only fedcore.sync, which "
+            "returns the new one"
+        )
 
 
 def _update_options(

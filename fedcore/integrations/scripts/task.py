@@ -1,6 +1,4 @@
-"""The task of a worker whose job has ``task.script``: it starts the script's processes and commands
-their loop.
-"""
+"""The worker's side of ``task.script``: start the script's processes, and command their loop."""
 
 from __future__ import annotations
 
@@ -9,7 +7,6 @@ import math
 import os
 import random
 import shlex
-import shutil
 import socket
 import subprocess
 import sys
@@ -18,7 +15,6 @@ import weakref
 from contextlib import suppress
 from dataclasses import asdict, replace
 from multiprocessing.connection import Connection, wait
-from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
@@ -52,13 +48,18 @@ from fedcore.tasks.stall_clock_reset import report_progress
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Collection, Sequence
+    from pathlib import Path
 
     from fedcore.tasks.context import Context
 
 _POLL_SECONDS = 0.1
 _EXIT_SECONDS = 5
 _ROUNDING = 1e-9
+_IF_MISSING = {
+    "{epochs}": "the coordinator has not sent it",
+    "{data}": "set FEDCORE_DATA, or the dataset's path in the site's policy",
+}
 
 
 def load_script(path: str, search_dir: Path | None) -> Callable[[Context], ScriptTask]:
@@ -82,31 +83,13 @@ class ScriptTask:
     def __init__(self, folder: Path, path: str, context: Context) -> None:
         self._folder = folder
         self._context = context
-        argv = [
-            path,
-            *(_substitute(one, context) for one in shlex.split(context.parameters.get("args", ""))),
-        ]
-        seed = random.getrandbits(63)  # the worker has seeded this generator
         files = context.state_dir.absolute() / ".fedcore" / "script"
         files.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         files.mkdir(mode=0o700, exist_ok=True)
         self._files = ScriptFiles(files)
-        processes = requested_processes(context.parameters)
         self._checkpoints = ScriptCheckpoints(context.state, self._files)
         self._ledger = StepLedger(files.with_name("opacus.json"))
-        self._job = ScriptJob(
-            "",
-            argv,
-            seed,
-            context.index,
-            context.replicas,
-            processes or 1,
-            context.planned_epochs,
-            str(files),
-            uses_torchrun=processes is not None,
-        )
-        if (secret := current_secret()) is not None:
-            self._job = replace(self._job, seed_secret=secret.read(), always_secret=secret.always)
+        self._job = _describe_job(path, context, files)
         if context.is_baseline:
             self._folder = copy_project(folder, context.state_dir, context.data_dir)
             self._job = replace(self._job, writable=writable_folders(folder, context.state_dir))
@@ -175,19 +158,7 @@ class ScriptTask:
         # Opacus's processes take each step together, so the first one speaks for all.
         if first.privacy_spent is not None:
             self._ledger.record(first.privacy_spent)
-        if any(one.digest != first.digest for one in snapshots):
-            raise TaskSetupError(
-                "the script's processes trained different models; wrap the model in "
-                "DistributedDataParallel"
-            )
-        if first.has_trained_other and all(
-            np.array_equal(array, weights.get(name, ())) for name, array in trained.items()
-        ):
-            raise TaskRefusedError(
-                "the loop trains a different model from the one it passed to fedcore.epochs; "
-                "instead of assigning a new one to the variable, change the model in place, for "
-                "example with load_state_dict"
-            )
+        _check_training(snapshots, weights, trained)
         if first.samples is None:
             raise TaskSetupError(
                 "the number of samples is unknown; pass the DataLoader to fedcore.epochs, or call "
@@ -196,11 +167,9 @@ class ScriptTask:
         if self._unchanged is None:
             self._unchanged = hash_unchanged(weights, trained, first.should_change)
         self._checkpoints.save(_states(snapshots), is_paused=is_paused)
-        metrics = {
-            name: fmean(one.metrics[name] for one in snapshots if name in one.metrics)
-            for name in first.metrics
-        }
-        return Trained(trained, first.samples, metrics.pop("loss", None), metrics)
+        metrics = _mean_metrics(snapshots)
+        loss = metrics.pop("loss", None)
+        return Trained(trained, first.samples, loss, metrics)
 
     def _run_epochs(self, script: _Script, fractions: Sequence[float], work: Work) -> bool:
         """Run a round's epochs while they are needed, and return whether the script has paused."""
@@ -238,11 +207,15 @@ class ScriptTask:
             self._checkpoints.amend(states)
 
     def evaluate(self, weights: Weights) -> Evaluated:
-        """Return the first process's evaluation of weights with the shapes and dtypes of
-        `initial_weights`.
+        """Return the first process's evaluation.
+
+        ``weights`` have the shapes and dtypes of `initial_weights`.
         """
-        evaluated: Evaluated = self._load(weights).ask(ScriptCommand.EVALUATE)[0]
-        if self._context.evaluate_only and evaluated.samples < (unused := self.samples() or 0):
+        script = self._load(weights)
+        evaluated: Evaluated = script.ask(ScriptCommand.EVALUATE)[0]
+        # An evaluator does not train, so a script that splits its rows wastes most of them.
+        unused = self.samples() or 0
+        if self._context.evaluate_only and evaluated.samples < unused:
             problem = (
                 f"the script evaluated {count(evaluated.samples, 'sample')}, but loaded {unused} "
                 "for training"
@@ -253,8 +226,9 @@ class ScriptTask:
         return evaluated
 
     def finish(self, weights: Weights) -> None:
-        """Load weights with the shapes and dtypes of `initial_weights`, and let the script run to
-        its end.
+        """Give the script the final model, and let it run to its end.
+
+        ``weights`` have the shapes and dtypes of `initial_weights`.
 
         An evaluator skips the code after the loop, which could overwrite the files that training
         has saved.
@@ -316,6 +290,55 @@ class ScriptTask:
         return [1.0] * whole + [epochs - whole]
 
 
+def _describe_job(path: str, context: Context, files: Path) -> ScriptJob:
+    """Return what a script is started with, except for the socket, which is new in each start."""
+    arguments = shlex.split(context.parameters.get("args", ""))
+    argv = [path] + [_substitute(argument, context) for argument in arguments]
+    processes = requested_processes(context.parameters)
+    job = ScriptJob(
+        socket="",
+        argv=argv,
+        seed=random.getrandbits(63),  # the worker has seeded this generator
+        index=context.index,
+        replicas=context.replicas,
+        processes=processes or 1,
+        epochs=context.planned_epochs,
+        files=str(files),
+        uses_torchrun=processes is not None,
+    )
+    secret = current_secret()
+    if secret is None:
+        return job
+    return replace(job, seed_secret=secret.read(), always_secret=secret.always)
+
+
+def _check_training(snapshots: Sequence[ScriptSnapshot], base: Weights, trained: Weights) -> None:
+    """Raise `TaskSetupError` if ``trained`` is not the model that the script has trained."""
+    if len({snapshot.digest for snapshot in snapshots}) > 1:
+        raise TaskSetupError(
+            "the script's processes trained different models; wrap the model in "
+            "DistributedDataParallel"
+        )
+    # A script may train other parameters too, as long as it trains the model.
+    if not snapshots[0].has_trained_other:
+        return
+    if all(np.array_equal(array, base.get(name, ())) for name, array in trained.items()):
+        raise TaskRefusedError(
+            "the loop trains a different model from the one it passed to fedcore.epochs; "
+            "instead of assigning a new one to the variable, change the model in place, for "
+            "example with load_state_dict"
+        )
+
+
+def _mean_metrics(snapshots: Sequence[ScriptSnapshot]) -> dict[str, float]:
+    """Return the first process's metrics, as means over the processes that have logged them."""
+    means = {}
+    for name in snapshots[0].metrics:
+        values = [snapshot.metrics[name] for snapshot in snapshots if name in snapshot.metrics]
+        means[name] = fmean(values)
+    return means
+
+
 def _states(snapshots: Sequence[ScriptSnapshot]) -> list[bytes]:
     return [snapshot.state for snapshot in snapshots]
 
@@ -336,50 +359,32 @@ class _Script:
         self.has_ended = False
         self.warnings: list[ModelWarning] = []
         self.descriptions: list[Description] = []
-        private = Path(tempfile.mkdtemp(prefix="fedcore-"))
-        job = replace(job, socket=str(private / "script"))
-        torchrun = launcher_arguments(job)
-        defaults = {
-            "OMP_NUM_THREADS": os.environ.get("FEDCORE_TORCH_THREADS", "1"),
-            "PYTHONUNBUFFERED": "1",
-        }
-        environment = {
-            **defaults,
-            **os.environ,
-            **launcher_variables(job),
-            JOB_VARIABLE: json.dumps(asdict(job)),
-            "FEDCORE_WORKER_INDEX": str(job.index),
-        }
         self._connections: list[Connection] = []
-        try:
-            with socket.socket(socket.AF_UNIX) as listener:
-                listener.bind(job.socket)
-                listener.listen(job.processes)
-                command = [sys.executable, *torchrun, "-m", "fedcore.integrations.scripts.main"]
-                # A session of its own keeps a signal for the worker from looking like a crash of
-                # the script.
-                self._process = subprocess.Popen(
-                    command,
-                    cwd=folder,
-                    env=environment,
-                    stdin=subprocess.PIPE,
-                    start_new_session=True,
-                )
-                self._close = weakref.finalize(self, _end, self._process, self._connections)
-                while len(self._connections) < job.processes:
-                    if wait([listener], _POLL_SECONDS):
-                        self._connections.append(Connection(listener.accept()[0].detach()))
-                    elif self._process.poll() is not None:
-                        raise self._death()
-        finally:
-            shutil.rmtree(private)
-        ranks = dict(
-            zip(
-                self._connections, [self._receive(one)[1] for one in self._connections], strict=True
-            )
-        )
-        self._connections.sort(key=ranks.__getitem__)
+        with (
+            tempfile.TemporaryDirectory(prefix="fedcore-") as private,
+            socket.socket(socket.AF_UNIX) as listener,
+        ):
+            job = replace(job, socket=f"{private}/script")
+            listener.bind(job.socket)
+            listener.listen(job.processes)
+            self._process = _start(folder, job)
+            self._close = weakref.finalize(self, _end, self._process, self._connections)
+            self._accept(listener, job.processes)
         self.descriptions = self._collect()
+
+    def _accept(self, listener: socket.socket, processes: int) -> None:
+        """Wait until all processes have connected, and order the connections by rank."""
+        while len(self._connections) < processes:
+            if wait([listener], _POLL_SECONDS):
+                accepted, _ = listener.accept()
+                self._connections.append(Connection(accepted.detach()))
+            elif self._process.poll() is not None:
+                raise self._death()
+        # The first message of a process is its rank.
+        ranks = {}
+        for connection in self._connections:
+            _, ranks[connection] = self._receive(connection)
+        self._connections.sort(key=ranks.__getitem__)
 
     def ask(
         self,
@@ -388,8 +393,9 @@ class _Script:
         report: Callable[[float], None] = lambda _done: None,
         superseded: Callable[[], bool] = lambda: False,
     ) -> list[Any]:
-        """Send a command with one argument for each process, if it has any, and return the replies
-        by rank.
+        """Send a command, and return the replies by rank.
+
+        If the command takes an argument, ``arguments`` has one for each process.
         """
         self._send(command, arguments)
         return self._collect(report, superseded)
@@ -400,9 +406,9 @@ class _Script:
         self._close()
 
     def _send(self, command: ScriptCommand, arguments: Sequence[object] = ()) -> None:
-        for connection, argument in zip(
-            self._connections, arguments or [None] * len(self._connections), strict=True
-        ):
+        if not arguments:
+            arguments = [None] * len(self._connections)
+        for connection, argument in zip(self._connections, arguments, strict=True):
             with suppress(OSError):  # the reply says why
                 connection.send((command, argument))
 
@@ -414,12 +420,8 @@ class _Script:
         replies: dict[Connection, Any] = {}
         # Several processes would stop at different batches, and wait for each other.
         can_stop = len(self._connections) == 1
-        while waiting := [one for one in self._connections if one not in replies]:
-            ready = wait(waiting, _POLL_SECONDS)
-            # A process that the script has forked may keep the connection open.
-            if not ready and self._process.poll() is not None and not wait(waiting, 0):
-                raise self._death()
-            for connection in (one for one in waiting if one in ready):
+        while len(replies) < len(self._connections):
+            for connection in self._wait_for_messages(replies):
                 reply, value = self._receive(connection)
                 if reply is ScriptReply.ENDED:
                     self._accept_end(value)
@@ -434,7 +436,16 @@ class _Script:
             if can_stop and superseded():
                 can_stop = False
                 self._send(ScriptCommand.STOP)
-        return [replies[one] for one in self._connections]
+        return [replies[connection] for connection in self._connections]
+
+    def _wait_for_messages(self, replied: Collection[Connection]) -> list[Connection]:
+        """Wait briefly for the processes that have not replied, and return those with a message."""
+        waiting = [connection for connection in self._connections if connection not in replied]
+        ready = wait(waiting, _POLL_SECONDS)
+        # A process that the script has forked may keep the connection open.
+        if not ready and self._process.poll() is not None and not wait(waiting, 0):
+            raise self._death()
+        return [connection for connection in waiting if connection in ready]
 
     def _accept_end(self, epochs: int) -> None:
         """Note that the script has ended, or raise `TaskSetupError` if the job still needs it."""
@@ -472,11 +483,9 @@ class _Script:
             self._process.wait(_EXIT_SECONDS)
         self._close()
         code = self._process.returncode
-        return TaskSetupError(
-            f"{self._name} was killed by signal {-code}"
-            if code < 0
-            else f"{self._name} exited with code {code}"
-        )
+        if code < 0:
+            return TaskSetupError(f"{self._name} was killed by signal {-code}")
+        return TaskSetupError(f"{self._name} exited with code {code}")
 
 
 def _rebuild_error(failure: ScriptFailure) -> TaskSetupError:
@@ -488,6 +497,23 @@ def _rebuild_error(failure: ScriptFailure) -> TaskSetupError:
     if failure.missing_module is not None:
         error.__cause__ = ModuleNotFoundError(failure.detail, name=failure.missing_module)
     return error
+
+
+def _start(folder: Path, job: ScriptJob) -> subprocess.Popen[bytes]:
+    command = [sys.executable, *launcher_arguments(job), "-m", "fedcore.integrations.scripts.main"]
+    environment = {
+        # The first two are defaults, which the worker's own environment overrides.
+        "OMP_NUM_THREADS": os.environ.get("FEDCORE_TORCH_THREADS", "1"),
+        "PYTHONUNBUFFERED": "1",
+        **os.environ,
+        **launcher_variables(job),
+        JOB_VARIABLE: json.dumps(asdict(job)),
+        "FEDCORE_WORKER_INDEX": str(job.index),
+    }
+    # A session of its own keeps a signal for the worker from looking like a crash of the script.
+    return subprocess.Popen(
+        command, cwd=folder, env=environment, stdin=subprocess.PIPE, start_new_session=True
+    )
 
 
 def _end(process: subprocess.Popen[bytes], connections: Sequence[Connection]) -> None:
@@ -503,24 +529,22 @@ def _end(process: subprocess.Popen[bytes], connections: Sequence[Connection]) ->
 
 
 def _substitute(argument: str, context: Context) -> str:
-    values = {
+    """Return an argument with values in place of placeholders such as ``{index}``."""
+    values: dict[str, object] = {
         "{index}": context.index,
         "{replicas}": context.replicas,
         "{seed}": context.seed,
-        "{epochs}": None
-        if context.planned_epochs is None
-        else math.ceil(context.planned_epochs - _ROUNDING),
-        "{data}": None if context.data_dir is None else context.data_dir.absolute(),
     }
-    for name, value in values.items():
-        if name in argument and value is None:
-            why = (
-                "set FEDCORE_DATA, or the dataset's path in the site's policy"
-                if name == "{data}"
-                else "the coordinator has not sent it"
-            )
+    if context.planned_epochs is not None:
+        values["{epochs}"] = math.ceil(context.planned_epochs - _ROUNDING)
+    if context.data_dir is not None:
+        values["{data}"] = context.data_dir.absolute()
+
+    for name, advice in _IF_MISSING.items():
+        if name in argument and name not in values:
             raise TaskSetupError(
-                f"task.script.args uses {name}, but this worker has no value for it: {why}"
+                f"task.script.args uses {name}, but this worker has no value for it: {advice}"
             )
+    for name, value in values.items():
         argument = argument.replace(name, str(value))
     return argument

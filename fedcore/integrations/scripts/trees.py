@@ -47,10 +47,10 @@ def map_leaves(function: Callable[[str, Any], Any], tree: Any, path: tuple[str, 
         return function(name, tree)
     if isinstance(tree, dict | list):
         return _map_items(function, tree, path)
+    if hasattr(type(tree), "_asdict"):  # a named tuple
+        return type(tree)(**_map_items(function, tree._asdict(), path))
     if isinstance(tree, tuple):
-        items = _map_items(function, list(tree), path)
-        is_named = hasattr(tree, "_fields")
-        return type(tree)(*items) if is_named else type(tree)(items)
+        return tuple(_map_items(function, list(tree), path))
 
     # A tensor of PyTorch and a float would silently stay at the worker.
     if isinstance(tree, float) or hasattr(type(tree), "backward"):
@@ -58,7 +58,7 @@ def map_leaves(function: Callable[[str, Any], Any], tree: Any, path: tuple[str, 
             f"the model's {name!r} is not a numpy array; pass a torch.nn.Module itself, or a tree "
             "of arrays"
         )
-    # The latter is a box around an array, which forwards to it.
+    # An object with a dtype that is no array is a box around one, such as a variable of Flax.
     if is_tree(tree) or hasattr(tree, "dtype"):
         return _map_attributes(function, tree, path)
     # A setting, such as a name, a size or an activation function.

@@ -13,10 +13,11 @@ from fedcore.integrations.scripts.files import raw_bytes
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
     from numpy.typing import NDArray
 
+    from fedcore.integrations.scripts.loop import Loop
     from fedcore.tasks.task import Weights
 
 
@@ -40,8 +41,9 @@ def still_unchanged(hashes: Mapping[str, int], final: Weights) -> list[str]:
 
 
 @contextmanager
-def updating_in_place(read_weights: Callable[[], Weights]) -> Iterator[None]:
+def updating_in_place(loop: Loop) -> Iterator[None]:
     """Raise `TaskRefusedError` if an epoch has trained other arrays than those of the model."""
+    read_weights = loop.model.weights
     hashes = {name: _hash(array) for name, array in read_weights().items()}
     references_before = _count_references(read_weights())
     yield
@@ -50,7 +52,9 @@ def updating_in_place(read_weights: Callable[[], Weights]) -> Iterator[None]:
     # A constant keeps its owners. But an estimator that has replaced one of its arrays, as
     # scikit-learn does with `intercept_`, has let go of the one in the model.
     abandoned = [name for name in unchanged if references[name] < references_before[name]]
-    if abandoned or len(unchanged) == len(hashes):
+    # After `fedcore.sync` the model is the global one, which a repeated round leaves as it was.
+    is_untrained = len(unchanged) == len(hashes) and not loop.is_global
+    if abandoned or is_untrained:
         raise TaskRefusedError(
             f"the first epoch did not change the model's {', '.join(abandoned or unchanged)}; "
             "update the dict in place, or pass the new arrays to fedcore.sync"

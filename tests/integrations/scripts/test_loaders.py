@@ -5,7 +5,7 @@ The random scripts in tests/reference/scripts cover the usual samplers in a job.
 
 import pytest
 
-from fedcore.integrations.scripts.loaders import loader_samples
+from fedcore.integrations.scripts.loaders import loader_samples, unwrap_loaders
 
 data = pytest.importorskip("torch.utils.data")
 pytestmark = pytest.mark.torch
@@ -46,3 +46,16 @@ def distributed():
 )
 def test_loader_samples(loader, options, samples):
     assert loader_samples(loader, **options) == samples
+
+
+class Prefetcher:
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __iter__(self):
+        return iter(self.loader)
+
+
+def test_a_wrapped_loader_is_found_and_none_is_skipped():
+    loader = data.DataLoader(range(10), 4)
+    assert unwrap_loaders([None, Prefetcher(loader)]) == ([loader], loader)

@@ -2,7 +2,7 @@
 
 The reference keeps each copy of the script in memory from its first epoch to its last. It saves and
 restores nothing, and takes from the job only what the coordinator has recorded: which updates
-counted, and for how many epochs.
+counted, for how many epochs, and in which of them a restart has skipped the rest of the body.
 """
 
 import io
@@ -17,7 +17,8 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from tests.reference.scripts.idioms import RATE, draw
+from fedcore.integrations.scripts.sync import EpochsAlone
+from tests.reference.scripts.idioms import RATE, draw, steps_after_training
 from tests.reference.scripts.threads import get_generators, run_script, set_generators
 
 TOLERANCE = 1e-6
@@ -28,18 +29,23 @@ class ScriptCopy:
 
     def __init__(self, script, index, epochs):
         self._script, self._epoch = script, compile(script.epoch, "epoch", "exec")
+        self._skipped_steps = 0
         self._variables = {"INDEX": index, "EPOCHS": epochs, "epoch": 0}
         exec(script.setup + script.schedule, self._variables)
         self._generators = get_generators()
         self.model, self.samples = self._variables["model"], len(self._variables["rows"])
 
-    def train(self, weights, epochs):
+    def train(self, weights, epochs, *, is_cut_short=False):
         """Train from these weights, and return the mean loss."""
         self.model.load_state_dict(weights)
         set_generators(self._generators)
         losses = []
-        for _ in range(epochs):
+        for number in range(1, epochs + 1):
             exec(self._epoch, self._variables)
+            if number < epochs or not is_cut_short:
+                exec(self._script.rest, self._variables)
+            elif steps_after_training(self._script.idioms):
+                self._skipped_steps += 1
             self._variables["epoch"] += 1
             losses.append(self._variables["mean_loss"])
         self._generators = get_generators()
@@ -56,22 +62,24 @@ class ScriptCopy:
         variables["optimizer"].param_groups[0].update(lr=RATE, initial_lr=RATE)
         with warnings.catch_warnings(action="ignore"):  # about the order of the steps
             exec(self._script.schedule, variables)
-            for _ in range(variables["epoch"] * variables["PER_EPOCH"]):
+            for _ in range(variables["epoch"] * variables["PER_EPOCH"] - self._skipped_steps):
                 variables["schedulers"][0].step()
 
 
 def alone(script, epochs):
     """Return the weights with which ``python train.py`` ends."""
     variables = {}
-    with patch.object(sys, "argv", ["train.py", "0", str(epochs)]):
+    arguments = ["train.py", "0", str(epochs)]
+    with patch.object(sys, "argv", arguments), patch.object(EpochsAlone, "done", -1):
         exec(script.text(), variables)
     return variables["model"].state_dict()
 
 
-def fedavg(script, scenario, updates):
+def fedavg(script, scenario, updates, cut_short):
     """Return the final weights, and the samples and loss of each update.
 
-    ``updates`` has the epochs by round and worker.
+    ``updates`` has the epochs by round and worker, and ``cut_short`` is the summary's
+    ``epochs_cut_short``.
     """
     spec, first_rounds = scenario.spec, scenario.faults.first_rounds
     planned = (first_rounds or spec["rounds"]) * spec["workload.epochs"]
@@ -83,7 +91,9 @@ def fedavg(script, scenario, updates):
     for number in range(1, spec["rounds"] + 1):
         counted = {index: epochs for (at, index), epochs in updates.items() if at == number}
         for index, epochs in counted.items():
-            reports[number, index] = copies[index].samples, copies[index].train(weights, epochs)
+            is_cut_short = number in cut_short.get(f"worker-{index}", ())
+            loss = copies[index].train(weights, epochs, is_cut_short=is_cut_short)
+            reports[number, index] = copies[index].samples, loss
         states = [(copies[index].samples, copies[index].model.state_dict()) for index in counted]
         for name, tensor in weights.items():
             mean = sum(samples * state[name].double() for samples, state in states) / sum(
@@ -142,8 +152,19 @@ def check(script, scenario):
         odd := [event["epochs"] for event in events.values() if event["epochs"] not in allowed]
     ), f"updates of {odd} epochs"
     updates = {key: int(event["epochs"]) for key, event in events.items()}
-    expected, reports = fedavg(script, scenario, updates)
-    if spec["workers.replicas"] == 1 and not scenario.faults.first_rounds:
+    cut_short = record.summary.get("epochs_cut_short", {})
+    faults = scenario.faults
+    is_disturbed = faults.worker_crashes or faults.coordinator_crashes or faults.first_rounds
+    assert not cut_short or (is_disturbed and script.idioms["sync inside"]), f"skipped {cut_short}"
+    checkpoints = [
+        variables["checkpoint"]
+        for variables in outcome.finished.values()
+        if "checkpoint" in variables
+    ]
+    if script.idioms["sync inside"] and not is_disturbed:
+        assert len(checkpoints) == spec["workers.replicas"], "a loop has not seen the final model"
+    expected, reports = fedavg(script, scenario, updates, cut_short)
+    if spec["workers.replicas"] == 1 and not faults.first_rounds and not cut_short:
         expected = alone(script, spec["rounds"] * spec["workload.epochs"])
     for key, (samples, loss) in reports.items():
         assert events[key]["samples"] == samples, (
@@ -158,6 +179,7 @@ def check(script, scenario):
     assert outcome.finished, "no script has run to its end"
     for found in (
         record.model,
+        *checkpoints,
         *(variables["model"].state_dict() for variables in outcome.finished.values()),
     ):
         assert found.keys() == expected.keys()

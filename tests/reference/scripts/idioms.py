@@ -65,8 +65,49 @@ IDIOMS = {
     "noise": [False, True],
     "evaluates": [False, True],
 }
+_ITERABLES = {
+    "count": "EPOCHS",
+    "from one": "range(1, EPOCHS + 1)",
+    "iterable": "list(range(1, EPOCHS + 1))",
+    "endless": "itertools.count(1)",
+}
+LOOP_IDIOMS = {
+    "loop": [*_ITERABLES, "bare sync", "trees"],
+    "sync inside": [False, True],
+    "optional object": [False, True],
+}
+"""How the script calls FedCore."""
+_BARE_SYNC = """\
+synced = fedcore.sync(model, {objects}, evaluate={evaluate})
+while synced.epochs < EPOCHS and not synced.is_over:
+    epoch = synced.epochs
+{body}    synced = fedcore.sync(model)
+"""
+# As with JAX, the arrays cannot be changed, and the optimizer's state is a value.
+_TREES = """\
+def load(tree):
+    net.load_state_dict({{name: torch.tensor(array) for name, array in tree["net"].items()}})
+
+def evaluate_tree(tree):
+    load(tree)
+    return evaluate()
+
+def exchange():
+    tree = {{"net": {{name: tensor.numpy().copy() for name, tensor in net.state_dict().items()}}}}
+    for array in tree["net"].values():
+        array.flags.writeable = False
+    synced = fedcore.sync(tree, optimizer.state_dict(), loader, evaluate={evaluate} and evaluate_tree)
+    load(synced.model)
+    optimizer.load_state_dict(synced.objects[0])
+    return synced
+
+synced = exchange()
+while synced.epochs < EPOCHS and not synced.is_over:
+    epoch = synced.epochs
+{body}    synced = exchange()
+"""  # noqa: E501
 _IMPORTS = """\
-import copy, math, random, sys
+import copy, itertools, math, random, sys
 import numpy as np
 import torch
 from torch import nn
@@ -105,16 +146,41 @@ class Script:
     schedule: str
     """Creates ``schedulers``, which are stepped ``PER_EPOCH`` times in each epoch."""
     epoch: str
-    """The body of the loop. It leaves the mean loss in ``mean_loss``."""
+    """The training in the body of the loop. It leaves the mean loss in ``mean_loss``."""
+    rest: str
+    """The rest of the body, which follows a ``sync`` inside ``epochs``."""
 
     def text(self):
         """Return the file, which takes the worker's index and the number of epochs as arguments."""
-        evaluate = "evaluate" if self.idioms["evaluates"] else None
         return (
             "import sys\nimport fedcore\n\nINDEX, EPOCHS = map(int, sys.argv[1:])\n"
-            f"{self.setup}{self.schedule}for epoch in fedcore.epochs(EPOCHS, model, *schedulers, "
-            f"optimizer, loader, *others, evaluate={evaluate}):\n"
-            f"{indent(self.epoch, '    ')}    fedcore.log(loss=mean_loss)\n"
+            f"{self.setup}{self.schedule}{self._loop()}"
+        )
+
+    def _loop(self):
+        kind = self.idioms["loop"]
+        evaluate = "evaluate" if self.idioms["evaluates"] else None
+        objects = "*schedulers, optimizer, loader, *others"
+        if self.idioms["optional object"]:
+            objects = f"None, {objects}"
+        training = self.epoch + "fedcore.log(loss=mean_loss)\n"
+        if kind not in _ITERABLES:
+            template = _TREES if kind == "trees" else _BARE_SYNC
+            body = indent(training + self.rest, "    ")
+            return template.format(objects=objects, evaluate=evaluate, body=body)
+
+        has_sync = self.idioms["sync inside"]
+        body = _lines(
+            kind != "count" and "epoch -= 1",
+            training,
+            has_sync and "synced = fedcore.sync(model)",
+            self.rest,
+            has_sync and "if synced.is_over:\n    checkpoint = copy.deepcopy(model.state_dict())",
+            kind == "endless" and "if synced.is_over or synced.epochs == EPOCHS:\n    break",
+        )
+        return (
+            f"for epoch in fedcore.epochs({_ITERABLES[kind]}, model, {objects}, "
+            f"evaluate={evaluate}):\n{indent(body, '    ')}"
         )
 
 
@@ -127,6 +193,7 @@ def draw(seed):
     # PyTorch's schedulers with a plan cannot follow a new group.
     if idioms["freezing"] == "new group":
         idioms["scheduler"] = rng.choice(["none", "by hand"])
+    idioms |= _draw_loop(seed, idioms["scheduler"])
     workers, rounds = rng.choice([1, 3]), rng.randint(2, 4)
     # A mean in float32 may differ from the reference in its last bit, which Adam would amplify.
     idioms["dtype"] = rng.choice(["float32", "float64"]) if workers == 1 else "float64"
@@ -150,6 +217,23 @@ def draw(seed):
     return write(idioms), Scenario(seed, spec, faults, is_random=True)
 
 
+def _draw_loop(seed, scheduler):
+    """Return the `LOOP_IDIOMS` of a seed, and the other idioms that these require."""
+    rng = random.Random(f"loop {seed}")
+    idioms = {name: rng.choice(values) for name, values in LOOP_IDIOMS.items()}
+    if idioms["loop"] not in _ITERABLES:
+        idioms["sync inside"] = False
+    # Only the result of a sync tells the script when it may leave.
+    if idioms["loop"] == "endless":
+        idioms["sync inside"] = True
+    # A tree has no place for what only a scheduler or a module knows.
+    if idioms["loop"] == "trees" and scheduler not in {"none", "by hand"}:
+        idioms["loop"] = "bare sync"
+    if idioms["loop"] == "trees":
+        idioms |= {"freezing": "never", "ema": "none", "last batches": "step"}
+    return idioms
+
+
 def write(idioms):
     """Return the script with these idioms."""
     rounded = "ceil" if idioms["last batches"] == "step" else "floor"
@@ -158,11 +242,16 @@ def write(idioms):
         f"PER_EPOCH = {steps}\nLENGTH = EPOCHS * PER_EPOCH\n"
         f"schedulers = [{_SCHEDULERS[idioms['scheduler']]}]\n"
     )
-    return Script(idioms, _IMPORTS + _setup(idioms), schedule, _epoch(idioms))
+    return Script(idioms, _IMPORTS + _setup(idioms), schedule, _epoch(idioms), _rest(idioms))
 
 
 def _by_step(idioms):
     return idioms["interval"] == "step" and idioms["scheduler"] != "plateau"
+
+
+def steps_after_training(idioms):
+    """Return whether the schedulers take their step in the rest of the body."""
+    return not _by_step(idioms)
 
 
 def _lines(*lines):
@@ -221,7 +310,13 @@ def _epoch(idioms):
         has_ema and "        for mean, parameter in zip(ema.parameters(), net.parameters()):",
         has_ema and "            mean.lerp_(parameter.detach(), 0.1)",
         "mean_loss = total / len(loader)",
-        not _by_step(idioms)
+    )
+
+
+def _rest(idioms):
+    return _lines(
+        idioms["sync inside"] and "torch.rand(1)  # as the loader of a validation does",
+        steps_after_training(idioms)
         and (
             "for scheduler in schedulers:\n    "
             f"scheduler.step({'mean_loss' * (idioms['scheduler'] == 'plateau')})"

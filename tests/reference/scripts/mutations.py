@@ -30,6 +30,9 @@ MUTATIONS = {
     "a continued run restores the old length of a schedule": [
         (f"{_SCRIPTS}/schedules.py", "if plan == self._plan:", "if True:")
     ],
+    "the state at the end of a paused epoch is not saved": [
+        (f"{_SCRIPTS}/task.py", "self._checkpoints.amend(states)", "pass")
+    ],
     "requires_grad is not restored": [
         (f"{_SCRIPTS}/torch_model.py", "parameter.requires_grad = requires_grad", "pass")
     ],
@@ -46,8 +49,8 @@ MUTATIONS = {
     "the generator of a batch sampler is not restored": [
         (
             f"{_SCRIPTS}/loaders.py",
-            '"generator", None) for one in (loader, *samplers)',
-            '"generator", None) for one in (loader, loader.sampler)',
+            '"generator", None) for part in (loader, *samplers)',
+            '"generator", None) for part in (loader, loader.sampler)',
         )
     ],
 }

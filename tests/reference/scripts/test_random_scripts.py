@@ -12,7 +12,15 @@ from fedcore.integrations.scripts.messages import ScriptCommand
 from support.limits import HANG_SECONDS
 from support.tiers import slow_except
 from tests.reference.jobs import Faults, Scenario
-from tests.reference.scripts.idioms import IDIOMS, LONG_RUN, QUICK_RUN, SHORT_RUN, draw, write
+from tests.reference.scripts.idioms import (
+    IDIOMS,
+    LONG_RUN,
+    LOOP_IDIOMS,
+    QUICK_RUN,
+    SHORT_RUN,
+    draw,
+    write,
+)
 from tests.reference.scripts.mutations import MUTATIONS, find
 from tests.support.mutations import REPOSITORY
 
@@ -27,7 +35,8 @@ from tests.reference.scripts.threads import run_script
 pytestmark = pytest.mark.torch
 
 _BATCH = 100
-_PLAIN = {name: values[0] for name, values in IDIOMS.items()} | {"dtype": "float64"}
+_ALL_IDIOMS = IDIOMS | LOOP_IDIOMS
+_PLAIN = {name: values[0] for name, values in _ALL_IDIOMS.items()} | {"dtype": "float64"}
 _LINEAR_DECAY = """
 import sys, torch, fedcore
 
@@ -77,8 +86,8 @@ def test_a_former_bug_can_still_be_put_back(bug):
 
 def test_the_short_run_has_every_idiom():
     scripts = [draw(seed)[0] for seed in SHORT_RUN]
-    assert {name: {script.idioms[name] for script in scripts} for name in IDIOMS} == {
-        name: {*values} for name, values in IDIOMS.items()
+    assert {name: {script.idioms[name] for script in scripts} for name in _ALL_IDIOMS} == {
+        name: {*values} for name, values in _ALL_IDIOMS.items()
     }
 
 
@@ -128,7 +137,9 @@ def test_a_straggler_may_read_its_stop_command_while_another_script_trains(monke
     monkeypatch.setattr(Connection, "send", send)
     monkeypatch.setattr(Connection, "recv", recv)
     monkeypatch.setattr(DataLoader, "__iter__", start_epoch)
-    check_seed(149)
+    # The worker would wait for a script that pauses, so the two could not overlap.
+    script, scenario = draw(149)
+    check(write(script.idioms | {"sync inside": False}), scenario)
     assert handled.is_set()
 
 
