@@ -36,6 +36,7 @@ nav:
   - How-to guides:
       - For researchers:
           - Federate a training script: guides/scripts.md
+          - Recipes for other training loops: guides/recipes.md
           - Fine-tune a language model with LoRA: guides/lora.md
           - Run a Flower app: guides/flower.md
           - Run jobs from Python or a notebook: guides/notebook.md
