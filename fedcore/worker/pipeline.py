@@ -25,6 +25,7 @@ from fedcore.protocol.reasons import Result
 from fedcore.worker.assembly import refuse_conflicts
 
 if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
     from threading import Event
 
     from fedcore.client.activity import Activity
@@ -279,7 +280,7 @@ class OrderPipeline:
         if order.kind is TaskKind.TRAIN:
             return self._train(order, model, request, activity)
         if order.kind is TaskKind.EVALUATE:
-            with self._timer.watching("evaluation", order.stall_seconds, activity.superseded):
+            with self._watching("evaluation", order, activity):
                 return Contribution(self._client.evaluate(order, model))
         return self._finish(order, model, activity)
 
@@ -295,7 +296,7 @@ class OrderPipeline:
             return None
         action = describe_training(request)
         try:
-            with self._timer.watching(action, order.stall_seconds, activity.superseded):
+            with self._watching(action, order, activity):
                 # The task overwrites this file with its result.
                 file = model if request is None else request.blank_reply()
                 answer = self._client.train(order, file, activity, request)
@@ -323,12 +324,19 @@ class OrderPipeline:
             return Contribution(self._client.finish(order, model))
 
         initial_model = WeightsFile(self._downloader.download(order.baseline.start))
-        with self._timer.watching("evaluation", order.stall_seconds, activity.superseded):
+        with self._watching("evaluation", order, activity):
             federated = self._baselines.evaluate_final(order, model)
         finished = self._client.finish(order, model.copy())
-        with self._timer.watching("baseline training", order.stall_seconds, activity.superseded):
+        with self._watching("baseline training", order, activity):
             report = self._baselines.compare(order, finished, initial_model, federated, activity)
         return None if report is None else Contribution(report)
+
+    def _watching(
+        self, action: str, order: TaskOrder, activity: Activity
+    ) -> AbstractContextManager[None]:
+        """Return the context in which the worker is restarted if its task stalls."""
+        deadline = 0.0 if order.work is None else order.work.deadline_seconds
+        return self._timer.watching(action, order.stall_seconds, activity.superseded, deadline)
 
     # -- 5. record ---------------------------------------------------------------------------------
 

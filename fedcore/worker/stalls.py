@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from pathlib import Path
     from threading import Event
 
-FIRST_SECONDS = 86_400.0
+FIRST_SECONDS = 3600.0
 MIN_SECONDS = 60.0
 FACTOR = 10.0
 MAX_TICK_SECONDS = 0.5
@@ -42,15 +42,17 @@ class StallRecord(NamedTuple):
     kills: int = 0
     """Number of times that the limit is doubled. Each kill adds one."""
 
-    def limit(self, stall_seconds: int | None) -> float:
+    def limit(self, stall_seconds: int | None, deadline_seconds: float = 0.0) -> float:
         """Return how many seconds the next call may go without progress before it is killed.
 
-        ``stall_seconds`` is the job's setting.
+        ``stall_seconds`` is the job's setting, and ``deadline_seconds`` the time that the
+        coordinator allows for the call.
         """
         if stall_seconds:
             seconds: float = stall_seconds
         elif self.longest is None:
-            seconds = FIRST_SECONDS
+            # Nothing is known about a first call, unless the job expects it to be long.
+            seconds = max(FIRST_SECONDS, deadline_seconds)
         else:
             seconds = max(FACTOR * self.longest, MIN_SECONDS)
         return seconds * 2.0**self.kills
@@ -143,7 +145,13 @@ class StallTimer:
     # -- in the worker -----------------------------------------------------------------------------
 
     @contextmanager
-    def watching(self, action: str, stall_seconds: int | None, superseded: Event) -> Iterator[None]:
+    def watching(
+        self,
+        action: str,
+        stall_seconds: int | None,
+        superseded: Event,
+        deadline_seconds: float = 0.0,
+    ) -> Iterator[None]:
         """Watch a block, and have the process restarted if it stalls.
 
         Each ``action``, such as ``training``, has its own record.
@@ -157,7 +165,7 @@ class StallTimer:
         shared.action = action.encode()
         shared.longest_silence = 0.0
         # The limit is set last, because it arms the watchdog.
-        shared.limit = record.limit(stall_seconds)
+        shared.limit = record.limit(stall_seconds, deadline_seconds)
         try:
             yield
         finally:

@@ -31,7 +31,7 @@ def train(timer, seconds, stall_seconds=None, action="training", superseded=None
 @pytest.mark.parametrize(
     ("record", "stall_seconds", "limit"),
     [
-        (StallRecord(), None, 86_400),
+        (StallRecord(), None, 3600),
         (StallRecord(0.0), None, 60),
         (StallRecord(7.0), None, 70),
         (StallRecord(7.0, kills=2), None, 280),
@@ -41,6 +41,13 @@ def train(timer, seconds, stall_seconds=None, action="training", superseded=None
 )
 def test_limit(record, stall_seconds, limit):
     assert record.limit(stall_seconds) == limit
+
+
+@pytest.mark.parametrize(("deadline", "limit"), [(600, 3600), (4000, 4000)])
+def test_a_first_training_may_be_silent_for_an_hour_or_until_its_deadline(deadline, limit):
+    timer = StallTimer()
+    with timer.watching("training", None, Event(), deadline):
+        assert wait(timer, 5000) == f"its training made no progress for {limit} s"
 
 
 def test_the_longest_training_and_the_doubling_survive_a_restart(tmp_path):
