@@ -220,11 +220,7 @@ class Client:
         return self._annotate(self._runner.finish(order, file))
 
     def _annotate(self, report: UpdateReport) -> UpdateReport:
-        """Add any gap in the client state, and the epsilon that a script claims.
-
-        Every kind of report has the claim, because the coordinator turns away a late upload without
-        reading its report.
-        """
+        """Add any gap in the client state, and the epsilon that a script claims."""
         if self._lost_state:
             report = report.model_copy(update={"lost_state": True})
         # Only the task of a script has this attribute.

@@ -364,7 +364,7 @@ class Api:
 
         # 2. The engine must still need the update.
         answer = await runtime.call(
-            lambda ticket: msg.OfferUpload(session, ticket, round_number, base, length)
+            lambda ticket: msg.OfferUpload(session, ticket, round_number, base, length, report)
         )
         if isinstance(answer, msg.Fault):
             return _refusal(HTTPStatus.UNAUTHORIZED, answer.code.name.lower(), answer.message)

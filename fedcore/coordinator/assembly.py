@@ -20,7 +20,7 @@ from fedcore.simulation.baselines.rounds import BaselineComparison
 from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Mapping, Sequence
 
     from fedcore.engine.feature import Feature
     from fedcore.engine.round_protocol import RoundProtocol
@@ -44,6 +44,7 @@ def build_engine(
     held: HeldSum | None = None,
     rollbacks: int = 0,
     curator: Curator | None = None,
+    claims: Mapping[str, float] | None = None,
 ) -> Engine:
     """Return an engine with the round protocol and the features that the spec asks for.
 
@@ -72,6 +73,8 @@ def build_engine(
         How often the run has gone back to an earlier global model.
     curator : Curator, optional
         Required with client-level privacy. The aggregator must use the same one.
+    claims : mapping of str to float, optional
+        The epsilon that each worker's script has claimed so far, by the worker's name in reports.
     """
     assert (curator is None) == (spec.client_privacy is None)
     state = SharedState(spec, run_id, now)
@@ -83,6 +86,8 @@ def build_engine(
     else:
         protocol = PlainRounds(state)
     features = _select_features(state, protocol, curator)
+    if spec.task.script is not None:
+        features.append(PrivacyClaims(state, claims or {}))
 
     engine_class = EvaluationJob if spec.only_evaluates else Engine
     engine = engine_class(state, protocol, features, now, active_seconds=active_seconds)
@@ -118,8 +123,6 @@ def _select_features(
 
     if spec.privacy_plan is not None:
         features.append(PrivateRounds(state, protocol))
-    if spec.task.script is not None:
-        features.append(PrivacyClaims(state))
     return features
 
 

@@ -235,6 +235,7 @@ class RunOpener:
             held=recovery.held,
             rollbacks=recovery.rollbacks,
             curator=curator,
+            claims=past.claimed_epsilons,
         )
         counters = self._attach_view_and_counters(engine, event_log)
 

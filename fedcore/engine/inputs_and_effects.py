@@ -90,6 +90,8 @@ class OfferUpload:
     round: int
     base: str
     size_bytes: int
+    report: ReportContent | None = None
+    """The report in the request's header, if it has one."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from fedcore.engine.report_kinds import (
 from fedcore.engine.sample_counts import is_valid_sample_count
 from fedcore.engine.state import Stage
 from fedcore.metrics.pooling import find_problem
-from fedcore.protocol.messages import SubmitReply
+from fedcore.protocol.messages import ReportContent, SubmitReply
 from fedcore.protocol.reasons import Rejection, Result
 
 if TYPE_CHECKING:
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState
     from fedcore.engine.training import TrainingRounds
-    from fedcore.protocol.messages import ReportContent
 
 
 class Submissions:
@@ -63,6 +62,11 @@ class Submissions:
 
     def offer_upload(self, worker: Worker, offer: msg.OfferUpload, now: float) -> msg.UploadAnswer:
         """Return whether an update is still needed, before its body is read."""
+        # The update may be on its way already, so its claim counts even if it is turned away.
+        if offer.report is not None and offer.report.claimed_epsilon:
+            claim = ReportContent(base=offer.base, claimed_epsilon=offer.report.claimed_epsilon)
+            for feature in self._features:
+                feature.on_report(worker, offer.round, claim)
         verdict = self._judge(worker, offer.round, offer.base, kind=None)
         if verdict is Result.ACCEPTED:
             return msg.UploadAnswer(str(verdict))

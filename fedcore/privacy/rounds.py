@@ -132,11 +132,14 @@ class PrivateRounds(Feature):
 
 
 class PrivacyClaims(Feature):
-    """Records the epsilon that a script reports for its own noise."""
+    """Records the epsilon that a script reports for its own noise.
 
-    def __init__(self, state: SharedState) -> None:
+    The ``earlier`` claims come from the event log, since a checkpoint lacks those made after it.
+    """
+
+    def __init__(self, state: SharedState, earlier: Mapping[str, float]) -> None:
         super().__init__(state)
-        self._epsilons: dict[str, float] = {}
+        self._epsilons = dict(earlier)
         """The largest claim so far, by `_ledger_owner`."""
 
     def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:  # noqa: ARG002 - a claim covers all rounds
@@ -151,14 +154,6 @@ class PrivacyClaims(Feature):
         """Remind a worker of its claim, so that it notices a lost ledger."""
         epsilon = self._epsilons.get(_ledger_owner(self.state, worker))
         return order.model_copy(update={"claimed_epsilon": epsilon})
-
-    def save(self) -> dict[str, Any]:
-        """Save the claims."""
-        return {"claimed_epsilons": dict(self._epsilons)}
-
-    def restore(self, saved: Mapping[str, Any]) -> None:
-        """Read the claims."""
-        self._epsilons = dict(saved.get("claimed_epsilons", {}))
 
 
 def _ledger_owner(state: SharedState, worker: Worker) -> str:

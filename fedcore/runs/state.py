@@ -115,7 +115,8 @@ class RunState:
     """The latest of those."""
     epsilon: float | None = None
     claimed_epsilons: dict[str, float] = field(default_factory=dict)
-    """The largest epsilon that each worker's script has claimed. No rollback undoes it."""
+    """The largest epsilon that each worker's script has claimed, by `display_name`. No rollback
+    undoes it."""
     updates: dict[str, int] = field(
         default_factory=lambda: dict.fromkeys(_RESULT_NAMES.values(), 0)
     )
@@ -300,8 +301,7 @@ class RunState:
             case WorkerRegistered():
                 self._register_worker(event)
             case EpsilonClaimed():
-                earlier = self.claimed_epsilons.get(event.worker, 0.0)
-                self.claimed_epsilons[event.worker] = max(earlier, event.epsilon)
+                self.claimed_epsilons[self.display_name(event.worker)] = event.epsilon
             case FinishFailed():
                 self.unfinished[event.worker] = event.reason
             case WorkerWarned():

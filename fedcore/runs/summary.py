@@ -394,9 +394,7 @@ def _add_workers(summary: RunSummary, state: RunState) -> None:
             for worker, rounds in state.epochs_cut_short.items()
         }
     if state.claimed_epsilons:
-        summary.claimed_epsilons = {
-            state.display_name(worker): value for worker, value in state.claimed_epsilons.items()
-        }
+        summary.claimed_epsilons = dict(state.claimed_epsilons)
         summary.claimed_delta = DEFAULT_DELTA
     if state.state_lost:
         summary.workers_lost_state = {

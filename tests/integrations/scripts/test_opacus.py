@@ -250,6 +250,7 @@ def test_a_worker_that_has_lost_its_ledger_does_not_count_from_zero(tmp_path):
     (sentence,) = describe_caveats(RunSummary.from_json(summary))
     assert f"claims epsilon {epsilon:.2f} at delta 1e-05 for the updates of worker-0" in sentence
 
+    # The checkpoints have no claims: the coordinator finds them in its log.
     shutil.rmtree(tmp_path / "state-0")
     events = run_script(script(), job({"rounds": 2}), tmp_path).record.events
     assert "the privacy ledger lacks steps" in str(events)
