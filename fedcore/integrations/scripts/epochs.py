@@ -9,7 +9,7 @@ from operator import length_hint
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import count as pluralize
-from fedcore.integrations.scripts.loaders import loader_samples, unwrap_loaders
+from fedcore.integrations.scripts.loaders import unwrap_loaders
 from fedcore.integrations.scripts.loop import ROUNDING, Loop, current_job
 from fedcore.integrations.scripts.model import TreeModel
 from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
@@ -101,9 +101,7 @@ def epochs(
             yield value
         return
 
-    passed, loader = unwrap_loaders(objects)
-    if samples is None and loader is not None:
-        samples = loader_samples(loader, all_ranks=job.processes > 1)
+    passed = unwrap_loaders(objects)
     values = _EpochValues(iterable)
     stateful = with_schedules(passed, values.end)
     loop = Loop(

@@ -31,21 +31,33 @@ def unwrap_loader(value: Any) -> Any:
     return next(filter(is_loader, attributes), value)
 
 
-def unwrap_loaders(objects: Sequence[Any]) -> tuple[list[Any], Any]:
-    """Return a script's objects without None and without wrapped loaders, and its loader or None.
+def unwrap_loaders(objects: Sequence[Any]) -> list[Any]:
+    """Return a script's objects without None, and with loaders in place of their wrappers."""
+    return [unwrap_loader(value) for value in objects if value is not None]
 
-    Raise `TaskRefusedError` if there are several loaders.
+
+def site_samples(objects: Sequence[Any], processes: int) -> int | None:
+    """Return the samples of all processes in an epoch of the ``DataLoader`` among the objects.
+
+    Return None if there is no loader with a length. Raise `TaskRefusedError` if there are several.
     """
-    unwrapped = [unwrap_loader(value) for value in objects if value is not None]
-    loaders = list(filter(is_loader, unwrapped))
+    loaders = list(filter(is_loader, objects))
+    if not loaders:
+        return None
     if len(loaders) > 1:
         raise TaskRefusedError("pass only the DataLoader of the training data")
-    return unwrapped, next(iter(loaders), None)
+    samples = loader_samples(loaders[0])
+    data = loaders[0].dataset
+    if samples is None or not hasattr(data, "__len__"):
+        return samples
+    # This process has all the data, so it is not divided.
+    if samples >= len(data):
+        return samples
+    # Any sampler may divide the data among the processes, and pad the shards with repeats.
+    return min(samples * processes, len(data))
 
 
-def loader_samples(
-    loader: Any, batches: int | None = None, *, all_ranks: bool = False
-) -> int | None:
+def loader_samples(loader: Any, batches: int | None = None) -> int | None:
     """Return the number of samples in one epoch of a ``DataLoader``, or None if it has no length.
 
     Parameters
@@ -53,8 +65,6 @@ def loader_samples(
     loader : DataLoader or another iterable
     batches : int, optional
         Count only the first batches.
-    all_ranks : bool
-        Whether to include the samples that a ``DistributedSampler`` gives to other processes.
     """
     data = getattr(loader, "dataset", loader)
     # The size of a Poisson sample is random, and must stay secret.
@@ -69,8 +79,6 @@ def loader_samples(
         source = data
     elif batch_sampler is not None and not has_standard_batches:
         return _count_indices(batch_sampler, data, batches)
-    elif all_ranks and _is(samplers[-1], "DistributedSampler"):
-        source = samplers[-1].dataset
     else:
         source = samplers[-1]
     if not hasattr(source, "__len__"):

@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any
 from xxhash import xxh3_128
 
 from fedcore.integrations.scripts.files import ScriptFiles, raw_bytes
+from fedcore.integrations.scripts.loaders import site_samples
 from fedcore.integrations.scripts.messages import (
     Description,
     ScriptCommand,
@@ -149,6 +150,8 @@ class Loop:
         self.job = _process.job
         self.model = wrap_model(model, share, objects)
         self.objects = objects
+        if samples is None:
+            samples = site_samples(objects, self.job.processes)
         self.samples = samples
         self.evaluate = evaluate
         self.share = share

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore.integrations.scripts.loaders import loader_samples, unwrap_loaders
+from fedcore.integrations.scripts.loaders import unwrap_loaders
 from fedcore.integrations.scripts.loop import Loop, current_job, current_loop
 from fedcore.integrations.scripts.schedules import with_schedules, without_schedules
 from fedcore.integrations.scripts.state import has_state
@@ -188,7 +188,7 @@ def _update_options(
 
 def _check_passed_before(objects: Sequence[Any], earlier: Sequence[Any]) -> None:
     """Raise `TaskRefusedError` for an object whose state the loop does not keep."""
-    passed, _ = unwrap_loaders(objects)
+    passed = unwrap_loaders(objects)
     identities = set(map(id, without_schedules(earlier)))
     for value in without_schedules(passed):
         if id(value) not in identities:
@@ -235,9 +235,7 @@ class _SyncLoop(Loop):
     ) -> None:
         job = current_job()
         assert job is not None
-        passed, loader = unwrap_loaders(list(filter(has_state, objects)))
-        if samples is None and loader is not None:
-            samples = loader_samples(loader, all_ranks=job.processes > 1)
+        passed = unwrap_loaders(list(filter(has_state, objects)))
         self._plain = _PlainValues(objects)
         self._last_result: Synced | None = None
         stateful = [self._plain, *with_schedules(passed, job.epochs)]

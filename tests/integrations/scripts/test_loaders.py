@@ -5,7 +5,7 @@ The random scripts in tests/reference/scripts cover the usual samplers in a job.
 
 import pytest
 
-from fedcore.integrations.scripts.loaders import loader_samples, unwrap_loaders
+from fedcore.integrations.scripts.loaders import loader_samples, site_samples, unwrap_loaders
 
 data = pytest.importorskip("torch.utils.data")
 pytestmark = pytest.mark.torch
@@ -40,12 +40,25 @@ def distributed():
             id="the first of a list of batches",
         ),
         pytest.param(distributed(), {}, 5, id="the shard of one rank"),
-        pytest.param(distributed(), {"all_ranks": True}, 10, id="the shards of all ranks"),
         pytest.param(data.DataLoader(Stream(), 2), {}, None, id="no length"),
     ],
 )
 def test_loader_samples(loader, options, samples):
     assert loader_samples(loader, **options) == samples
+
+
+@pytest.mark.parametrize(
+    "loader",
+    [
+        pytest.param(distributed(), id="a DistributedSampler"),
+        pytest.param(data.DataLoader(range(10), sampler=range(0, 10, 2)), id="a custom sampler"),
+        pytest.param(data.DataLoader(range(10), batch_sampler=[[0], [2, 4, 6, 8]]), id="batches"),
+        pytest.param(data.DataLoader(range(10), sampler=range(6)), id="a padded shard"),
+        pytest.param(data.DataLoader(range(10)), id="no shards"),
+    ],
+)
+def test_two_processes_count_the_whole_site(loader):
+    assert site_samples([loader], processes=2) == 10
 
 
 class Prefetcher:
@@ -58,4 +71,4 @@ class Prefetcher:
 
 def test_a_wrapped_loader_is_found_and_none_is_skipped():
     loader = data.DataLoader(range(10), 4)
-    assert unwrap_loaders([None, Prefetcher(loader)]) == ([loader], loader)
+    assert unwrap_loaders([None, Prefetcher(loader)]) == [loader]
