@@ -251,3 +251,10 @@ def test_keras_workers_with_different_fixed_scalers_are_refused(tmp_path):
 def test_other_objects_are_refused_also_without_a_job():
     with pytest.raises(TypeError, match="not dict"):
         fedcore.federate({})
+
+
+def test_federate_compares_what_must_agree(tmp_path):
+    agree = "agree={'site': [__import__('os').environ['FEDCORE_WORKER_INDEX']]}"
+    text = script("keras", "federate(model)", f"federate(model, {agree})")
+    done, _ = run(tmp_path, text, rounds=1, epochs=1, workers=2)
+    assert 'differ in "site"' in done.stdout + done.stderr

@@ -130,8 +130,7 @@ class LoopChecks:
         if not stepped.isdisjoint(_parameter_ids(self._optimizers)):
             raise TaskRefusedError(
                 "the loop steps a different optimizer from the one it passed to fedcore.epochs, "
-                "so a restart would lose it; create and pass all optimizers before the loop, or "
-                "call add_param_group to train more parameters"
+                "so a restart would lose it; pass all optimizers, or call add_param_group"
             )
 
     def _note_gradients(self) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import AbstractContextManager, nullcontext
 from itertools import islice
 from operator import length_hint
 from typing import TYPE_CHECKING, Any
@@ -11,10 +10,8 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import count as pluralize
 from fedcore.integrations.scripts.loaders import unwrap_loaders
 from fedcore.integrations.scripts.loop import ROUNDING, Loop, current_job
-from fedcore.integrations.scripts.model import TreeModel
 from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
 from fedcore.integrations.scripts.sync import EpochsAlone, check_loads_in_place
-from fedcore.integrations.scripts.unchanged import updating_in_place
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:
@@ -110,16 +107,10 @@ def epochs(
     check_loads_in_place(loop)
 
     has_schedule = any(map(has_length, passed))
-    check: AbstractContextManager[None]
     for position in loop:
         values.check_length(job.epochs, position, has_schedule=has_schedule)
         rates = rates_set_by_hand(passed)
-        if position == 0 and isinstance(loop.model, TreeModel):
-            check = updating_in_place(loop)
-        else:
-            check = nullcontext()
-        with check:
-            yield values.at(position)
+        yield values.at(position)
         # Rates that the script changes by hand are a schedule too. A group that was added is none.
         if rates_set_by_hand(passed)[: len(rates)] != rates:
             has_schedule = True

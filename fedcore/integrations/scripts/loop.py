@@ -220,7 +220,8 @@ class Loop:
         else:
             self._count_epoch()
             reply = False  # the script has not paused
-        return self._serve(reply) is ScriptCommand.EPOCH
+        self._serve(reply)
+        return not self.is_over
 
     def pause(self) -> None:
         """End a round before its last epoch has ended, and wait for the next global model.
@@ -234,7 +235,7 @@ class Loop:
             return
         self._count_epoch()
         self._is_paused = True
-        self._serve(self._is_paused)
+        self._serve(reply=True)  # the script has paused
         self._digest_at_resume = self._digest(self.model.weights())
 
     def _count_epoch(self) -> None:
@@ -254,11 +255,8 @@ class Loop:
             )
         return self._state.save()
 
-    def _serve(self, reply: object) -> ScriptCommand:
-        """Answer the last command, and carry out further ones until one needs the script's code.
-
-        Return that command.
-        """
+    def _serve(self, reply: object) -> None:
+        """Answer the last command, and carry out further ones until one needs the script's code."""
         self.saved_models.scan()
         while True:
             self._connection.send((ScriptReply.DONE, reply))
@@ -268,15 +266,12 @@ class Loop:
                 case ScriptCommand.LOAD:
                     self._load(*argument)
                 case ScriptCommand.COLLECT:
-                    should_change = self.model.before_send()
-                    reply = replace(self._snapshot(), should_change=should_change)
-                    self.model.drop_gradients()  # the next round restores those that it needs
-                    _release_memory()  # for the worker, which now reads the weights
+                    reply = self._collect()
                 case ScriptCommand.EVALUATE:
                     reply = self._evaluate()
                 case ScriptCommand.EPOCH:
                     self._begin_epoch(*argument)
-                    return command
+                    break
                 case ScriptCommand.RESUME:
                     self.is_over = argument
                     break
@@ -285,8 +280,6 @@ class Loop:
                     break
         if self.is_over:
             self.model.release()
-            self.saved_models.after_loop()
-        return command
 
     def _receive(self) -> tuple[ScriptCommand, Any]:
         while True:
@@ -385,6 +378,13 @@ class Loop:
             inputs = [weights, state, noisy_steps]
             reseed("round", self.job.index, os.environ.get("RANK"), inputs=inputs)
 
+    def _collect(self) -> ScriptSnapshot:
+        should_change = self.model.before_send()
+        snapshot = replace(self._snapshot(), should_change=should_change)
+        self.model.drop_gradients()  # the next round restores those that it needs
+        _release_memory()  # for the worker, which now reads the weights
+        return snapshot
+
     def _snapshot(self) -> ScriptSnapshot:
         weights = self.model.weights()
         is_only_process = self.job.processes == 1
@@ -397,7 +397,7 @@ class Loop:
             digest,
             self.samples,
             metrics,
-            self.model.has_trained_other,
+            self.model.must_change(self.rounds),
             self._opacus.spent(),
         )
 

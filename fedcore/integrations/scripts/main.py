@@ -10,6 +10,7 @@ import threading
 import traceback
 from multiprocessing.connection import Client
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from fedcore.integrations.scripts import loop
 from fedcore.integrations.scripts.messages import (
@@ -22,6 +23,9 @@ from fedcore.integrations.scripts.sandbox import confine, explain_denial
 from fedcore.integrations.scripts.torchrun import reporting_refused_children
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError, describe_error
 from fedcore.tasks.seeds import SeedSecret, seeded
+
+if TYPE_CHECKING:
+    from fedcore.protocol.reasons import ModelWarning
 
 
 def main() -> None:
@@ -53,18 +57,16 @@ def main() -> None:
             traceback.print_exc()
             connection.send((ScriptReply.FAILED, _describe_failure(error, job)))
             sys.exit(1)
-    script_loop = loop.current_loop()
-    if script_loop is not None:
-        connection.send((ScriptReply.WARNED, script_loop.saved_models.warnings()))
-    connection.send((ScriptReply.ENDED, _count_epochs()))
+    connection.send((ScriptReply.ENDED, _describe_end()))
 
 
-def _count_epochs() -> int:
-    """Return how far the script has come, by its own count or by the job's."""
+def _describe_end() -> tuple[int, list[ModelWarning]]:
+    """Return how far the script has come, by its own count or by the job's, and its warnings."""
     script_loop = loop.current_loop()
     if script_loop is None:
-        return 0
-    return max(script_loop.epochs_run, script_loop.epochs)
+        return 0, []
+    epochs = max(script_loop.epochs_run, script_loop.epochs)
+    return epochs, script_loop.saved_models.warnings()
 
 
 def _describe_failure(error: BaseException, job: ScriptJob) -> ScriptFailure:

@@ -67,9 +67,10 @@ class ScriptReply(Enum):
 
     DONE = auto()
     PROGRESS = auto()  # the fraction of the current epoch that is done, or None if it is unknown
-    WARNED = auto()  # a list of `fedcore.protocol.reasons.ModelWarning`, before ENDED
     FAILED = auto()  # a `ScriptFailure`
-    ENDED = auto()  # the script has run to its end, after this many epochs
+    # The script has run to its end: its epochs, and a list of
+    # `fedcore.protocol.reasons.ModelWarning`.
+    ENDED = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +95,8 @@ class ScriptSnapshot:
     """Hash of the trained weights, if there are other processes to compare it with."""
     samples: int | None
     metrics: dict[str, float]
-    has_trained_other: bool
-    """Whether an optimizer has stepped parameters that the script has not passed to its loop."""
+    must_change: bool
+    """Whether an unchanged model would mean that the script has trained another one."""
     privacy_spent: PrivacySpent | None
     """None unless the script has trained with Opacus."""
     should_change: list[str] = field(default_factory=list)

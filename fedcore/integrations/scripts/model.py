@@ -39,10 +39,10 @@ class ScriptModel:
             )
         self.value = model
 
-    @property
-    def has_trained_other(self) -> bool:
-        """Whether, since `load`, an optimizer has stepped parameters that were not passed."""
-        return False
+    def must_change(self, rounds: int) -> bool:
+        """Return whether training must have changed the model in the last of so many rounds."""
+        # In later rounds, the model may have converged.
+        return rounds == 1
 
     def weights(self) -> Weights:
         """Return the arrays that are sent, with the model's own shapes and dtypes."""

@@ -69,7 +69,9 @@ class OpacusState:
     def state_dict(self) -> tuple[dict[str, Any], Any]:
         """Return the attributes that schedulers change, and the state of an inner optimizer."""
         scheduled = {name: value for name, value in self._attributes.items() if name in _SCHEDULED}
-        return scheduled, None if self._optimizer is None else self._optimizer.state_dict()
+        if self._optimizer is None:
+            return scheduled, None
+        return scheduled, self._optimizer.state_dict()
 
     def load_state_dict(self, state: tuple[dict[str, Any], Any]) -> None:
         """Restore what `state_dict` has returned."""

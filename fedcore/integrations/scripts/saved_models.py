@@ -8,11 +8,10 @@ formats store the bytes of an array as they are. So the files that have changed 
 from __future__ import annotations
 
 import os
-import sys
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fedcore._util.files.project import is_tool_folder
 from fedcore.protocol.reasons import ModelWarning
@@ -51,9 +50,8 @@ class SavedModels:
         self._stamps = dict(self._list_files())
         self._global_marker = read_marker()
         self._local_markers: set[bytes] = set()
-        self._local_files: set[str] = set()
+        self._has_saved_local = False
         self._has_saved_global = False
-        self._has_reloaded = False
         self._has_trained = False
 
     def after_load(self) -> None:
@@ -61,9 +59,8 @@ class SavedModels:
         self._global_marker = self._read_marker()
         # With one worker or identical sites, the local model has become the global one.
         if self._global_marker in self._local_markers:
-            self._has_saved_global |= bool(self._local_files)
+            self._has_saved_global |= self._has_saved_local
             self._local_markers.clear()
-            self._local_files.clear()
 
     def scan(self) -> None:
         """Search the files that have changed since the last call for the model's weights."""
@@ -78,21 +75,15 @@ class SavedModels:
             # The initial model, which a script may save before it trains, is no result.
             if self._has_trained and _contains(path, self._global_marker):
                 self._has_saved_global = True
-                self._local_files.discard(path)
             elif is_local and _contains(path, marker):
-                self._local_files.add(path)
+                self._has_saved_local = True
         self._has_trained |= is_local
-
-    def after_loop(self) -> None:
-        """Start to watch whether the script reads one of its local models."""
-        if self._local_files:
-            sys.addaudithook(self._on_audit_event)
 
     def warnings(self) -> list[ModelWarning]:
         """Return what is wrong, once the script has ended."""
-        # These two come first, because the scan opens files and adds a marker.
-        has_reloaded = self._has_reloaded or self._read_marker() in self._local_markers
-        has_saved_local = bool(self._local_files)
+        # These two come first, because the scan takes the model as it is now for a local one.
+        has_reloaded = self._read_marker() in self._local_markers
+        has_saved_local = self._has_saved_local
         self.scan()
         if has_reloaded:
             return [ModelWarning.RELOADED_LOCAL]
@@ -100,27 +91,15 @@ class SavedModels:
             return [ModelWarning.SAVED_LOCAL]
         return []
 
-    def _on_audit_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event != "open":
-            return
-        file, mode, _flags = arguments
-        if mode != "r" or not isinstance(file, str | Path):
-            return
-        path = os.path.realpath(file)
-        # The script may have replaced the file with the global model since the loop.
-        if path in self._local_files:
-            with suppress(OSError):
-                self._has_reloaded |= _stamp(path) == self._stamps[path]
-
-    def _list_files(self) -> Iterator[tuple[str, tuple[int, int]]]:
-        """Yield the real path and the stamp of each file, those near the top first."""
+    def _list_files(self) -> Iterator[tuple[Path, tuple[int, int]]]:
+        """Yield the path and the stamp of each file, those near the top first."""
         queue = list(self._roots)
         # The queue grows while it is read.
         for folder in islice(queue, _MAX_FOLDERS):
             for path in _list_folder(folder):
                 with suppress(OSError):  # another worker may have removed it
                     if path.is_file():
-                        yield os.path.realpath(path), _stamp(path)
+                        yield path, _stamp(path)
                     # FedCore's own folders have both local and global models.
                     elif path.name != ".fedcore" and not is_tool_folder(path):
                         queue.append(path)
@@ -135,17 +114,17 @@ def _list_folder(folder: Path) -> list[Path]:
         return [folder] if os.path.isfile(folder) else []  # noqa: PTH113 - never raises
 
 
-def _stamp(path: str | Path) -> tuple[int, int]:
-    status = Path(path).stat()
+def _stamp(path: Path) -> tuple[int, int]:
+    status = path.stat()
     return status.st_mtime_ns, status.st_size
 
 
-def _contains(path: str, marker: bytes) -> bool:
+def _contains(path: Path, marker: bytes) -> bool:
     """Return whether a file has a marker. Zeros are in any file, so they do not count."""
     if not any(marker):
         return False
     # The file is not mapped, because another worker may truncate it meanwhile.
-    with suppress(OSError), Path(path).open("rb") as file:
+    with suppress(OSError), path.open("rb") as file:
         window = b""
         while chunk := file.read(_CHUNK_BYTES):
             window = window[-len(marker) :] + chunk

@@ -95,10 +95,8 @@ class _Schedule:
         is_standard = isinstance(scheduler, sys.modules["torch"].optim.lr_scheduler.LRScheduler)
         if not self._is_alone or not is_standard:
             raise TaskRefusedError(
-                "the learning rate schedule has a different length than in earlier rounds, and "
-                f"its {type(scheduler).__name__} cannot be continued; that needs one PyTorch "
-                "scheduler for each optimizer, such as a SequentialLR. Start a new run from the "
-                "last model with spec.task.initialWeights"
+                f"the schedule has a new length, but its {type(scheduler).__name__} cannot be "
+                "continued; start a new run from the last model with spec.task.initialWeights"
             )
         for group, start in zip(scheduler.optimizer.param_groups, self._start_groups, strict=True):
             group.update(deepcopy(start))

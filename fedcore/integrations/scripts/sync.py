@@ -48,8 +48,9 @@ class Synced:
         is_global: bool = True,
         is_over: bool = False,
     ) -> None:
-        self._values = {"model": model, "objects": tuple(objects)}
-        self._read: set[str] = set()
+        self._model = model
+        self._objects = tuple(objects)
+        self._unread = {"model", "objects"}
         self.epochs = epochs
         self.rounds = rounds
         self.is_global = is_global
@@ -58,14 +59,14 @@ class Synced:
     @property
     def model(self) -> Any:
         """The model to go on with."""
-        self._read.add("model")
-        return self._values["model"]
+        self._unread.discard("model")
+        return self._model
 
     @property
     def objects(self) -> Any:
         """The other objects to go on with."""
-        self._read.add("objects")
-        return self._values["objects"]
+        self._unread.discard("objects")
+        return self._objects
 
 
 class EpochsAlone:
@@ -154,6 +155,7 @@ def sync(
     if isinstance(loop, _SyncLoop):
         return loop.sync(objects)
 
+    # The call is inside `fedcore.epochs`.
     _check_passed_before(objects, loop.objects)
     check_loads_in_place(loop)
     if loop.running:
@@ -255,6 +257,7 @@ class _SyncLoop(Loop):
         self._plain.by_position = plain
         self.advance()
 
+        # The loop may have restored earlier plain values, which replace those that were passed.
         restored = dict(enumerate(objects)) | self._plain.by_position
         self._last_result = _result(self, list(restored.values()), self.epochs)
         return self._last_result
@@ -263,13 +266,11 @@ class _SyncLoop(Loop):
         """Refuse a script that has trained on with its local arrays instead of the new ones."""
         if self._last_result is None:
             return
-        is_replaced = {"model": not self.model.loads_in_place, "objects": self._plain.by_position}
-        for name, needs_reading in is_replaced.items():
-            if needs_reading and name not in self._last_result._read:  # noqa: SLF001 - not for users
-                raise TaskRefusedError(
-                    f"fedcore.sync cannot update the {name} in place; go on with "
-                    f"fedcore.sync(...).{name}"
-                )
+        unread = self._last_result._unread  # noqa: SLF001 - not for users
+        if "model" in unread and not self.model.loads_in_place:
+            raise TaskRefusedError("go on with the new tree in fedcore.sync(...).model")
+        if "objects" in unread and self._plain.by_position:
+            raise TaskRefusedError("go on with the restored values in fedcore.sync(...).objects")
 
     def _check_ends(self) -> None:
         """Stop a script that would train on for long after the job is over.

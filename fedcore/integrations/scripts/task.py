@@ -39,7 +39,6 @@ from fedcore.integrations.scripts.torchrun import (
     launcher_variables,
     requested_processes,
 )
-from fedcore.integrations.scripts.unchanged import hash_unchanged, still_unchanged
 from fedcore.protocol.reasons import ModelWarning
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.project_lookup import find_script
@@ -48,7 +47,7 @@ from fedcore.tasks.stall_clock_reset import report_progress
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
     from pathlib import Path
 
     from fedcore.tasks.context import Context
@@ -98,8 +97,8 @@ class ScriptTask:
         the script was restarted after `fedcore.sync`."""
         self.model_warnings: list[ModelWarning] = []
         """What `finish` has found wrong."""
-        self._unchanged: dict[str, int] | None = None
-        """The hashes of the tensors that the first round should have changed, but did not."""
+        self._unchanged: list[str] | None = None
+        """The tensors that should train, but that no round has changed. None before the first."""
         self._script: _Script | None = _Script(self._folder, self._job)
         self._description = self._script.descriptions[0]
         states = [description.snapshot.state for description in self._script.descriptions]
@@ -141,6 +140,7 @@ class ScriptTask:
 
         ``weights`` and the result have the shapes and dtypes of `initial_weights`.
         """
+        # 1. Let the script end its previous epoch, and then train.
         fractions = self._fractions(work.epochs)
         self._run_rest_of_epoch(weights, is_over=False)
         script = self._load(weights)
@@ -149,6 +149,8 @@ class ScriptTask:
         # A paused script needs its snapshot in any case, to run the rest of its epoch.
         if work.superseded() and not is_paused:
             return Trained(weights, 1)
+
+        # 2. Fetch the result.
         snapshots: list[ScriptSnapshot] = script.ask(ScriptCommand.COLLECT)
         if is_paused:
             script.paused_states = _states(snapshots)
@@ -158,6 +160,8 @@ class ScriptTask:
         # Opacus's processes take each step together, so the first one speaks for all.
         if first.privacy_spent is not None:
             self._ledger.record(first.privacy_spent)
+
+        # 3. Check it, and store the client state that belongs to it.
         _check_training(snapshots, weights, trained)
         if first.samples is None:
             raise TaskSetupError(
@@ -165,7 +169,8 @@ class ScriptTask:
                 "fedcore.log(samples=N)"
             )
         if self._unchanged is None:
-            self._unchanged = hash_unchanged(weights, trained, first.should_change)
+            self._unchanged = first.should_change
+        self._unchanged = _find_unchanged(self._unchanged, weights, trained)
         self._checkpoints.save(_states(snapshots), is_paused=is_paused)
         metrics = _mean_metrics(snapshots)
         loss = metrics.pop("loss", None)
@@ -247,12 +252,11 @@ class ScriptTask:
             self.model_warnings = self._script.warnings
         finally:
             self._script = None  # it starts again if the job is extended
-        unchanged = still_unchanged(self._unchanged or {}, weights)
-        if unchanged:
+        if self._unchanged:
             self.model_warnings.append(ModelWarning.UNCHANGED)
             self._context.log(
-                f"warning: these tensors never changed: {', '.join(unchanged)}; train them, or "
-                "freeze them or leave them out"
+                f"warning: these tensors never changed: {', '.join(self._unchanged)}; train them "
+                "in place, or pass the new ones to fedcore.sync"
             )
 
     def _load(self, weights: Weights) -> _Script:
@@ -278,14 +282,14 @@ class ScriptTask:
         self._files.weights.unlink()
 
     def _fractions(self, epochs: float) -> list[float]:
+        """Split a number of epochs into whole ones and a rest, such as 2.5 into 1, 1 and 0.5."""
         whole = math.floor(epochs + _ROUNDING)
         if epochs - whole <= _ROUNDING:
             return [1.0] * whole
         if self.whole_epochs:
             raise TaskRefusedError(
                 f"spec.workload.epochs is {epochs:g}, but this script trains whole epochs; use a "
-                "whole number, and define a shorter epoch through a sampler, such as "
-                "RandomSampler(data, num_samples=1000)"
+                "whole number, and shorten the epoch with RandomSampler(data, num_samples=1000)"
             )
         return [1.0] * whole + [epochs - whole]
 
@@ -319,15 +323,16 @@ def _check_training(snapshots: Sequence[ScriptSnapshot], base: Weights, trained:
             "the script's processes trained different models; wrap the model in "
             "DistributedDataParallel"
         )
-    # A script may train other parameters too, as long as it trains the model.
-    if not snapshots[0].has_trained_other:
-        return
-    if all(np.array_equal(array, base.get(name, ())) for name, array in trained.items()):
+    if snapshots[0].must_change and _find_unchanged(trained, base, trained) == list(trained):
         raise TaskRefusedError(
-            "the loop trains a different model from the one it passed to fedcore.epochs; "
-            "instead of assigning a new one to the variable, change the model in place, for "
-            "example with load_state_dict"
+            "the loop trains a different model from the one it passed; update the dict in place, "
+            "or the module with load_state_dict, or pass the new arrays to fedcore.sync"
         )
+
+
+def _find_unchanged(names: Iterable[str], base: Weights, trained: Weights) -> list[str]:
+    """Return those names whose tensors are equal. Both models have the same shapes and dtypes."""
+    return [name for name in names if np.array_equal(trained[name], base.get(name, ()))]
 
 
 def _mean_metrics(snapshots: Sequence[ScriptSnapshot]) -> dict[str, float]:
@@ -417,6 +422,7 @@ class _Script:
         report: Callable[[float], None] = lambda _done: None,
         superseded: Callable[[], bool] = lambda: False,
     ) -> list[Any]:
+        """Wait for each process's reply, and meanwhile pass on progress and any need to stop."""
         replies: dict[Connection, Any] = {}
         # Several processes would stop at different batches, and wait for each other.
         can_stop = len(self._connections) == 1
@@ -424,10 +430,8 @@ class _Script:
             for connection in self._wait_for_messages(replies):
                 reply, value = self._receive(connection)
                 if reply is ScriptReply.ENDED:
-                    self._accept_end(value)
-                if reply is ScriptReply.WARNED:
-                    self.warnings = self.warnings or value  # often only one process saves
-                elif reply is not ScriptReply.PROGRESS:
+                    self._accept_end(*value)
+                if reply is not ScriptReply.PROGRESS:
                     replies[connection] = value
                 elif value is None:
                     report_progress()
@@ -447,10 +451,13 @@ class _Script:
             raise self._death()
         return [connection for connection in waiting if connection in ready]
 
-    def _accept_end(self, epochs: int) -> None:
+    def _accept_end(self, epochs: int, warnings: list[ModelWarning]) -> None:
         """Note that the script has ended, or raise `TaskSetupError` if the job still needs it."""
         if self.may_end:
             self.has_ended = True
+            # Often only one process saves.
+            if warnings:
+                self.warnings = warnings
             return
         self._close()
         if not self.descriptions:

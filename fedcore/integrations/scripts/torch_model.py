@@ -67,11 +67,8 @@ class TorchModel(ScriptModel):
                 stacklevel=1,
             )
 
-    @property
-    def has_trained_other(self) -> bool:
-        """Whether, since `load`, an optimizer has stepped parameters that the script has not passed
-        to its loop.
-        """
+    def must_change(self, rounds: int) -> bool:  # noqa: ARG002 - a warm-up may start at a rate of 0
+        """Return whether an optimizer has stepped parameters that the script has not passed."""
         return self._checks.has_trained_other
 
     def weights(self) -> Weights:

@@ -24,8 +24,7 @@ _MARKER_VARIABLE = "FEDCORE_SCRIPT_MARKER"
 loop is refused."""
 _UNREACHABLE = (
     "the training loop runs in a child process of the script, which cannot reach the job; "
-    "instead of starting processes, as with mp.spawn, set task.script.processes and read RANK and "
-    "WORLD_SIZE from the environment"
+    "instead of mp.spawn, set task.script.processes"
 )
 
 

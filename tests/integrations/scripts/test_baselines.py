@@ -240,3 +240,21 @@ def test_without_landlock_the_script_is_not_started(tmp_path, monkeypatch):
     monkeypatch.setattr(sandbox, "landlock_version", lambda: 0)
     with pytest.raises(TaskSetupError, match=r"needs Linux 5\.13"):
         start_baseline(create_project(tmp_path))
+
+
+@pytest.mark.slow
+def test_the_baseline_of_a_script_that_syncs_runs_the_rest_of_each_epoch(tmp_path):
+    text = SCRIPT.replace(
+        "    print(model", "    fedcore.sync(model)\n    noise.normal()\n    print(model"
+    )
+    context = Context(0, 1, 0, {"args": "0 ../elsewhere"}, is_baseline=True)
+    task = load_script("train.py", create_project(tmp_path, text))(context)
+    weights = task.initial_weights(0)
+    for number in (1, 2):
+        weights = task.train(weights, Work(2, 0, number)).weights
+
+    expected = 0.0
+    for draw in np.random.default_rng(0).normal(size=8)[::2]:
+        expected += 0.3 * (1 + draw - expected)
+    assert task.evaluate(weights).metrics == {"loss": pytest.approx((expected - 1) ** 2)}
+    assert not files(tmp_path)

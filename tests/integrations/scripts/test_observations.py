@@ -157,7 +157,7 @@ def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
             "the best file",
             "reloaded a local model",
             end=SAVE,
-            after=f"{SAVE_GLOBAL}; best = torch.load(f'{{site}}.pt')",
+            after=f"{SAVE_GLOBAL}; model.load_state_dict(torch.load(f'{{site}}.pt'))",
         ),
         case(
             "the best copy",
@@ -204,17 +204,9 @@ for epoch in fedcore.epochs(3, dict(vars(estimator)), samples=1):
 
 
 @pytest.mark.slow
-def test_an_array_that_the_estimator_replaces_is_named(tmp_path):
-    text = ESTIMATOR.format(intercept="estimator.intercept = estimator.intercept + 1")
-    assert (
-        "did not change the model's intercept;"
-        in run_text(tmp_path, text, 1).record.summary["message"]
-    )
-
-
-@pytest.mark.slow
-def test_a_constant_array_is_only_a_warning(tmp_path, capsys):
-    summary = run_text(tmp_path, ESTIMATOR.format(intercept=""), 1).record.summary
+@pytest.mark.parametrize("intercept", ["estimator.intercept = estimator.intercept + 1", ""])
+def test_an_array_that_is_replaced_or_constant_is_named(tmp_path, capsys, intercept):
+    summary = run_text(tmp_path, ESTIMATOR.format(intercept=intercept), 1).record.summary
     assert list(summary["warnings"]) == ["left tensors unchanged"]
     assert "never changed: intercept;" in capsys.readouterr().err
 

@@ -224,6 +224,53 @@ def test_a_script_that_has_used_up_its_epochs_on_a_repeated_round_may_be_restart
     assert not isinstance(caught.value, TaskRefusedError)
 
 
+def test_a_constant_array_is_named_whatever_rounding_does_to_the_mean(tmp_path):
+    text = SETUP + "model['constant'] = np.zeros(1)" + BARE.format(epochs=1)
+    with script_threads(text, tmp_path):
+        task = Worker(tmp_path, epochs=1).task
+        task.train({"w": np.zeros(1), "constant": np.array([0.1])}, Work(1, 0, 1))
+        task.finish({"w": np.ones(1), "constant": np.array([0.1 + 0.1 + 0.1]) / 3})
+    assert task.model_warnings == ["left tensors unchanged"]
+
+
+EVALUATED = {
+    "inside": """
+for epoch in fedcore.epochs(3, model, counter, samples=10, evaluate=evaluate):
+    model["w"] += counter.value + 1
+    fedcore.sync(model)
+    counter.value += 1
+""",
+    "bare": """
+while not fedcore.sync(model, counter, samples=10, evaluate=evaluate).is_over:
+    model["w"] += counter.value + 1
+    counter.value += 1
+""",
+}
+EVALUATE = "evaluate = lambda: {'samples': 10, 'loss': model['w'].item()}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loop", EVALUATED)
+def test_an_evaluator_sees_each_global_model(tmp_path, loop):
+    options = {"workers.replicas": 2, "workers.evaluators": 1}
+    record = run(tmp_path, EVALUATE + EVALUATED[loop], options=options).record
+    assert record.model["w"].item() == 1 + 1 + 2 + 3
+    evaluations = [event for event in record.events if event["event"] == "version_evaluated"]
+    losses = {event["version"]: event["metrics"]["loss"] for event in evaluations}
+    assert losses[3] == 7
+    assert losses.items() <= {0: 1, 1: 2, 2: 4, 3: 7}.items()
+
+
+@pytest.mark.parametrize("loop", EVALUATED)
+def test_evaluations_between_rounds_change_nothing(tmp_path, loop):
+    with script_threads(SETUP + EVALUATE + EVALUATED[loop], tmp_path):
+        worker = Worker(tmp_path, epochs=3)
+        for counter in range(3):
+            assert worker.train(0) == counter + 1
+            assert worker.task.evaluate({"w": np.array([7.0])}).metrics == {"loss": 7}
+            assert not worker.task.skipped_rest
+
+
 SCALAR = "tree = {'w': np.float64(1)}\n"
 REFUSED = {
     "after 2 epochs, but the job has 3": BARE.format(epochs=2),
@@ -235,6 +282,7 @@ REFUSED = {
     "pass evaluate to fedcore.epochs": INSIDE.replace("sync(model)", "sync(model, evaluate=dict)"),
     r"sync\(...\).model": SCALAR + "while True: fedcore.sync(tree, samples=1)",
     r"sync\(...\).objects": "while True: fedcore.sync(model, [0], samples=1)",
+    "trains a different model": BARE.format(epochs=3).replace('model["w"] += 1', "model['w'] + 1"),
     "use only fedcore.sync": SCALAR + "for _ in fedcore.epochs(3, tree): pass",
 }
 

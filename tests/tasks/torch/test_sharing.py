@@ -7,6 +7,7 @@ from torch import nn  # noqa: E402
 
 from fedcore.integrations.scripts.state import wrap_model  # noqa: E402
 from fedcore.tasks import TorchTask, Work  # noqa: E402
+from fedcore.tasks.context import Context, creating_task  # noqa: E402
 from fedcore.tasks.errors import TaskSetupError  # noqa: E402
 from fedcore.tasks.torch import sharing  # noqa: E402
 from fedcore.tasks.torch.sharing import FrozenTensors, TensorSharing  # noqa: E402
@@ -140,3 +141,26 @@ def test_a_frozen_parameter_in_an_optimizer_is_clipped_like_a_trained_one():
 def test_only_a_pytorch_model_can_be_shared_in_part():
     with pytest.raises(TaskSetupError, match="share needs a PyTorch model"):
         wrap_model({}, "head.*", [])
+
+
+@pytest.mark.parametrize(
+    ("share", "private", "is_compared"),
+    [("all", False, True), ("1.*", False, True), ("0.*", False, False), ("all", True, False)],
+    ids=["all", "shared head", "personal head", "private"],
+)
+def test_a_task_compares_classes_if_it_shares_its_head(share, private, is_compared):
+    def fingerprint(classes):
+        data = torch.utils.data.TensorDataset(torch.zeros(2, 1), torch.arange(2))
+        data.classes = classes
+        with creating_task(Context(0, 2, 0, private=private)):
+            task = TorchTask(
+                module=lambda: nn.Sequential(nn.Linear(1, 1), nn.Linear(1, 2)),
+                optimizer=torch.optim.SGD,
+                loss=nn.functional.cross_entropy,
+                train_data=data,
+                share=share,
+            )
+        return task.fingerprint()
+
+    assert fingerprint(["cat", "dog"]) == fingerprint(["cat", "dog"])
+    assert (fingerprint(["cat", "dog"]) != fingerprint(["dog", "cat"])) == is_compared
