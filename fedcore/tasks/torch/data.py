@@ -70,11 +70,14 @@ class LazyData:
     def __init__(self, source: Data | Callable[[], Data]) -> None:
         self._source = source
         self._data: Any = None
+        self.original: Any = None
+        """After `get`: the user's own object, which may have the names of the classes."""
 
     def get(self) -> Any:
         """Return the samples: `TensorColumns` for tensors or arrays, else the dataset itself."""
         if self._data is None:
             data = self._source() if callable(self._source) else self._source
+            self.original = data
             if isinstance(data, TensorDataset):
                 data = data.tensors
             self._data = TensorColumns(data) if _has_columns(data) else data

@@ -298,7 +298,10 @@ class TorchTask:
         if context is None or context.private:
             return ""
         data = self._eval_data if context.evaluate_only else self._train_data
-        return "" if data is None else labels_fingerprint([data.get()])
+        if data is None:
+            return ""
+        data.get()
+        return labels_fingerprint([data.original])
 
     def initial_weights(self, seed: int) -> Weights:
         """Create a new module, and return its shared tensors.
