@@ -112,9 +112,10 @@ def epochs(
         rates = rates_set_by_hand(passed)
         yield values.at(position)
         # Rates that the script changes by hand are a schedule too. A group that was added is none.
-        if rates_set_by_hand(passed)[: len(rates)] != rates:
+        rates_after = rates_set_by_hand(passed)[: len(rates)]
+        if rates_after != rates:
             has_schedule = True
-            values.check_length(job.epochs, position, has_schedule=True)
+            values.check_length(job.epochs, position, has_schedule=has_schedule)
 
 
 class _EpochValues:
@@ -151,6 +152,7 @@ class _EpochValues:
     def check_length(self, job_epochs: float | None, position: int, *, has_schedule: bool) -> None:
         """Raise `TaskSetupError` if the job is longer than the script can be."""
         length = self._length if self._range is None else len(self._range)
+        # A range goes on past its end, but a schedule does not.
         can_go_on = self._range is not None and not has_schedule
         if length is None or can_go_on:
             return

@@ -6,6 +6,7 @@ import random
 import sys
 from copy import deepcopy
 from itertools import islice
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -17,9 +18,15 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
+def is_torch(value: object, name: str) -> bool:
+    """Return whether a value is an instance of ``torch.NAME``, without importing PyTorch."""
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(value, attrgetter(name)(torch))
+
+
 def is_loader(value: object) -> bool:
     """Return whether a value is a ``DataLoader``."""
-    return _is(value, "DataLoader")
+    return is_torch(value, "utils.data.DataLoader")
 
 
 def unwrap_loader(value: Any) -> Any:
@@ -72,10 +79,11 @@ def loader_samples(loader: Any, batches: int | None = None) -> int | None:
         return len(data)
     samplers = _samplers(loader)
     batch_sampler = getattr(loader, "batch_sampler", None)
-    has_standard_batches = any(_is(sampler, "BatchSampler") for sampler in samplers)
+    has_standard_batches = any(is_torch(sampler, "utils.data.BatchSampler") for sampler in samplers)
 
     # Find what an epoch iterates over.
-    if _is(data, "IterableDataset") or not samplers or not hasattr(samplers[-1], "__len__"):
+    is_stream = is_torch(data, "utils.data.IterableDataset")
+    if is_stream or not samplers or not hasattr(samplers[-1], "__len__"):
         source = data
     elif batch_sampler is not None and not has_standard_batches:
         return _count_indices(batch_sampler, data, batches)
@@ -113,11 +121,6 @@ class _Iteration:
 
     def load_state_dict(self, state: int) -> None:
         self._loader.iteration = state
-
-
-def _is(value: object, name: str) -> bool:
-    module = sys.modules.get("torch.utils.data")
-    return module is not None and isinstance(value, getattr(module, name))
 
 
 def _samplers(outer: Any) -> list[Any]:

@@ -34,20 +34,20 @@ class ScriptModel:
         """Accept the model of a later call of `fedcore.sync`, or raise `TaskRefusedError`."""
         if _identity(model) != _identity(self.value):
             raise TaskRefusedError(
-                "fedcore.sync got a different model than before; change the model in place, for "
-                "example with load_state_dict"
+                "fedcore.sync got a different model than before; change it with load_state_dict"
             )
         self.value = model
 
-    def must_change(self, rounds: int) -> bool:
+    def must_change(self, rounds: int) -> bool:  # noqa: ARG002 - a trainer trains its own model
         """Return whether training must have changed the model in the last of so many rounds."""
-        # In later rounds, the model may have converged.
-        return rounds == 1
+        return False
 
     def weights(self) -> Weights:
         """Return the arrays that are sent, with the model's own shapes and dtypes."""
-        arrays = named_leaves(self.value.state_dict())
-        return {name: np.asarray(array) for name, array in arrays.items()}
+        return {name: np.asarray(leaf) for name, leaf in named_leaves(self._tree()).items()}
+
+    def _tree(self) -> Any:
+        return self.value.state_dict()
 
     def load(self, weights: Weights) -> None:
         """Copy arrays with the names, shapes and dtypes of `weights` into the model."""
@@ -112,9 +112,12 @@ class TreeModel(ScriptModel):
         has_repeats = len(set(map(id, leaves))) < len(leaves)
         self.loads_in_place = all(map(_is_writable, leaves)) and not has_repeats
 
-    def weights(self) -> Weights:
-        """Return the leaves, with their shapes and dtypes."""
-        return {name: np.asarray(leaf) for name, leaf in named_leaves(self.value).items()}
+    def must_change(self, rounds: int) -> bool:
+        """Return whether this is the first round. In later ones, the model may have converged."""
+        return rounds == 1
+
+    def _tree(self) -> Any:
+        return self.value
 
     def load(self, weights: Weights) -> None:
         """Take arrays with the names, shapes and dtypes of `weights` as the new leaves."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from fedcore.integrations.scripts.loaders import is_loader, loader_objects, unwrap_loader
+from fedcore.integrations.scripts.loaders import is_loader, is_torch, loader_objects, unwrap_loader
 from fedcore.integrations.scripts.model import ScriptModel, TreeModel
 from fedcore.integrations.scripts.opacus import OpacusState, is_from_opacus
 from fedcore.integrations.scripts.pickling import dump_state, load_state
@@ -29,16 +29,11 @@ _ACCESSORS = {"state_dict": "load_state_dict", "get_state": "set_state", "getsta
 """The method that restores a state, by the method that returns it."""
 
 
-def is_torch(value: object, name: str, module: str = "torch") -> bool:
-    """Return whether a value is an instance of a class of PyTorch, without importing it."""
-    return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))
-
-
 def wrap_model(model: Any, share: Share | None, objects: Sequence[Any]) -> ScriptModel:
     """Return the `ScriptModel` of what a script has passed as its model, or
     raise `TaskSetupError`.
     """
-    if is_torch(model, "Module", "torch.nn"):
+    if is_torch(model, "nn.Module"):
         from fedcore.integrations.scripts.torch_model import TorchModel
 
         return TorchModel(model, share, objects)
@@ -98,21 +93,11 @@ class ClientState:
             part.set(value)
 
 
-def _parts(value: Any) -> list[_Part]:
-    parts = _find_parts(value)
-    if parts is None:
-        raise TaskSetupError(
-            f"cannot keep the state of a {type(value).__name__}; pass objects with state_dict and "
-            "load_state_dict, random number generators, and the DataLoader of the training data"
-        )
-    return parts
-
-
 def _find_parts(value: Any) -> list[_Part] | None:
     """Return how to read and restore the state of an object, or None if it offers no way."""
     if is_loader(value):
         return _parts_of_all(loader_objects(value))
-    if is_from_opacus(value) and not is_torch(value, "Module", "torch.nn"):
+    if is_from_opacus(value) and not is_torch(value, "nn.Module"):
         value = OpacusState(value)
     for getter, setter in _ACCESSORS.items():
         if hasattr(value, getter) and hasattr(value, setter):
@@ -126,5 +111,11 @@ def _find_parts(value: Any) -> list[_Part] | None:
 def _parts_of_all(objects: Sequence[Any]) -> list[_Part]:
     parts = []
     for value in objects:
-        parts += _parts(value)
+        value_parts = _find_parts(value)
+        if value_parts is None:
+            raise TaskSetupError(
+                f"cannot keep the state of a {type(value).__name__}; pass generators, a "
+                "DataLoader, and objects with state_dict and load_state_dict"
+            )
+        parts += value_parts
     return parts

@@ -221,12 +221,9 @@ class ScriptTask:
         # An evaluator does not train, so a script that splits its rows wastes most of them.
         unused = self.samples() or 0
         if self._context.evaluate_only and evaluated.samples < unused:
-            problem = (
-                f"the script evaluated {count(evaluated.samples, 'sample')}, but loaded {unused} "
-                "for training"
-            )
             self._context.log(
-                f"warning: {problem}; to evaluate all rows, see docs/guides/validation.md"
+                f"warning: the script evaluated {count(evaluated.samples, 'sample')}, but loaded "
+                f"{unused} for training; to evaluate all rows, see docs/guides/validation.md"
             )
         return evaluated
 
@@ -289,7 +286,8 @@ class ScriptTask:
         if self.whole_epochs:
             raise TaskRefusedError(
                 f"spec.workload.epochs is {epochs:g}, but this script trains whole epochs; use a "
-                "whole number, and shorten the epoch with RandomSampler(data, num_samples=1000)"
+                "whole number, and define a shorter epoch through a sampler, such as "
+                "RandomSampler(data, num_samples=1000)"
             )
         return [1.0] * whole + [epochs - whole]
 

@@ -255,10 +255,9 @@ def test_an_evaluator_sees_each_global_model(tmp_path, loop):
     options = {"workers.replicas": 2, "workers.evaluators": 1}
     record = run(tmp_path, EVALUATE + EVALUATED[loop], options=options).record
     assert record.model["w"].item() == 1 + 1 + 2 + 3
-    evaluations = [event for event in record.events if event["event"] == "version_evaluated"]
-    losses = {event["version"]: event["metrics"]["loss"] for event in evaluations}
-    assert losses[3] == 7
-    assert losses.items() <= {0: 1, 1: 2, 2: 4, 3: 7}.items()
+    evaluations = [event for event in record.events if event["event"] == "evaluated"]
+    losses = [event["metrics"]["test_loss"] for event in evaluations]
+    assert losses == [1, 2, 4, 7]
 
 
 @pytest.mark.parametrize("loop", EVALUATED)

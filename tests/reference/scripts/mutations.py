@@ -42,7 +42,7 @@ MUTATIONS = {
     "a batch sampler counts the whole dataset": [
         (
             f"{_SCRIPTS}/loaders.py",
-            'if _is(data, "IterableDataset") or',
+            "if is_stream or",
             "if not loader.batch_size or",
         )
     ],

@@ -44,7 +44,7 @@ def require(requirement: str, owner: Any, *attributes: str) -> None:
         if not hasattr(owner, name):
             raise TaskRefusedError(
                 f"fedcore.federate needs {requirement}, and the installed version has no {name}; "
-                "install one that docs/reference/scripts.md lists as tested"
+                "see docs/reference/scripts.md"
             )
 
 
