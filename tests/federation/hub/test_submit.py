@@ -55,7 +55,7 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
         ({}, {}, ["--sites", "a,b,e"], "e has not joined"),
         ({}, {}, ["--sites", "a,b,c", "--validation-sites", "c"], 'the name "c"'),
         ({}, {}, ["--set", "spec.workers.replicas=8"], "each site gets one worker"),
-        ({"workers": {"evaluators": 1}}, {}, [], "--validation-sites"),
+        ({"workers": {"evaluators": 1}}, {}, [], "name the validation sites"),
         ({"aggregation": {"maxNorm": 1}}, {}, [], "use spec.aggregation.clipNorm"),
         ({"workers": {"code": {"mayDiffer": ["load.py"]}}}, {}, [], "only to installed code"),
         ({"security": {"tls": False}}, {}, [], "always uses TLS"),
