@@ -392,10 +392,13 @@ class Loop:
             self._files.write_weights(weights)
         digest = "" if is_only_process else self._digest(weights)
         metrics = {name: _mean(values) for name, values in self._logged.items()}
+        # The script may have passed a tensor, such as the sum of a mask, which the worker cannot
+        # unpickle.
+        samples = None if self.samples is None else int(self.samples)
         return ScriptSnapshot(
             self._state.save(),
             digest,
-            self.samples,
+            samples,
             metrics,
             self.model.must_change(self.rounds),
             self._opacus.spent(),

@@ -129,6 +129,14 @@ def test_a_job_yields_the_values_of_the_iterable_despite_a_restart(tmp_path, ite
         assert worker.train(second) == weight
 
 
+def test_a_tensor_as_the_number_of_samples_reaches_the_worker_as_an_integer(tmp_path):
+    text = "import torch" + BARE.format(epochs=1).replace("10", "torch.ones(10, dtype=int).sum()")
+    with script_threads(SETUP + text, tmp_path):
+        samples = Worker(tmp_path, epochs=1).task.samples()
+    assert type(samples) is int
+    assert samples == 10
+
+
 def test_a_script_that_resumes_by_itself_skips_no_epoch(tmp_path):
     text = DIGITS.format(iterable="range(2 if os.path.exists('saved') else 1, 4)")
     with script_threads(SETUP + text, tmp_path):
