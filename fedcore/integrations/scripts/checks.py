@@ -30,6 +30,8 @@ from fedcore.tasks.stall_clock_reset import report_progress
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+_ROUNDING_ERROR = 1e-5
+"""The norm of a gradient, relative to the largest, below which it counts as zero."""
 _SEVERAL_MODULES = (
     "to federate several modules, pass them as one model, such as nn.ModuleDict({'encoder': "
     "encoder, 'head': head})"
@@ -135,12 +137,14 @@ class LoopChecks:
 
     def _note_gradients(self) -> None:
         """Record which parameters have a gradient. Frozen layers and unused heads have none."""
-        for name, parameter in self._trained.items():
-            gradient = parameter.grad
-            if gradient is None or name in self._names_with_gradient:
-                continue
-            if gradient.is_sparse or gradient.any():
-                self._names_with_gradient.add(name)
+        norms = {
+            name: float(parameter.grad.detach().norm())
+            for name, parameter in self._trained.items()
+            if parameter.grad is not None
+        }
+        # A normalization cancels the bias before it, whose gradient is then only rounding error.
+        negligible = _ROUNDING_ERROR * max(norms.values(), default=0)
+        self._names_with_gradient.update(name for name in norms if norms[name] > negligible)
 
     def stop(self) -> None:
         """Stop watching, since the code after the loop may train as it likes."""

@@ -222,3 +222,15 @@ def test_steps_and_forward_passes_count_as_progress(monkeypatch):
         work()
         assert reports
     watcher.stop()
+
+
+def test_a_bias_that_a_normalization_cancels_is_not_expected_to_change():
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(
+        torch.nn.Embedding(5, 3, sparse=True), torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3)
+    )
+    watcher = checks.LoopChecks(model, [], dict(model.named_parameters()))
+    (model(torch.arange(5)) - torch.randn(5, 3)).square().mean().backward()
+    assert model[1].bias.grad.any()  # rounding error
+    assert watcher.before_send() == ["0.weight", "1.weight", "2.bias", "2.weight"]
+    watcher.stop()
