@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import count as pluralize
 from fedcore.integrations.scripts.loaders import unwrap_loaders
 from fedcore.integrations.scripts.loop import ROUNDING, Loop, current_job
+from fedcore.integrations.scripts.model import TreeModel
+from fedcore.integrations.scripts.replaced_arrays import ReplacementCheck
 from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
 from fedcore.integrations.scripts.sync import EpochsAlone, check_loads_in_place
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
@@ -110,7 +112,12 @@ def epochs(
     for position in loop:
         values.check_length(job.epochs, position, has_schedule=has_schedule)
         rates = rates_set_by_hand(passed)
+        replacements = None
+        if position == 0 and isinstance(loop.model, TreeModel):
+            replacements = ReplacementCheck(loop.model)
         yield values.at(position)
+        if replacements is not None:
+            replacements.after_epoch()
         # Rates that the script changes by hand are a schedule too. A group that was added is none.
         rates_after = rates_set_by_hand(passed)[: len(rates)]
         if rates_after != rates:

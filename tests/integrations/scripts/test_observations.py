@@ -204,9 +204,16 @@ for epoch in fedcore.epochs(3, dict(vars(estimator)), samples=1):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("intercept", ["estimator.intercept = estimator.intercept + 1", ""])
-def test_an_array_that_is_replaced_or_constant_is_named(tmp_path, capsys, intercept):
-    summary = run_text(tmp_path, ESTIMATOR.format(intercept=intercept), 1).record.summary
+def test_an_array_that_the_estimator_replaces_is_refused(tmp_path):
+    text = ESTIMATOR.format(intercept="estimator.intercept = estimator.intercept + 1")
+    summary = run_text(tmp_path, text, 1).record.summary
+    assert summary["phase"] == "Failed"
+    assert "replaced the model's intercept" in summary["message"]
+
+
+@pytest.mark.slow
+def test_a_constant_array_is_only_a_warning(tmp_path, capsys):
+    summary = run_text(tmp_path, ESTIMATOR.format(intercept=""), 1).record.summary
     assert list(summary["warnings"]) == ["left tensors unchanged"]
     assert "never changed: intercept;" in capsys.readouterr().err
 
