@@ -20,7 +20,10 @@ _MAX_NAMES = 5
 _MAX_METRICS = 8
 _SCRIPT_ADVICE = {
     ModelWarning.SAVED_LOCAL: "call fedcore.sync(model) before saving, or save after training",
-    ModelWarning.RELOADED_LOCAL: "call fedcore.sync(model) before validating and saving",
+    ModelWarning.RELOADED_LOCAL: (
+        "do not reload weights after the loop, and call fedcore.sync(model) before validating and "
+        "saving"
+    ),
     ModelWarning.UNCHANGED: "the worker's log names them",
 }
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from fedcore.integrations.scripts.saved_models import MARKER_VALUES, choose_marker_tensor
 from fedcore.integrations.scripts.trees import map_leaves, named_leaves
-from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
@@ -52,7 +52,7 @@ class ScriptModel:
     def load(self, weights: Weights) -> None:
         """Copy arrays with the names, shapes and dtypes of `weights` into the model."""
         state = self.value.state_dict()
-        _check_shapes(named_leaves(state), weights)
+        check_shapes(named_leaves(state), weights)
         self.value.load_state_dict(map_leaves(lambda name, _array: weights[name], state))
 
     def before_send(self) -> list[str]:
@@ -122,7 +122,7 @@ class TreeModel(ScriptModel):
     def load(self, weights: Weights) -> None:
         """Take arrays with the names, shapes and dtypes of `weights` as the new leaves."""
         leaves = named_leaves(self.value)
-        _check_shapes(leaves, weights)
+        check_shapes(leaves, weights)
         if self.loads_in_place:
             for name, leaf in leaves.items():
                 leaf[...] = weights[name]
@@ -142,14 +142,20 @@ def _copy_like(array: Any, leaf: Any) -> Any:
     return leaf.__array_namespace__().asarray(copy, device=leaf.device)
 
 
-def _check_shapes(leaves: dict[str, Any], weights: Weights) -> None:
+def check_shapes(leaves: dict[str, Any], weights: Weights) -> None:
+    """Raise `TaskRefusedError` unless a script's arrays have the global model's names and shapes.
+
+    Their dtypes may differ.
+    """
     local_shapes = {(name, leaf.shape) for name, leaf in leaves.items()}
     global_shapes = {(name, array.shape) for name, array in weights.items()}
     differences = local_shapes ^ global_shapes
     if differences:
         name, _ = min(differences)
-        raise TaskSetupError(
-            f"the script's model and the global model differ in the tensor {name!r}"
+        raise TaskRefusedError(
+            f"the script's model and the global model differ in the tensor {name!r}, so the sites "
+            "have built different models, or the job started from another one; set the model's "
+            "sizes in the script or its args, not from a site's data"
         )
 
 

@@ -32,6 +32,7 @@ from fedcore.integrations.scripts.messages import (
     ScriptReply,
     ScriptSnapshot,
 )
+from fedcore.integrations.scripts.model import check_shapes
 from fedcore.integrations.scripts.opacus import StepLedger
 from fedcore.integrations.scripts.sandbox import copy_project, writable_folders
 from fedcore.integrations.scripts.torchrun import (
@@ -273,6 +274,8 @@ class ScriptTask:
         return self._script
 
     def _send_model(self, script: _Script, weights: Weights, states: Sequence[bytes]) -> None:
+        # A library's error for a model that does not fit would count as a crash, and be retried.
+        check_shapes(map_arrays(self._initial_weights), weights)
         self._files.write_weights(weights)
         noisy_steps = self._ledger.spent.history
         script.ask(ScriptCommand.LOAD, [(state, noisy_steps) for state in states])
@@ -507,9 +510,11 @@ def _rebuild_error(failure: ScriptFailure) -> TaskSetupError:
 def _start(folder: Path, job: ScriptJob) -> subprocess.Popen[bytes]:
     command = [sys.executable, *launcher_arguments(job), "-m", "fedcore.integrations.scripts.main"]
     environment = {
-        # The first two are defaults, which the worker's own environment overrides.
+        # The first three are defaults, which the worker's own environment overrides.
         "OMP_NUM_THREADS": os.environ.get("FEDCORE_TORCH_THREADS", "1"),
         "PYTHONUNBUFFERED": "1",
+        # A script may number its labels in the order of a set, which depends on this seed.
+        "PYTHONHASHSEED": "0",
         **os.environ,
         **launcher_variables(job),
         JOB_VARIABLE: json.dumps(asdict(job)),

@@ -17,7 +17,8 @@ pytest.importorskip("torch")
 
 import torch
 
-from fedcore.integrations.scripts import checks
+from fedcore.integrations.scripts import checks, task
+from fedcore.integrations.scripts.messages import ScriptJob
 from tests.reference.scripts.threads import run_script
 
 pytestmark = pytest.mark.torch
@@ -192,6 +193,44 @@ def test_the_result_has_a_warning_only_if_something_is_wrong(tmp_path, parts, wa
     assert list(summary.get("warnings", {})) == ([warning] if warning else [])
     caveats = " ".join(describe_caveats(RunSummary.from_json(summary)))
     assert ("the script of" in caveats) == bool(warning)
+    # With `fedcore.sync` alone, the script would go back to an earlier global model.
+    assert ("do not reload" in caveats) == (warning == "reloaded a local model")
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        pytest.param("model.extra = nn.Embedding(8 + site, 1)", id="shapes"),
+        pytest.param(
+            "model.add_module(f'extra{site}', nn.Linear(1, 1))", id="names", marks=pytest.mark.slow
+        ),
+    ],
+)
+def test_sites_that_build_different_models_are_refused_at_once(tmp_path, before):
+    outcome = run(tmp_path, before)
+    assert outcome.record.summary["phase"] == "Failed"
+    assert "the sites have built different models" in outcome.record.summary["message"]
+    assert len(outcome.refusals) == 1
+
+
+@pytest.mark.parametrize(("variables", "seed"), [({}, "0"), ({"PYTHONHASHSEED": "7"}, "7")])
+def test_all_scripts_get_one_hash_seed_unless_the_user_sets_it(
+    tmp_path, monkeypatch, variables, seed
+):
+    monkeypatch.setattr(task.os, "environ", variables)
+    monkeypatch.setattr(task.subprocess, "Popen", lambda _command, env, **_options: env)
+    for index in range(2):
+        job = ScriptJob(
+            socket="",
+            argv=["train.py"],
+            seed=index,
+            index=index,
+            replicas=2,
+            processes=1,
+            epochs=1,
+            files="",
+        )
+        assert task._start(tmp_path, job)["PYTHONHASHSEED"] == seed
 
 
 ESTIMATOR = """
