@@ -90,6 +90,7 @@ nav:
       - Project templates: reference/templates.md
       - Client state and tensor roles: reference/client-state.md
       - Script and trainer support: reference/scripts.md
+      - Public scripts we tried: reference/public-scripts.md
       - Flower support: reference/flower.md
       - Model metrics and baselines: reference/evaluation.md
       - Built-in analyses: reference/analyses.md
