@@ -279,7 +279,7 @@ def test_the_model_is_found_in_a_run_at_a_hub_in_a_copy_from_a_cluster_and_at_a_
     shutil.copytree(run, fetched, ignore=shutil.ignore_patterns("*.safetensors", "versions"))
     site.mkdir()
     (site / "report.json").write_text(json.dumps({"job": "<b>risk"}))
-    for folder, advice in (fetched, "--model"), (site, "has not received a model"):
+    for folder, advice in (fetched, "does not exist"), (site, "has not received a model"):
         assert advice in fedcore("predict", folder, files[0], code=2)
         shutil.copy(run / "model.safetensors", folder)
     auc = f"roc_auc (pooled) | {summary['metrics']['roc_auc']:.3f} ("
