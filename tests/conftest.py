@@ -130,9 +130,13 @@ def _without_hooks_of_scripts():
         name = f"fedcore.integrations.scripts.{module}"
         if name in sys.modules:
             getattr(sys.modules[name], installer).cache_clear()
-            hooks = sys.modules["torch.optim.optimizer"]._global_optimizer_post_hooks
-            for key in [key for key, hook in hooks.items() if hook.__module__ == name]:
-                del hooks[key]
+            for hooks in (
+                sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks,
+                sys.modules["torch.optim.optimizer"]._global_optimizer_post_hooks,
+                sys.modules["torch.nn.modules.module"]._global_forward_pre_hooks,
+            ):
+                for key in [key for key, hook in hooks.items() if hook.__module__ == name]:
+                    del hooks[key]
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
