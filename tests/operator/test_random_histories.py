@@ -12,9 +12,9 @@ from tests.operator.histories import play
     "seeds",
     [
         pytest.param(range(16), id="sample"),
-        pytest.param(range(16, 200), id="more", marks=pytest.mark.slow),
+        pytest.param(range(16, 80), id="more", marks=pytest.mark.slow),
         pytest.param(
-            range(200, 2000), id="all", marks=[pytest.mark.long, pytest.mark.timeout(1800)]
+            range(80, 2000), id="all", marks=[pytest.mark.long, pytest.mark.timeout(1800)]
         ),
     ],
 )
