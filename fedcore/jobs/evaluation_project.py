@@ -20,6 +20,7 @@ from fedcore.shipping.archive import unpack
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec import Study
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
+from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
 from fedcore.spec.loading import InvalidJobError, dump_yaml, load_job
 from fedcore.tasks.job_disclosure_level import ANALYSES
 from fedcore.tasks.project_lookup import FLOWER_ENTRYPOINTS
@@ -148,7 +149,8 @@ def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -
         spec["study"] = _validation_study(job)
 
     metadata = job.metadata.model_dump(include={"namespace", "labels"}, exclude_none=True)
-    metadata["name"] = job.name.removesuffix(_SUFFIX)[: 45 - len(_SUFFIX)] + _SUFFIX
+    room = MAX_JOB_NAME_LENGTH - len(_SUFFIX)
+    metadata["name"] = job.name.removesuffix(_SUFFIX)[:room] + _SUFFIX
     return {"apiVersion": job.api_version, "kind": job.kind, "metadata": metadata, "spec": spec}
 
 

@@ -9,6 +9,7 @@ from pydantic import AfterValidator, Field
 
 WEEK_SECONDS = 604_800
 YEAR_SECONDS = 31_536_000
+MAX_JOB_NAME_LENGTH = 45
 JOB_NAME = r"^[a-z]([-a-z0-9]*[a-z0-9])?$"
 _PUBLIC_KEY = r"^ed25519:[A-Za-z0-9+/]{43}=$"
 
@@ -36,7 +37,7 @@ Image = Annotated[str, Field(min_length=1, max_length=512)]
 ObjectName = Annotated[str, Field(min_length=1, max_length=253)]
 JobName = Annotated[
     str,
-    Field(max_length=45, json_schema_extra={"pattern": JOB_NAME}),
+    Field(max_length=MAX_JOB_NAME_LENGTH, json_schema_extra={"pattern": JOB_NAME}),
     AfterValidator(_check_job_name),
 ]
 """The name of a job or a site. A label has at most 63 characters, and pods add "-coordinator-" and

@@ -29,6 +29,7 @@ from fedcore.jobs.kubernetes.api_refusals import (
 )
 from fedcore.jobs.preparation import announce, prepare_project, refusing_project
 from fedcore.spec import ProjectSpec
+from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
 from fedcore.spec.loading import Draft, InvalidJobError, apply, check_draft, dump_yaml, parse_job
 from fedcore.spec.times import parse_time
 from fedcore.tasks.project_lookup import has_entrypoint
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
 PART_BYTES = 180 * 2**10
 """Bytes of the archive in one ConfigMap. ``kubectl apply`` copies an object to an annotation, in
 base64, and that may have 256 KiB."""
-_MAX_NAME_LENGTH = 45
 _ACCEPT_SECONDS = 30.0
 _COLLECT_SECONDS = 10.0
 """Time for Kubernetes to delete the ConfigMaps of an earlier job."""
@@ -105,7 +105,7 @@ def _free_name(name: str, taken: Sequence[str]) -> str:
     while candidate in taken:
         number += 1
         suffix = f"-{number}"
-        candidate = name[: _MAX_NAME_LENGTH - len(suffix)] + suffix
+        candidate = name[: MAX_JOB_NAME_LENGTH - len(suffix)] + suffix
     return candidate
 
 

@@ -34,6 +34,7 @@ from fedcore.reporting.views.terminal import align
 from fedcore.runs.csv_tables import Tables, metric_columns, with_all_columns
 from fedcore.runs.directory import RunDirectoryError
 from fedcore.runs.event_reader import read_events
+from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
 from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
@@ -184,7 +185,8 @@ def run(
     for name, value in (parameters or {}).items():
         fields[f'spec.task.parameters["{name}"]'] = None if value is None else str(value)
     function_name = getattr(task, "__name__", "").lower()
-    job_name = re.sub("[^a-z0-9]+", "-", function_name)[:45].strip("-") or "python"
+    hyphenated = re.sub("[^a-z0-9]+", "-", function_name)
+    job_name = hyphenated[:MAX_JOB_NAME_LENGTH].strip("-") or "python"
     if isinstance(job, (str, Path)):
         job = find_job_file(Path(job))
     project = PythonProject(job or {}, job_name, _to_assignments(fields), files)
@@ -202,7 +204,7 @@ def run(
 def list_runs(
     on: PlaceName | None = None, *, namespace: str | None = None, context: str | None = None
 ) -> list[Run]:
-    """Return the jobs of a place, as ``fedcore list`` shows them.
+    """List the jobs on this computer, at its hub or on a cluster, as ``fedcore list`` does.
 
     Parameters
     ----------
@@ -214,7 +216,7 @@ def list_runs(
     Returns
     -------
     list of Run
-        The newest job of a place is its last.
+        Local runs and the jobs of a hub or cluster are each ordered from oldest to newest.
 
     Raises
     ------
