@@ -19,7 +19,7 @@ Everything else is private, and may change without notice.
 
 - `run`: trains a model on this computer, at a hub or on a cluster, from a notebook or a script
 - `Run`: one such job: its state, its rounds and its weights, and how to stop and resume it
-- `list_runs`: finds all jobs of a place
+- `list_runs`: lists the jobs on this computer, at a hub or on a cluster
 - `RunError`: raised if a run cannot start, or fails
 - `epochs`: lets the loop of a training script take part in a job
 - `sync`: exchanges the model where it stands: inside that loop, or in any other

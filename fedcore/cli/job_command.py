@@ -168,7 +168,7 @@ def open_backend(
 ) -> Iterator[Any]:
     """Yield the backend of the command's place.
 
-    Its type is open, because the options in a place's panel may need methods that only it has.
+    It is untyped, because some options call methods that only one backend has.
     """
     from fedcore.jobs.messenger import TerminalMessenger
     from fedcore.jobs.places import Place

@@ -467,7 +467,7 @@ class _Script:
                 "fedcore.federate"
             )
         problem = f"{self._name} left its loop after {count(epochs, 'epoch')}"
-        # A restart helps here: the script counts anew, and gets the job's current {epochs}.
+        # A restart helps here: it resets the script's counter and updates {epochs}.
         if self._job_epochs is not None and epochs >= self._job_epochs:
             raise TaskSetupError(f"{problem}, but the job was extended or has repeated a round")
         needed = "more" if self._job_epochs is None else f"{self._job_epochs:g}"

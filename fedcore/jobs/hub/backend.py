@@ -1,4 +1,4 @@
-"""A hub as a place where jobs run. Its directory takes the requests, and has the answers."""
+"""The backend for a hub's jobs. It communicates with the hub through the hub's directory."""
 
 from __future__ import annotations
 
