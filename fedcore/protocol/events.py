@@ -689,8 +689,8 @@ class FinishFailed(Event):
 
 
 class WorkerWarned(Event):
-    """A worker's script has saved only a local model, has reloaded one after its loop, or has
-    tensors that never changed. The job still succeeds.
+    """The models that a worker's script keeps are not what its author would expect. The job still
+    succeeds.
     """
 
     event: Literal["worker_warned"] = "worker_warned"

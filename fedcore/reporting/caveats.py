@@ -24,6 +24,13 @@ _SCRIPT_ADVICE = {
         "do not reload weights after the loop, and call fedcore.sync(model) before validating and "
         "saving"
     ),
+    ModelWarning.RELOADED_EARLIER: (
+        "each site may have chosen a different round, so use the job's model files"
+    ),
+    ModelWarning.LOCAL_AVERAGE: (
+        "it differs between sites; to federate it, pass nn.ModuleDict({'model': model, 'ema': "
+        "ema}) as the model"
+    ),
     ModelWarning.UNCHANGED: "the worker's log names them",
 }
 

@@ -23,6 +23,7 @@ from torch.optim.optimizer import (
 )
 
 from fedcore.integrations.scripts.erasure import ErasureCheck
+from fedcore.integrations.scripts.moving_average import MovingAverageCheck
 from fedcore.integrations.scripts.schedules import scheduled_optimizers
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.stall_clock_reset import report_progress
@@ -71,6 +72,10 @@ class LoopChecks:
         self._check_optimizers(objects)
 
         self.erasure = ErasureCheck(list(trained.values()), self._passed_optimizers)
+        own_tensors = set(map(id, [*module.parameters(), *module.buffers()]))
+        self.moving_average = MovingAverageCheck(
+            list(trained.values()), own_tensors | _parameter_ids(self._optimizers)
+        )
         self._names_with_gradient: set[str] = set()
         self._has_stepped = False
         self.has_trained_other = False
@@ -106,6 +111,7 @@ class LoopChecks:
         self.has_trained_other = False
         self._has_stepped = False
         self.erasure.after_load()
+        self.moving_average.after_load()
 
     def before_send(self) -> list[str]:
         """End a round, and return the names of the parameters that have had a gradient.
@@ -113,6 +119,7 @@ class LoopChecks:
         Raises `TaskRefusedError` if the round has erased the global model.
         """
         self.erasure.before_send()
+        self.moving_average.before_send()
         self._note_gradients()
         return sorted(self._names_with_gradient)
 

@@ -25,6 +25,14 @@ _SAMPLED_TENSORS = 32
 _SAMPLED_VALUES = 128
 _WATCHED_STEPS = 16
 """Lookahead goes back to its slow weights only after several steps, usually 5 or 6."""
+_MIN_COSINE = 0.5
+"""A step leads back to the local model if it is within 60 degrees of that direction."""
+_MIN_FRACTION = 0.05
+"""The least part of the way back that such a step covers. MADGRAD goes a tenth in each step."""
+_MAX_FRACTION = 20
+"""If a step is this many times longer than the way back, that way is only a rounding error."""
+_MAX_COPY_DISTANCE = 0.9
+"""Relative to the norm of the weights. Zeros are at a distance of 1, and are no copy of them."""
 _HARMLESS_STATE = {"momentum_buffer", "exp_avg", "exp_avg_sq", "square_avg", "sum", "ax"}
 """Entries of the usual optimizers that can resemble the weights, but never overwrite them."""
 
@@ -43,7 +51,7 @@ class ErasureCheck:
     def __init__(self, parameters: Sequence[Tensor], optimizers: Sequence[Optimizer]) -> None:
         self._parameters = parameters[-_SAMPLED_TENSORS:]
         self._optimizers = optimizers
-        self._global = _sample(self._parameters)
+        self._global = sample_values(self._parameters)
         self._local = self._global
         """The weights that were last sent."""
         self._before_step = self._global
@@ -55,7 +63,7 @@ class ErasureCheck:
 
     def after_load(self) -> None:
         """Note the global model."""
-        self._global = _sample(self._parameters)
+        self._global = sample_values(self._parameters)
         self._writes_after_step = None
         # Nothing can be erased if the models are equal, as with one worker or identical sites.
         is_same_model = torch.equal(self._global, self._local)
@@ -69,11 +77,17 @@ class ErasureCheck:
         watched = set(self._parameters)
         if all(watched.isdisjoint(group["params"]) for group in optimizer.param_groups):
             return
-        weights = _sample(self._parameters)
+        weights = sample_values(self._parameters)
         if self._steps > 0:
             self._check_move(weights - self._before_step)
         elif torch.equal(weights, self._local):
             raise _reload_error()
+        elif _trusts_last_gradient(optimizer):
+            raise TaskRefusedError(
+                "L-BFGS would estimate the curvature from a gradient of the previous local model, "
+                "and often diverges then; call optimizer.state.clear() at the start of each epoch, "
+                "or pass line_search_fn='strong_wolfe'"
+            )
         elif not any(map(self._has_old_weights, [optimizer, *self._optimizers])):
             self._steps = _WATCHED_STEPS
         self._before_step = weights
@@ -85,7 +99,7 @@ class ErasureCheck:
 
     def before_send(self) -> None:
         """Check the round's last step, and that the update is not that of an earlier round."""
-        weights = _sample(self._parameters)
+        weights = sample_values(self._parameters)
         if 0 < self._steps < _WATCHED_STEPS:
             self._check_move(weights - self._before_step)
         self._local = weights
@@ -103,11 +117,9 @@ class ErasureCheck:
     def _check_move(self, move: Tensor) -> None:
         """Refuse a step that leads back to the local model, by an optimizer with old weights."""
         way_back = self._local - self._global
-        is_aligned = torch.cosine_similarity(move, way_back, dim=0) > 0.5
-        # MADGRAD goes a tenth of the way in each step. If the way is much shorter than a step, it
-        # is only a rounding error.
+        is_aligned = torch.cosine_similarity(move, way_back, dim=0) > _MIN_COSINE
         fraction = move.norm() / way_back.norm()
-        if is_aligned and 0.05 < fraction < 20:
+        if is_aligned and _MIN_FRACTION < fraction < _MAX_FRACTION:
             raise TaskRefusedError(
                 "the optimizer computes the weights from a copy in its state, which erases the "
                 "global model; call optimizer.state.clear() at the start of each epoch, also on "
@@ -116,7 +128,7 @@ class ErasureCheck:
 
     def _has_old_weights(self, optimizer: Optimizer) -> bool:
         """Return whether an optimizer's state has a copy of weights from before the load."""
-        sizes = [len(_sample([parameter])) for parameter in self._parameters]
+        sizes = [len(sample_values([parameter])) for parameter in self._parameters]
         local_parts = torch.split(self._local, sizes)
         global_parts = torch.split(self._global, sizes)
         for parameter, local, loaded in zip(
@@ -125,8 +137,8 @@ class ErasureCheck:
             for name, entry in optimizer.state.get(parameter, {}).items():
                 if name in _HARMLESS_STATE or getattr(entry, "shape", None) != parameter.shape:
                     continue
-                copy = _sample([entry])
-                resembles_weights = torch.dist(copy, local) < 0.9 * local.norm()
+                copy = sample_values([entry])
+                resembles_weights = torch.dist(copy, local) < _MAX_COPY_DISTANCE * local.norm()
                 # The script may have updated the copy itself.
                 if resembles_weights and not torch.equal(copy, loaded):
                     return True
@@ -136,8 +148,14 @@ class ErasureCheck:
         return sum(parameter._version for parameter in self._parameters)  # noqa: SLF001 - has no public name
 
 
-def _sample(tensors: Iterable[Tensor]) -> Tensor:
-    """Return a copy of evenly spaced values of some tensors, as a float32 vector on the CPU."""
+def _trusts_last_gradient(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer is an L-BFGS with a history, whose steps nothing checks."""
+    has_history = isinstance(optimizer, torch.optim.LBFGS) and bool(optimizer.state)
+    return has_history and optimizer.param_groups[0]["line_search_fn"] is None
+
+
+def sample_values(tensors: Iterable[Tensor]) -> Tensor:
+    """Return a copy of evenly spaced values of tensors of any shape, as a float32 CPU vector."""
     parts = [torch.zeros(0, dtype=torch.float32, device="cpu")]
     for tensor in tensors:
         stride = tensor.numel() // _SAMPLED_VALUES + 1

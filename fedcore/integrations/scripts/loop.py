@@ -42,6 +42,7 @@ from fedcore.integrations.scripts.opacus import History, OpacusTraining
 from fedcore.integrations.scripts.saved_models import SavedModels
 from fedcore.integrations.scripts.state import ClientState, wrap_model
 from fedcore.integrations.scripts.torchrun import refuse_in_child
+from fedcore.protocol.reasons import ModelWarning
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.labels import labels_fingerprint
 from fedcore.tasks.seeds import draws_privacy_noise, reseed
@@ -294,6 +295,13 @@ class Loop:
         self.is_global = False
         self._ends_round = ends_round
         self._is_needed = True
+
+    def warnings(self) -> list[ModelWarning]:
+        """Return what is wrong with the script's own models, once it has ended."""
+        warnings = self.saved_models.warnings()
+        if self.job.replicas > 1 and self.model.has_local_average():
+            warnings.append(ModelWarning.LOCAL_AVERAGE)
+        return warnings
 
     # -- during an epoch ---------------------------------------------------------------------------
 

@@ -66,7 +66,7 @@ def _describe_end() -> tuple[int, list[ModelWarning]]:
     if script_loop is None:
         return 0, []
     epochs = max(script_loop.epochs_run, script_loop.epochs)
-    return epochs, script_loop.saved_models.warnings()
+    return epochs, script_loop.warnings()
 
 
 def _describe_failure(error: BaseException, job: ScriptJob) -> ScriptFailure:

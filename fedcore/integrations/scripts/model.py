@@ -59,6 +59,10 @@ class ScriptModel:
         """Check a round's training, and return the names of the tensors that should change."""
         return list(self._trained_arrays())
 
+    def has_local_average(self) -> bool:
+        """Return whether the script is known to keep a moving average of its local weights."""
+        return False
+
     def marker(self) -> bytes:
         """Return the bytes by which the current weights can be recognized in a file."""
         arrays = self._trained_arrays()

@@ -50,6 +50,7 @@ class SavedModels:
         self._stamps = dict(self._list_files())
         self._global_marker = read_marker()
         self._local_markers: set[bytes] = set()
+        self._all_global_markers: set[bytes] = set()
         self._has_saved_local = False
         self._has_saved_global = False
         self._has_trained = False
@@ -57,6 +58,7 @@ class SavedModels:
     def after_load(self) -> None:
         """Note the global model."""
         self._global_marker = self._read_marker()
+        self._all_global_markers.add(self._global_marker)
         # With one worker or identical sites, the local model has become the global one.
         if self._global_marker in self._local_markers:
             self._has_saved_global |= self._has_saved_local
@@ -81,10 +83,13 @@ class SavedModels:
 
     def warnings(self) -> list[ModelWarning]:
         """Return what is wrong, once the script has ended."""
+        marker = self._read_marker()
         # These two come first, because the scan takes the model as it is now for a local one.
-        has_reloaded = self._read_marker() in self._local_markers
+        has_reloaded = marker in self._local_markers
         has_saved_local = self._has_saved_local
         self.scan()
+        if marker != self._global_marker and marker in self._all_global_markers:
+            return [ModelWarning.RELOADED_EARLIER]
         if has_reloaded:
             return [ModelWarning.RELOADED_LOCAL]
         if has_saved_local and not self._has_saved_global:

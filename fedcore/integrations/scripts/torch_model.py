@@ -100,6 +100,10 @@ class TorchModel(ScriptModel):
         """Check a round's training, and return the names of the tensors that should change."""
         return self._checks.before_send()
 
+    def has_local_average(self) -> bool:
+        """Return whether the script is known to keep a moving average of its local weights."""
+        return self._checks.moving_average.has_local_average()
+
     def marker(self) -> bytes:
         """Return the bytes by which the current weights can be recognized in a file."""
         sizes = {name: tensor.numel() for name, tensor in self._trained.items()}

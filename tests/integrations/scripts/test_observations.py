@@ -71,6 +71,12 @@ LOOKAHEAD = "optimizer = Lookahead(model.parameters())"
 SAVE = "torch.save(model.state_dict(), f'{site}.pt')"
 SAVE_GLOBAL = "torch.save(model.state_dict(), f'final-{site}.pt')"
 KEEP_FIRST = "if epoch == 0: best = copy.deepcopy(model.state_dict())"
+COPY = """
+model.weight.data[0, 1] = 0.4 + site / 10  # the sites share this process, but not their copies
+ema = copy.deepcopy(model).requires_grad_(False)
+"""
+AVERAGE = "ema.weight.data.lerp_(model.weight.data, 0.5)"
+OVERWRITE = "ema.load_state_dict(model.state_dict())"
 LOADER = """
 data = torch.utils.data.TensorDataset(torch.zeros(1))
 data.classes = ["blue", "lime", "red"][site:]
@@ -130,6 +136,29 @@ def test_a_job_fails_with_the_reason(tmp_path, parts, reason):
     assert "lime" not in summary["message"]
 
 
+LBFGS = """
+steps = 0
+optimizer = torch.optim.LBFGS(model.parameters(), line_search_fn={search!r})
+def closure():
+    optimizer.zero_grad()
+    loss = (model(torch.eye(2)[site]) - 1).square().sum()
+    loss.backward()
+    return loss
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("search", "start", "is_refused"),
+    [(None, "", True), (None, "optimizer.state.clear()", False), ("strong_wolfe", "", False)],
+)
+def test_lbfgs_needs_a_new_history_or_a_line_search(tmp_path, search, start, is_refused):
+    outcome = run(tmp_path, LBFGS.format(search=search), start, "optimizer.step(closure)")
+    summary = outcome.record.summary
+    assert summary["phase"] == ("Failed" if is_refused else "Succeeded")
+    assert ("L-BFGS" in summary["message"]) == is_refused
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "step"), [(MASTER, 1), (LOOKAHEAD, (1 - 0.5**3) / 2)])
 def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
@@ -171,6 +200,31 @@ def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
             "left tensors unchanged",
             before="model = nn.Sequential(model, nn.Linear(1, 1))",
         ),
+        case(
+            "the best global model",
+            "reloaded an earlier global model",
+            end=f"fedcore.sync(model)\n{KEEP_FIRST}",
+            after="model.load_state_dict(best)",
+        ),
+        case("a moving average", "kept a local moving average", before=COPY, end=AVERAGE),
+        case(
+            "PyTorch's averaged model",
+            "kept a local moving average",
+            before=f"{COPY}ema = torch.optim.swa_utils.AveragedModel(model)",
+            end="ema.update_parameters(model); fedcore.sync(model)",
+        ),
+        case(
+            "a list of shadow weights",
+            "kept a local moving average",
+            before=f"{COPY}shadow = [model.weight.detach().clone()]",
+            end="shadow[0].lerp_(model.weight.data, 0.1)",
+        ),
+        case("an average in the model", before=f"{COPY}model.ema = ema", end=AVERAGE),
+        case("an average of global models", before=COPY, end=f"fedcore.sync(model); {AVERAGE}"),
+        case("an overwritten average", before=COPY, end=AVERAGE, after=OVERWRITE),
+        case("the only worker's average", before=COPY, end=AVERAGE, replicas=1),
+        case("FedProx's copy of the global model", before=COPY, start=OVERWRITE),
+        case("a frozen teacher", before=COPY),
         case("SGD that reaches the local optimum in one step"),
         case("momentum", before="optimizer = SGD(model.parameters(), 0.3, 0.9); steps = 1"),
         case("Adam", before="optimizer = Adam(model.parameters(), 0.3)"),
