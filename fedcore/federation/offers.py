@@ -1,7 +1,7 @@
 """Messages between a hub and a site: the jobs offered to the site, and the site's report.
 
-A **hub** is an organizer's single endpoint: ``fedcore hub serve``, a cluster's gateway, or a
-standalone coordinator with its one job. At ``/site/RPC2`` under this endpoint, the site calls
+A **hub** is an organizer's single endpoint: ``fedcore hub serve``, or a cluster's gateway.
+At ``/site/RPC2`` under this endpoint, the site calls
 ``fedcore.challenge``, authenticates with the response (`fedcore.protocol.auth.keys.prove` with
 index and attempt 0), and calls ``fedcore.jobs``. The hub signs its response, so that proxies cannot
 tamper with it.
@@ -18,15 +18,17 @@ import hashlib
 import json
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 
-from pydantic import BaseModel, ConfigDict, Field, computed_field
+from pydantic import BaseModel, ConfigDict, Field, computed_field, model_validator
 from pydantic.alias_generators import to_camel
 
 from fedcore.engine.welcome import make_welcome
 from fedcore.protocol.auth.keys import show_fingerprint
 from fedcore.protocol.cohort import NOBODY, ORGANIZER
+from fedcore.protocol.disclosure import DATASET_NAME
 from fedcore.protocol.groups import SumMembers, decide_members
 from fedcore.protocol.messages import MAX_WORKERS, PrivacyPlan
 from fedcore.spec import Study
+from fedcore.spec.sections.task import MAX_PARAMETER_CHARS, REQUIREMENT
 
 if TYPE_CHECKING:
     from fedcore.protocol.messages import Welcome
@@ -38,6 +40,7 @@ MAX_JOBS = 1000
 MAX_NOTE_CHARS = 2000
 MAX_RESULTS_BYTES = 8 * 2**20
 """Maximum size of the archive with a job's results."""
+MAX_OFFER_BYTES = 2**19
 QUEUED = "Queued"
 """`Offer.phase` of a job that has no coordinator for the moment. Sites decide on it, but start no
 worker."""
@@ -48,7 +51,7 @@ SiteState: TypeAlias = Literal["waiting", "ready", "paused", "declined", "refuse
 steward declines, and a policy refuses. ``done`` means that the job has ended, and that the site
 needs nothing more.
 """
-_PROGRESS = {"code", "phase", "stopped", "restarts", "contested", "pending", "suspended"}
+_PROGRESS = {"phase", "stopped", "restarts", "contested", "pending", "suspended"}
 _NOT_TERMS = {
     "uid",
     "name",
@@ -56,6 +59,7 @@ _NOT_TERMS = {
     "path",
     "coordinator_key",
     "submitted",
+    "analysis_version",
     "spec_sha256",
     *_PROGRESS,
 }
@@ -81,12 +85,12 @@ def list_settings(welcome: Welcome) -> dict[str, str]:
     """
     flat: dict[str, Any] = {}
     for name, value in welcome.terms.items():
-        if name not in _NOT_SETTINGS:
-            flat |= (
-                {f"{name}.{part}": one for part, one in value.items()}
-                if isinstance(value, dict)
-                else {name: value}
-            )
+        if name in _NOT_SETTINGS:
+            continue
+        if isinstance(value, dict):
+            flat |= {f"{name}.{part}": entry for part, entry in value.items()}
+        else:
+            flat[name] = value
     return {
         name: json.dumps(value, sort_keys=True)
         for name, value in flat.items()
@@ -94,7 +98,9 @@ def list_settings(welcome: Welcome) -> dict[str, str]:
     }
 
 
-_SiteName = Annotated[str, Field(max_length=45)]
+_SiteName = Annotated[str, Field(max_length=45, pattern=r"^[a-z][a-z0-9-]*$")]
+_Slot = Annotated[int, Field(ge=0, lt=MAX_WORKERS)]
+_Parameter = Annotated[str, Field(max_length=MAX_PARAMETER_CHARS)]
 _Uid = Annotated[str, Field(max_length=64)]
 
 
@@ -116,8 +122,8 @@ class _Message(BaseModel):
 class Partner(_Message):
     """A site of a job with secure aggregation."""
 
-    name: str = Field(max_length=45)
-    indexes: tuple[Annotated[int, Field(ge=0)], ...]
+    name: _SiteName
+    indexes: tuple[_Slot, ...]
     public_key: str | None = None
     """None if the organizer does not have it yet."""
 
@@ -140,18 +146,14 @@ class CohortTerms(_Message):
         """Return the terms of a job, or None if it has no secure aggregation."""
         if spec.masking is None:
             return None
-        slots = [
-            (site, sorted(index for index in site.slots if index < spec.workers.trainers))
-            for site in spec.workers.sites
-        ]
-        sites = tuple(
-            Partner(name=site.name, indexes=tuple(own), public_key=site.public_key)
-            for site, own in slots
-            if own
-        )
+        sites = []
+        for site in spec.workers.sites:
+            indexes = tuple(sorted(index for index in site.slots if index < spec.workers.trainers))
+            if indexes:
+                sites.append(Partner(name=site.name, indexes=indexes, public_key=site.public_key))
         return cls(
             workers=spec.workers.trainers,
-            sites=sites,
+            sites=tuple(sites),
             smallest=spec.smallest_cohort,
             min_epochs=spec.masking.min_epochs,
             per_round=spec.masking.per_round,
@@ -164,16 +166,10 @@ class CohortTerms(_Message):
         Otherwise a sum has fewer organizations than it seems.
         """
         slots = [index for site in self.sites for index in site.indexes]
-        names, keys = (
-            [site.name for site in self.sites],
-            [site.public_key for site in self.sites if site.public_key],
-        )
+        names = [site.name for site in self.sites]
+        keys = [site.public_key for site in self.sites if site.public_key]
         has_slots = all(site.indexes and max(site.indexes) < self.workers for site in self.sites)
-        return has_slots and (len(set(slots)), len(set(names)), len(set(keys))) == (
-            len(slots),
-            len(names),
-            len(keys),
-        )
+        return has_slots and all(len(set(values)) == len(values) for values in (slots, names, keys))
 
     def members(self, setting: str | None) -> SumMembers:
         """Return what a site with this ``members`` setting requires of each sum."""
@@ -191,43 +187,18 @@ class CohortTerms(_Message):
         return {index: keys.get(index, ORGANIZER) for index in range(self.workers)}
 
     @property
-    def fingerprint(self) -> str:
-        """A short checksum that the sites compare, for example by phone, to verify that all were
-        given the same keys.
-        """
-        return show_fingerprint(
-            json.dumps(
-                [
-                    self.workers,
-                    sorted((one.name, one.indexes, one.public_key or "") for one in self.sites),
-                ]
-            )
-        )
-
-    @property
     def organizations(self) -> int:
         """Number of sites, plus the organizer if it has workers."""
         return len(self.sites) + (ORGANIZER in self.roster.values())
-
-
-class ExpectedCode(_Message):
-    """The installed code that a site must have (`fedcore.federation.site.same_code`)."""
-
-    may_differ: tuple[Annotated[str, Field(max_length=128)], ...] = Field((), max_length=64)
-    """Patterns of the files that are not compared."""
-    files: dict[str, str] = {}
-    """Checksum of each file, by its path."""
-    site: str = Field("", max_length=45)
-    """One of the majority of sites that have these files."""
-    reported: str = ""
-    """Checksum of the report that the hub has from the site that gets the offer."""
 
 
 class OfferedProject(_Message):
     """The archive of a job's code (`fedcore.shipping.archive`)."""
 
     sha256: str = Field(pattern="^[0-9a-f]{64}$")
-    requirements: tuple[Annotated[str, Field(max_length=256)], ...] = Field((), max_length=256)
+    requirements: tuple[Annotated[str, Field(max_length=256, pattern=REQUIREMENT)], ...] = Field(
+        (), max_length=256
+    )
     """Packages that the code needs. A site never installs them."""
 
 
@@ -239,16 +210,12 @@ class Offer(_Message):
     name: str = Field(max_length=45, pattern=r"^[a-z][a-z0-9-]*$")
     namespace: str = Field("", max_length=63, pattern=r"^[a-z0-9-]*$")
     path: str = Field("", max_length=200, pattern=r"^(/[A-Za-z0-9-]+)*$")
-    """Path of the job's coordinator, relative to the hub's URL. Empty if the hub is the
-    coordinator."""
+    """Path of the job's coordinator, relative to the hub's URL."""
     coordinator_key: str
     """Public key of the coordinator."""
-    indexes: tuple[Annotated[int, Field(ge=0)], ...]
+    indexes: tuple[_Slot, ...]
     """The site's worker slots in the job."""
-    title: str = Field("", max_length=200)
-    purpose: str = Field("", max_length=2000)
-    contact: str = Field("", max_length=300)
-    ethics_reference: str = Field("", max_length=200)
+    study: Study = Study()
     sites: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
     """The sites that train, according to the hub. With secure aggregation, ``cohort`` is binding
     instead."""
@@ -259,10 +226,12 @@ class Offer(_Message):
     """The one among them that selects the best model or stops the training, if this site has to
     report it."""
     project: OfferedProject | None = None
-    """None if the code is built in, or has to be installed at the site."""
-    entrypoint: str = Field(max_length=256)
-    parameters: dict[str, str] = {}
-    dataset: str | None = Field(None, max_length=63)
+    """None if the code is part of FedCore."""
+    entrypoint: str = Field(max_length=256, pattern=r"^\w[-\w./:]*$")
+    parameters: dict[Annotated[str, Field(min_length=1, max_length=64)], _Parameter] = Field(
+        {}, max_length=64
+    )
+    dataset: str | None = Field(None, max_length=63, pattern=DATASET_NAME)
     disclosure: Literal["aggregate", "detailed"] | None = None
     """The level that the author declares."""
     settings: dict[str, str] = {}
@@ -291,15 +260,15 @@ class Offer(_Message):
     evaluate_only: bool = False
     """Whether the site's workers evaluate without training. Their metrics are then sent unmasked
     and without noise."""
-    code: ExpectedCode | None = None
-    """None if installed code is not compared."""
+    analysis_version: str = Field("", max_length=64)
+    """The hub's `fedcore.federation.analysis_version`."""
     submitted: float = 0.0
     """Seconds since 1970. Sites that cannot run all jobs at once use it to agree on an order."""
     pending: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
     """Sites that have not reported that they are ready."""
     suspended: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
     """Sites that the organizer excludes."""
-    phase: str = ""
+    phase: str = Field("", max_length=32)
     stopped: bool = False
     """Whether the phase is ``Failed`` because the organizer has stopped the job."""
     restarts: int = 0
@@ -307,6 +276,14 @@ class Offer(_Message):
     contested: int = 0
     """Number of times that another process with the site's key was rejected because the slot was
     already taken."""
+
+    @model_validator(mode="after")
+    def _is_bounded(self) -> Self:
+        if len(set(self.indexes)) < len(self.indexes):
+            raise ValueError("a slot is listed twice")
+        if len(self.model_dump_json().encode()) > MAX_OFFER_BYTES:
+            raise ValueError(f"an offer may have at most {MAX_OFFER_BYTES} bytes")
+        return self
 
     @computed_field  # type: ignore[prop-decorator]  # mypy does not know this order, which pydantic needs
     @property
@@ -325,7 +302,27 @@ class Offer(_Message):
     @property
     def partners(self) -> tuple[str, ...]:
         """Names of all sites that train, including the one that gets the offer."""
-        return self.sites if self.cohort is None else tuple(one.name for one in self.cohort.sites)
+        return self.sites if self.cohort is None else tuple(self.partner_keys)
+
+    @property
+    def partner_keys(self) -> dict[str, str]:
+        """With secure aggregation, the public key of each site that trains; empty if it has none."""
+        partners = () if self.cohort is None else self.cohort.sites
+        return {partner.name: partner.public_key or "" for partner in partners}
+
+    @property
+    def fingerprint(self) -> str:
+        """A short checksum that the sites compare, for example by phone, to verify that all were
+        given the same keys and the same terms for their study.
+        """
+        roster = self.cohort and self.cohort.roster
+        terms = self.study.terms and self.study.terms.model_dump()
+        return show_fingerprint(json.dumps([self.partner_keys, roster, terms], sort_keys=True))
+
+    @property
+    def code_sha256(self) -> str:
+        """The digest of the job's archive; empty if it has none."""
+        return "" if self.project is None else self.project.sha256
 
     @property
     def has_baselines(self) -> bool:
@@ -343,15 +340,11 @@ class Offer(_Message):
         """
         if self.cohort is None:
             return True
-        own = [
-            (one.public_key, set(one.indexes))
-            for one in self.cohort.sites
-            if one.name == site and one.indexes
-        ]
-        others = {index for one in self.cohort.sites if one.name != site for index in one.indexes}
-        return own == (
-            [(public_key, set(self.indexes))] if self.indexes else []
-        ) and others.isdisjoint(self.indexes)
+        slots = [set(partner.indexes) for partner in self.cohort.sites if partner.name == site]
+        if not self.indexes:
+            return not slots
+        is_listed = slots == [set(self.indexes)] and self.partner_keys[site] == public_key
+        return is_listed and self.cohort.is_consistent
 
     @classmethod
     def of(cls, spec: Spec, site: Site | None, **more: Any) -> Self:
@@ -359,30 +352,33 @@ class Offer(_Message):
 
         ``more`` holds the fields that are not in the job's spec.
         """
-        evaluators = range(spec.workers.trainers, spec.workers.replicas)
-        trains, study, main = (
-            (0 if site is None else min(site.slots)) not in evaluators,
-            spec.study or Study(),
-            spec.evaluation.metric,
-        )
-        own_name = main.removeprefix("test_") if main and evaluators else main
-        noisy = [one.name for one in spec.privacy_plan.metrics] if spec.privacy_plan else []
+        workers = spec.workers
+        slots = sorted(site.slots) if site else []
+        evaluators = range(workers.trainers, workers.replicas)
+        trains = min(slots, default=0) not in evaluators
+        first_slots = {member.name: min(member.slots) for member in workers.sites}
+
+        # The job adds a prefix to the metrics of its validation sites.
+        main_metric = spec.evaluation.metric
+        is_validation_metric = False
+        if main_metric and evaluators:
+            is_validation_metric = main_metric.startswith("test_")
+            main_metric = main_metric.removeprefix("test_")
+        study = spec.study or Study()
+        metrics = [main_metric, *study.metrics]
+        if spec.privacy_plan is not None:
+            metrics += [metric.name for metric in spec.privacy_plan.metrics]
+
         return cls(
-            **study.model_dump(exclude={"metrics"}),
-            sites=tuple(
-                one.name for one in spec.workers.sites if min(one.slots) < evaluators.start
-            ),
+            study=study,
+            sites=tuple(name for name, slot in first_slots.items() if slot < workers.trainers),
             validation_sites=tuple(
-                one.name for one in spec.workers.sites if min(one.slots) in evaluators
+                name for name, slot in first_slots.items() if slot in evaluators
             ),
-            suspended=tuple(one.name for one in spec.workers.sites if one.suspended),
-            metrics=tuple(dict.fromkeys(filter(None, [own_name, *study.metrics, *noisy]))),
-            main_metric=own_name if trains == (own_name == main) else None,
-            indexes=tuple(
-                sorted(
-                    index for index in (site.slots if site else ()) if index < spec.workers.replicas
-                )
-            ),
+            suspended=tuple(member.name for member in workers.sites if member.suspended),
+            metrics=tuple(dict.fromkeys(filter(None, metrics))),
+            main_metric=main_metric if trains != is_validation_metric else None,
+            indexes=tuple(index for index in slots if index < workers.replicas),
             entrypoint=spec.task.worker_entrypoint,
             parameters=spec.task.worker_parameters,
             dataset=spec.task.dataset,
@@ -422,5 +418,5 @@ class SiteReport(_Message):
         {}, max_length=MAX_JOBS
     )
     """Why the site does not take part in a job for the moment."""
-    code: dict[_Uid, Annotated[str, Field(max_length=2**18)]] = Field({}, max_length=MAX_JOBS)
-    """Checksums of the task's files as JSON, by the UID of each job that the policy allows."""
+    data: dict[_Uid, Annotated[str, Field(max_length=64)]] = Field({}, max_length=MAX_JOBS)
+    """The version of the frozen data that each approved job reads."""

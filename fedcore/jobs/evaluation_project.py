@@ -157,6 +157,8 @@ def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -
 def _validation_study(job: FederatedJob) -> dict[str, Any]:
     """Return the study that tells the sites what the validation of a job's model is for."""
     study = job.spec.study or Study()
+    if study.terms is not None:  # any change would be an amendment
+        return study.model_dump(mode="json", by_alias=True, exclude_none=True)
     purpose = (
         f"Measure how well the finished model of {job.name} predicts on this site's data. "
         "Nothing is trained."
@@ -166,7 +168,7 @@ def _validation_study(job: FederatedJob) -> dict[str, Any]:
     main_metric = (job.spec.evaluation.metric or "").removeprefix("test_")
     metrics = filter(None, [main_metric, *study.metrics, *_METRICS])
     # The texts are cut to the lengths that a study allows.
-    return study.model_dump(by_alias=True) | {
+    return study.model_dump(by_alias=True, exclude_none=True) | {
         "title": f"Validation: {study.title or job.name}"[:200],
         "purpose": purpose[:2000],
         "metrics": list(dict.fromkeys(metrics)),

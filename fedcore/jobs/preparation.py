@@ -10,23 +10,28 @@ import ast
 import posixpath
 import re
 import sys
+import time
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.project import project_files
 from fedcore._util.text import count, first_names
 from fedcore.federation.offers import Offer
+from fedcore.federation.site.admission import find_source
 from fedcore.federation.site.job_code import check_reviewable
+from fedcore.federation.study_terms import find_excess
 from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.jobs.errors import JobError
 from fedcore.protocol.run_files import EVENTS, JOB, MODEL
 from fedcore.shipping.archive import pack
 from fedcore.shipping.errors import ProjectError
 from fedcore.shipping.requirements import read_requirements
-from fedcore.spec.loading import InvalidJobError, check_draft, read_job
+from fedcore.spec.loading import InvalidJobError, check_draft, load_settings, read_job
+from fedcore.spec.sections.study import STUDY_FILE, Study
 from fedcore.tasks.code_digest import hash_code
 from fedcore.tasks.context import Context
 from fedcore.tasks.entrypoint_check import check_entrypoint
@@ -35,7 +40,6 @@ from fedcore.tasks.project_lookup import has_entrypoint
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-    from pathlib import Path
 
     from fedcore.jobs.interface import Messenger, RunRequest
     from fedcore.shipping.archive import ProjectArchive
@@ -63,7 +67,7 @@ class PreparedProject:
     """None if a hub has nothing to send to its sites."""
     requirements: Sequence[str]
     for_sites: bool
-    """Whether the sites get the archive. If not, the task is built in or installed."""
+    """Whether the sites get the archive. If not, the task is part of FedCore."""
 
 
 def prepare_project(
@@ -97,7 +101,9 @@ def prepare_project(
         file = _find_job_file(request.path)
     folder = file.parent.resolve()
     with refusing_project(file):
-        draft = draft or read_job(file, request.assignments)
+        if draft is None:
+            draft = read_job(file, request.assignments)
+            _add_study(draft, folder)
         members = find_sites(draft)
         if members is not None:
             assign_sites(draft, members, request.sites, request.validation_sites)
@@ -156,16 +162,10 @@ def announce(project: PreparedProject, messenger: Messenger) -> None:
             f"the sites are asked for these metrics: {', '.join(metrics) or 'none'}; name any "
             "others in spec.study.metrics"
         )
-    entrypoint = spec.task.worker_entrypoint
     if archive is not None and project.for_sites:
         _confirm_data_files(archive, messenger)
-    elif entrypoint.startswith(ANALYSES):
-        messenger.say("the sites get no files, because the analysis is built in")
     else:
-        messenger.say(
-            f"note: the sites get no files, because {entrypoint} is not in the project; each must "
-            "install it and allow it in its policy"
-        )
+        messenger.say("the sites get no files, because the analysis is built in")
 
 
 def _confirm_data_files(archive: ProjectArchive, messenger: Messenger) -> None:
@@ -223,7 +223,7 @@ def _find_job_file(path: Path) -> Path:
 def _list_files(spec: Spec, folder: Path, job_file: str, *, for_cluster: bool) -> list[Path]:
     # Without the job file, a change of `rounds` keeps the archive's digest, so it can be applied to
     # a running job.
-    left_out = [job_file, JOB]
+    left_out = [job_file, JOB, STUDY_FILE]
     if not for_cluster:
         # A built-in analysis has no code, and the folder may be full of tables.
         if spec.task.worker_entrypoint.startswith(ANALYSES) and not has_custom_strategy(spec):
@@ -253,6 +253,32 @@ def _pin_start_weights(project: PreparedProject, folder: Path) -> None:
 # -- sites -----------------------------------------------------------------------------------------
 
 
+def _add_study(draft: Draft, folder: Path) -> None:
+    """Give a job the nearest study file, and let it default to the study's dataset."""
+    match draft.data:
+        case {"spec": {"task": dict(task)} as spec}:
+            pass
+        case _:  # the job is malformed, which its validation reports
+            return
+    files = filter(Path.is_file, [folder / STUDY_FILE, folder.parent / STUDY_FILE])
+    file = next(files, None)
+    if file is not None:
+        if "study" in spec:
+            draft.add(("spec", "study"), f"the study is described in {file}; remove one of the two")
+        study = load_settings(file, Study)
+        spec["study"] = study.model_dump(mode="json", by_alias=True, exclude_none=True)
+    terms = _draft_terms(draft)
+    if "dataset" in terms:
+        task.setdefault("dataset", terms["dataset"])
+
+
+def _draft_terms(draft: Draft) -> dict[str, Any]:
+    match draft.data:
+        case {"spec": {"study": {"terms": dict(terms)}}}:
+            return terms
+    return {}
+
+
 def assign_sites(
     draft: Draft,
     members: Collection[str],
@@ -269,7 +295,7 @@ def assign_sites(
     members : collection of str
         All sites of the federation.
     sites : sequence of str
-        The sites that train. By default, all that do not validate.
+        The sites that train. By default, those of the study, or else all that do not validate.
     validation_sites : sequence of str
         The sites that only evaluate.
     """
@@ -289,11 +315,13 @@ def assign_sites(
 
     # Decide which sites train, and which only evaluate.
     only_evaluates = evaluators and evaluators == workers.get("replicas")
+    terms = _draft_terms(draft)
     if only_evaluates:
-        validation_sites = [*sites, *validation_sites] or sorted(members)
+        default_sites = terms.get("validationSites") or sorted(members)
+        validation_sites = [*sites, *validation_sites] or default_sites
         sites = []
     elif not sites:
-        sites = sorted(set(members) - set(validation_sites))
+        sites = sorted(set(terms.get("sites", members)) - set(validation_sites))
     # The evaluators have the highest indexes.
     names = [*sites, *validation_sites]
 
@@ -333,12 +361,34 @@ def _check_offer(project: PreparedProject, folder: Path) -> None:
         shipped = project.archive.names
     if not entrypoint.startswith(ANALYSES):
         _check_code(entrypoint, folder, shipped)
+        if find_source(entrypoint) == "hub" and not shipped:
+            raise ProjectError(
+                f"sites run only code that they have reviewed, but {entrypoint} is not in the "
+                "project; add a file that imports it, and name that"
+            )
+        raise_problems(project.draft, _find_study_excess(spec))
     # The extra `tables` may be installed only on the cluster.
     elif find_spec("formulaic") and find_spec("polars"):
         context = Context(0, spec.clients, spec.seed, spec.task.parameters, None)
         mistake = check_entrypoint(entrypoint, context=context)
         if mistake is not None:
             raise_problems(project.draft, [("task", mistake.describe(within="task"))])
+        raise_problems(project.draft, _find_study_excess(spec))
+
+
+def _find_study_excess(spec: Spec) -> Iterator[tuple[str, str]]:
+    """Yield how a job exceeds its study's terms. Only the sites count its jobs and its epsilon."""
+    if spec.study is None or spec.study.terms is None:
+        return
+    disclosure = job_disclosure(spec)
+    excess: set[str] = set()
+    for site in spec.workers.sites:
+        offer = Offer.of(spec, site, uid="new", name="new", coordinator_key="")
+        excess.update(map(str, find_excess(spec.study, offer, disclosure, site.name)))
+    for difference in sorted(excess):
+        yield "study.terms", f"the job asks for {difference}; change the job, or amend the study"
+    if time.time() >= spec.study.terms.ends_at:
+        yield "study.terms.until", "the study has ended; amend it with a later date"
 
 
 def find_site_objections(spec: Spec, *, ships_code: bool) -> Iterator[tuple[str, str]]:
@@ -372,8 +422,7 @@ def find_site_objections(spec: Spec, *, ships_code: bool) -> Iterator[tuple[str,
     if ships_code and spec.workers.code.may_differ:
         yield (
             "workers.code.mayDiffer",
-            "applies only to installed code; remove it, since all sites run exactly the submitted "
-            "files",
+            "remove it, since all sites run exactly the submitted files",
         )
 
 

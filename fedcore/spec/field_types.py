@@ -27,7 +27,7 @@ def _check_public_key(value: str) -> str:
     if not re.fullmatch(_PUBLIC_KEY, value):
         raise ValueError(
             f'"{value}" is not a public key; '
-            "allowed: what `fedcore site init` prints, such as ed25519:...="
+            "allowed: the key in a site's reply, such as ed25519:...="
         )
     return value
 

@@ -9,7 +9,9 @@ import io
 import json
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from itertools import count
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
@@ -23,11 +25,14 @@ from fedcore.reporting.interval_formatting import name_method
 from fedcore.shipping.archive import read_archive
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from fedcore._util.files.guarded_path import GuardedPath
     from fedcore.federation.site.records import JobRecord
+    from fedcore.federation.site.worker_policy import WorkerPolicy
 
+POLICY = "policy.json"
+DATA = "data"
+"""The job's own copy of the frozen table, while its workers need it."""
+_ROSTER = "roster.json"
 RECEIPT = "receipt.html"
 VALIDATION = "validation.csv"
 """A validation site's own result."""
@@ -36,15 +41,42 @@ EARLIER = "earlier"
 continuation."""
 
 
-def read_restarts(folder: GuardedPath) -> int | None:
-    """Return `Offer.restarts` at the end of the job, or None if it has no report."""
-    if not (folder / SITE_REPORT).exists():
-        return None
-    try:
-        return int(json.loads((folder / SITE_REPORT).read_bytes())["coordinatorRestarts"])
-    except (OSError, ValueError, LookupError, TypeError, OverflowError):
-        # Workers can write anything there.
-        return 0
+def write_policy(folder: GuardedPath, job: JobRecord, policy: WorkerPolicy, site_dir: Path) -> None:
+    """Write the policy for a job's workers or its trial, with the files that it names.
+
+    Raises OSError.
+    """
+    folder.mkdir()
+    [(name, dataset)] = policy.datasets.items()
+    files: dict[str, Any] = {}
+    if job.offer.cohort is not None and dataset.roster is None:
+        (folder / _ROSTER).write(json.dumps(job.offer.cohort.roster).encode())
+        files["roster"] = Path(_ROSTER)
+    if dataset.privacy is not None:
+        ledger = dataset.privacy.locate_ledger(name, site_dir)
+        files["privacy"] = dataset.privacy.model_copy(update={"ledger": ledger})
+
+    frozen = job.data.frozen if job.data else None
+    if frozen is not None:
+        files["path"] = frozen.path
+        # A launcher may hide the site's private folder, and other code may write to its data.
+        if policy.launcher or job.source != "built-in":
+            _copy_folder(frozen.folder, folder / DATA)
+            files["path"] = DATA / frozen.path.relative_to(frozen.folder)
+
+    policy = policy.model_copy(update={"datasets": {name: dataset.model_copy(update=files)}})
+    (folder / POLICY).write(policy.model_dump_json(by_alias=True, exclude_none=True).encode())
+
+
+def _copy_folder(source: Path, target: GuardedPath) -> None:
+    target.discard()
+    target.mkdir()
+    for path in source.iterdir():
+        if path.is_dir():
+            _copy_folder(path, target / path.name)
+            continue
+        with path.open("rb") as file:
+            (target / path.name).write(iter(partial(file.read, 2**20), b""))
 
 
 def reopen_folder(folder: GuardedPath) -> None:
@@ -54,11 +86,8 @@ def reopen_folder(folder: GuardedPath) -> None:
     """
     if not (folder / SITE_REPORT).exists():
         return
-    target = next(
-        path
-        for path in (folder / EARLIER / str(number) for number in count(1))
-        if not (path / SITE_REPORT).exists()
-    )
+    candidates = (folder / EARLIER / str(number) for number in count(1))
+    target = next(path for path in candidates if not (path / SITE_REPORT).exists())
     target.mkdir()
     for name in MODEL, RESULTS, VALIDATION, SITE_REPORT:
         with suppress(FileNotFoundError):
@@ -71,83 +100,78 @@ def store_results(folder: GuardedPath, archive: bytes) -> None:
     Raise `ProjectError` if they are invalid, or OSError.
     """
     files = read_archive(archive, None, MAX_RESULTS_BYTES)
-    partial = folder / f".{RESULTS}"
-    partial.discard()
+    staging = folder / f".{RESULTS}"
+    staging.discard()
     try:
-        partial.mkdir()
+        staging.mkdir()
         for name, file in files.items():
-            path = partial
+            path = staging
             for part in name.split("/"):
                 path /= part
             path.parent.mkdir()
             path.write(file.content)
         (folder / RECEIPT).unlink(missing_ok=True)  # it lists them
-        partial.rename(folder / RESULTS)
+        staging.rename(folder / RESULTS)
     finally:
-        partial.discard()
+        staging.discard()
 
 
-def write_report(
-    folder: GuardedPath, job: JobRecord, audit: Path | GuardedPath, result: str, restarts: int
-) -> str:
+def write_report(folder: GuardedPath, job: JobRecord, audit: Path | GuardedPath) -> str:
     """Write what this site did in a job that has ended.
 
     Return why its last request failed, or an empty string.
     """
-    offer, model = job.runs[-1], folder / MODEL
+    offer = job.runs[-1]
     updates: list[dict[str, Any]] = []
     joined: dict[str, Any] = {}
-    failure, code_sha256 = "", job.code_sha256
+    failure = ""
     for line in read_audit(audit):
-        match line["event"] if line.get("id") == job.id else None:
+        if line.get("id") != job.id:
+            continue
+        match line["event"]:
             case "sent":
                 updates.append(line)
-            case "approved":
-                code_sha256 = line.get("code_sha256", code_sha256)
             case "joined":
                 joined = line
             case "asked" | "failed":
                 failure = line.get("problem", "")
+
     folder.mkdir()
+    model = None
     model_bytes = folder.list_files().get(MODEL)
-    kept = (
-        None
-        if model_bytes is None
-        else {"file": MODEL, "bytes": model_bytes, "sha256": hash_file(model)}
-    )
+    if model_bytes is not None:
+        model = {"file": MODEL, "bytes": model_bytes, "sha256": hash_file(folder / MODEL)}
     report = {
         "job": offer.name,
         "hub": job.hub.url,
         "coordinatorKey": offer.coordinator_key,
         "entrypoint": offer.entrypoint,
-        "codeSha256": code_sha256,
+        "codeSha256": offer.code_sha256,
         "parameters": offer.parameters,
         "dataset": joined.get("dataset"),
         "disclosure": joined.get("disclosure"),
         "ended": datetime.now(UTC).isoformat(timespec="seconds"),
-        "result": result,
-        "coordinatorRestarts": restarts,
+        "result": job.why,
         "rounds": len({line["round"] for line in updates if line.get("round")}),
-        "model": kept,
+        "model": model,
         "updates": [
             {name: value for name, value in line.items() if name not in {"event", "job", "id"}}
             for line in updates
         ],
     }
-    if offer.evaluate_only and (
-        sent := [line["report"] for line in updates if line.get("report", {}).get("metrics")]
-    ):
+    evaluations = [line["report"] for line in updates if line.get("report", {}).get("metrics")]
+    if offer.evaluate_only and evaluations:
         with suppress(ValueError):  # workers write the audit log
-            (folder / VALIDATION).write(
-                _format_validation(UpdateReport.model_validate({"base": "", **sent[-1]})).encode()
-            )
+            last = UpdateReport.model_validate({"base": "", **evaluations[-1]})
+            (folder / VALIDATION).write(_format_validation(last).encode())
     (folder / SITE_REPORT).write(f"{json.dumps(report, indent=1, ensure_ascii=False)}\n".encode())
     return failure
 
 
 def _format_validation(report: UpdateReport) -> str:
     """Return the metrics of an evaluation and their 95% confidence intervals as CSV."""
-    writer = csv.writer(text := io.StringIO(), lineterminator="\n")
+    text = io.StringIO()
+    writer = csv.writer(text, lineterminator="\n")
     writer.writerow(["metric", "value", "ci_low", "ci_high", "interval", "samples"])
     for name, interval in (
         ClientMetrics.of_evaluation(report).find_intervals(report.metrics).items()

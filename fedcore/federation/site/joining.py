@@ -19,7 +19,7 @@ from fedcore._util.text import count, validation_message
 from fedcore.analyses.tables import read_table
 from fedcore.analyses.tables.table_format import find_format_file, read_format
 from fedcore.federation.invitation import Reply
-from fedcore.federation.site.policy import SitePolicy, locate_policy
+from fedcore.federation.site.policy import DEFAULT_DATASET, SitePolicy, locate_policy
 from fedcore.protocol.auth.keys import create_site_key, read_site_key, show_fingerprint
 from fedcore.spec.loading import load_settings
 
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.federation.invitation import Invitation
+    from fedcore.federation.site.policy_datasets import SiteDataset
 
 _HEADER = (
     "# This site's datasets and limits. FedCore's docs/reference/site-policy.md explains all "
@@ -50,7 +51,8 @@ def join_federation(
     An existing key and all other settings are kept. A hub that is known with another key is
     accepted only with ``replace``.
     """
-    folder, key = file.parent, file.parent / f"{name}.key"
+    folder = file.parent
+    key = folder / f"{name}.key"
     if name not in invitation.sites:
         raise ValueError(f"the invitation is for {', '.join(invitation.sites)}, not for {name}")
     if not key.exists() and (other := next(folder.glob("*.key"), None)):
@@ -60,25 +62,11 @@ def join_federation(
     authority = (
         f"hub-{show_fingerprint(invitation.certificate_authority).replace(' ', '')[:16]}.pem"
     )
-    hub = {"url": invitation.address, "key": invitation.hub_key} | (
-        {"caFile": authority} if invitation.certificate_authority else {}
-    )
+    hub: dict[str, Any] = {"url": invitation.address, "key": invitation.hub_key}
+    if invitation.certificate_authority:
+        hub["caFile"] = authority
     with _editing(file, create=True) as policy:
-        hubs = {one["url"]: one for one in policy.get("hubs", ())}
-        earlier = [
-            url
-            for url, one in hubs.items()
-            if one != hub and (url == hub["url"] or one["key"] == hub["key"])
-        ]
-        if earlier and not replace:
-            raise ValueError(
-                f"{file} has a different key, address or certificate for {earlier[0]}; verify the "
-                "invitation by phone, then pass --replace"
-            )
-        _keep_automatic_approvals(policy, hub["url"], earlier)
-        policy["hubs"] = [one for url, one in hubs.items() if url not in {*earlier, hub["url"]}] + [
-            hub
-        ]
+        _add_hub(policy, hub, replace=replace)
         if reviewers:
             policy["codeReviewers"] = _tidy(reviewers)
         _check(policy, file)
@@ -90,24 +78,27 @@ def join_federation(
     return reply
 
 
-def _keep_automatic_approvals(
-    policy: dict[str, Any], address: str, replaced: Sequence[str]
-) -> None:
-    """Tie each automatic approval to the hub that it was written for, before the hub at ``address``
-    is added or replaces others.
-    """
-    addresses = [hub["url"] for hub in policy.get("hubs", ())]
-    is_new_hub = not replaced and address not in addresses
-    for rule in policy.get("jobs", ()):
-        if rule.get("hub") in replaced:
-            rule["hub"] = address
-        elif is_new_hub and rule.get("approval") == "none" and rule.get("hub") is None:
-            if not addresses:
-                raise ValueError(
-                    f"the rule for {rule['name']} has approval: none, but does not say for which "
-                    "hub; set its field hub"
-                )
-            rule["hub"] = addresses[0]  # such a rule is valid only with a single hub
+def _add_hub(policy: dict[str, Any], hub: dict[str, Any], *, replace: bool) -> None:
+    """Add a hub to a policy, or update its entry, without offering it further datasets."""
+    hubs = policy.setdefault("hubs", [])
+    for position, entry in enumerate(hubs):
+        if entry["url"] != hub["url"] and entry["key"] != hub["key"]:
+            continue
+        if "datasets" in entry:
+            hub["datasets"] = entry["datasets"]
+        if entry != hub and not replace:
+            raise ValueError(
+                f"the policy has a different key, address or certificate for {entry['url']}; "
+                "verify the invitation by phone, then pass --replace"
+            )
+        hubs[position] = hub
+        return
+
+    # The datasets so far were added for the first hub.
+    if hubs:
+        hubs[0].setdefault("datasets", list(policy.get("datasets") or [DEFAULT_DATASET]))
+        hub["datasets"] = []
+    hubs.append(hub)
 
 
 def set_reviewers(file: Path, reviewers: Sequence[str]) -> None:
@@ -122,71 +113,96 @@ def add_dataset(
     path: Path | None,
     rules: Mapping[str, Any],
     table_format: Mapping[str, Any],
+    hub_urls: Sequence[str] = (),
 ) -> str:
     """Add a dataset to a policy, or change the given rules of one.
 
     Return a description of the data.
 
     A table is read once, to check its format and the names of its columns. ``table_format`` is
-    stored in the format file beside it.
+    stored in the format file beside it. ``hub_urls`` replaces the hubs that may ask about it.
     """
     with _editing(file) as policy:
         dataset = policy.setdefault("datasets", {}).setdefault(name, {})
-        if path is not None and path.is_file() and dataset.get("path") and not table_format:
-            earlier, now = find_format_file(file.parent / dataset["path"]), find_format_file(path)
-            # Codes for missing values would silently become numbers.
-            if earlier.exists() and not now.exists():
-                raise ValueError(
-                    f"the format in {earlier} would no longer apply; copy it to {now}, or pass "
-                    "--format"
-                )
-        is_new_budget = "privacy" in rules and not dataset.get("privacy")
-        dataset |= {} if path is None else {"path": str(path.absolute())}
-        dataset |= {
-            key: (dataset.get(key) or {}) | value if isinstance(value, dict) else value
-            for key, value in rules.items()
-        }
-        if is_new_budget and dataset.get("person"):
-            dataset["privacy"]["unit"] = "patient"
+        if path is not None:
+            if path.is_file() and dataset.get("path") and not table_format:
+                _check_keeps_format(file.parent / dataset["path"], path)
+            dataset["path"] = str(path.absolute())
+        _set_rules(dataset, rules)
+        _offer_dataset(policy, name, hub_urls)
+
         checked = _check(policy, file).datasets[name]
-        if (path := checked.path) is None or not path.exists():
-            raise ValueError(
-                f"the new dataset {name} needs a path" if path is None else f"{path} does not exist"
-            )
-        if not table_format and path.suffix.lower() not in _TABLES:
-            return str(path)
-        try:
-            table = read_table(path, person=checked.person, **table_format)
-        except ImportError as error:
-            raise ValueError(str(error)) from None
-        except (ValueError, OSError) as error:
-            raise ValueError(
-                f"{error}\nTo declare the table's format, repeat this command with --format "
-                "KEY=VALUE"
-            ) from None
-        if missing := [
-            column
-            for column in (checked.person, *(checked.columns or ()))
-            if column and column not in table.columns
-        ]:
-            raise ValueError(
-                f"{path} has no column {', '.join(missing)}; its columns: "
-                f"{', '.join(table.columns)}"
-            )
-        saved = (
-            f"; its format is saved in {_write_format(path, table_format)}" if table_format else ""
+        if checked.path is None:
+            raise ValueError(f"the new dataset {name} needs a path")
+        if not checked.path.exists():
+            raise ValueError(f"{checked.path} does not exist")
+        if not table_format and checked.path.suffix.lower() not in _TABLES:
+            return str(checked.path)
+        return _describe_table(checked.path, checked, table_format)
+
+
+def _check_keeps_format(old_table: Path, new_table: Path) -> None:
+    """Refuse a move after which the codes for missing values would silently become numbers."""
+    old_format = find_format_file(old_table)
+    new_format = find_format_file(new_table)
+    if old_format.exists() and not new_format.exists():
+        raise ValueError(
+            f"the format in {old_format} would no longer apply; copy it to {new_format}, or pass "
+            "--format"
         )
-    offered = [
-        column
-        for column in (table.columns if checked.columns is None else checked.columns)
-        if column != checked.person
-    ]
-    withheld = ", ".join(column for column in table.columns if column not in offered)
-    columns = ", ".join(offered) + (f" and withholds {withheld}" if withheld else "")
-    return (
+
+
+def _set_rules(dataset: dict[str, Any], rules: Mapping[str, Any]) -> None:
+    old_budget = dataset.get("privacy") or {}
+    dataset |= rules
+    if "privacy" in rules:
+        dataset["privacy"] = old_budget | rules["privacy"]
+        if not old_budget and dataset.get("person"):
+            dataset["privacy"]["unit"] = "patient"
+
+
+def _offer_dataset(policy: dict[str, Any], name: str, urls: Sequence[str]) -> None:
+    """Offer a dataset to exactly the hubs at these addresses, or leave it as it is without any."""
+    hubs = {hub["url"]: hub for hub in policy.get("hubs", ())}
+    chosen = {url.rstrip("/") for url in urls}
+    if not chosen:
+        chosen = {url for url, hub in hubs.items() if name in hub.get("datasets", [name])}
+    if not chosen <= hubs.keys() or (hubs and not chosen):
+        raise ValueError(f"pass --hub to say who may ask about {name}: {', '.join(hubs)}")
+    for url, hub in hubs.items():
+        if "datasets" in hub:
+            others = set(hub["datasets"]).intersection(policy["datasets"]) - {name}
+            hub["datasets"] = sorted(others | {name} if url in chosen else others)
+
+
+def _describe_table(path: Path, dataset: SiteDataset, table_format: Mapping[str, Any]) -> str:
+    """Check a table against its dataset's rules, save its format, and return a description."""
+    try:
+        table = read_table(path, person=dataset.person, **table_format)
+    except ImportError as error:
+        raise ValueError(str(error)) from None
+    except (ValueError, OSError) as error:
+        raise ValueError(
+            f"{error}\nTo declare the table's format, repeat this command with --format KEY=VALUE"
+        ) from None
+    named = [dataset.person, *(dataset.columns or ())]
+    missing = [column for column in named if column and column not in table.columns]
+    if missing:
+        raise ValueError(
+            f"{path} has no column {', '.join(missing)}; its columns: {', '.join(table.columns)}"
+        )
+
+    offered = [column for column in dataset.columns or table.columns if column != dataset.person]
+    withheld = [column for column in table.columns if column not in offered]
+    description = (
         f"{path}, with {count(len(table), 'row', commas=True)}; for built-in analyses, it offers "
-        f"the columns {columns}{saved}"
+        f"the columns {', '.join(offered)}"
     )
+    if withheld:
+        description += f" and withholds {', '.join(withheld)}"
+    if table_format:
+        description += f"; its format is saved in {_write_format(path, table_format)}"
+    return description
 
 
 def _write_format(path: Path, settings: Mapping[str, Any]) -> Path:
@@ -220,13 +236,13 @@ def _editing(file: Path, *, create: bool = False) -> Iterator[dict[str, Any]]:
     """
     if not (create or file.exists()):
         raise ValueError(f"{file} does not exist; run fedcore site join first, or pass --policy")
-    before = (
-        load_settings(file, SitePolicy).model_dump(mode="json", by_alias=True, exclude_unset=True)
-        if file.exists()
-        else {}
-    )
+    before = {}
+    if file.exists():
+        policy = load_settings(file, SitePolicy)
+        before = policy.model_dump(mode="json", by_alias=True, exclude_unset=True)
+    after = copy.deepcopy(before)
     try:
-        yield (after := copy.deepcopy(before))
+        yield after
         _check(after, file)
         if after != before:
             if file.exists() and file.read_text("utf-8") != _dump(before):

@@ -28,6 +28,10 @@ class PrivacyCeiling(Model):
     unit: Literal["record", "patient"] = "record"
     """What the limit protects. Jobs with another ``privacy.unit`` are refused."""
 
+    def locate_ledger(self, dataset: str, site_dir: Path) -> Path:
+        """Return the ledger's path, given the name of the dataset."""
+        return self.ledger or site_dir / f"{dataset}.ledger"
+
 
 class SiteDataset(Model):
     """Data of the site, and the rules for every job that uses it.
@@ -59,6 +63,22 @@ class SiteDataset(Model):
     privacy: PrivacyCeiling | None = None
     """Allow only jobs with differential privacy, and only up to this total
     (docs/guides/differential-privacy.md)."""
+    secure_aggregation: Literal["required"] | None = None
+    """``required``: send updates only with secure aggregation, which hides individual ones
+    (docs/explanation/secure-aggregation.md)."""
+    roster: Path | None = None
+    """For secure aggregation: YAML file with the public keys of all accepted peers. If unset,
+    ``fedcore site run`` accepts the partners that a steward has approved."""
+    minimum_cohort: int = Field(3, ge=3)
+    """For secure aggregation: minimum number of organizations in a sum."""
+    members: Literal["all", "quorum"] | None = None
+    """For secure aggregation: whether a sum must include all workers, or a quorum is enough. If
+    unset, what the study's terms say, or else ``all`` with up to four sites."""
+    clip_norm: float | None = Field(None, gt=0)
+    """Clip the delta between an update and the global model to this L2 norm
+    (docs/guides/unreliable-workers.md)."""
+    evaluate_only: bool = False
+    """Use the data only for external validation (``workers.evaluators``), and never to train."""
 
     @model_validator(mode="after")
     def _consistent(self) -> Self:
@@ -80,6 +100,11 @@ class SiteDataset(Model):
                 f"a privacy budget bounds nothing with allow: {self.allow}; remove one of the two"
             )
         return self
+
+    @property
+    def needs_secure_aggregation(self) -> bool:
+        """Whether the dataset requires it, or limits its members."""
+        return bool(self.secure_aggregation or self.members or self.minimum_cohort > 3)
 
     @property
     def rules(self) -> DatasetRules:

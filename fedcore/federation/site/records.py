@@ -1,42 +1,52 @@
-"""What a site keeps about its jobs.
+"""What a site keeps about its studies and their jobs.
 
-``fedcore site run`` writes a `JobRecord` for each, and people add their `Decisions`.
+``fedcore site run`` writes the `SiteRecord`, and people add their `Decisions`.
 
 Both are in the folder `PRIVATE` of the state directory, which no worker needs to see. Times are
 seconds since 1970.
 """
 
+# ruff: noqa: TC001 - pydantic reads the annotations
+
 from __future__ import annotations
 
 import hashlib
-import json
 import os
+from collections import defaultdict
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypeVar
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 from pydantic.alias_generators import to_camel
+from pydantic_core import to_json
 
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.files.lock import lock_file
 from fedcore._util.files.sync import sync_directory, write_atomically
-from fedcore.federation.offers import Offer  # noqa: TC001 - as above
-from fedcore.federation.site.policy import HubAddress  # noqa: TC001 - as above
-from fedcore.federation.site.policy_datasets import SiteDataset  # noqa: TC001 - as above
-from fedcore.protocol.disclosure import Level  # noqa: TC001 - pydantic reads the annotations
+from fedcore.federation.offers import Offer
+from fedcore.federation.site.admission import CodeSource, find_source
+from fedcore.federation.site.frozen_data import FrozenCopy, PeopleSet
+from fedcore.federation.site.policy import HubAddress
+from fedcore.federation.site.policy_datasets import SiteDataset
+from fedcore.federation.study_terms import TermDifference
+from fedcore.protocol.disclosure import Level
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
 PRIVATE = "private"
+MAX_MESSAGE_CHARS = 1500
+"""Maximum length of what a steward tells the organizer, and of an error."""
 _LOCK_SECONDS = 30.0
 _T = TypeVar("_T")
 
 JobState: TypeAlias = Literal["waiting", "approved", "paused", "declined", "refused", "ended"]
-Step: TypeAlias = Literal["archive", "review", "approval", "trial"]
-CodeSource: TypeAlias = Literal["built-in", "hub", "installed"]
-Action: TypeAlias = Literal["approved", "reviewed", "declined", "withdrew", "told"]
+Step: TypeAlias = Literal["archive", "review", "study", "approval", "trial", "repair"]
+"""``study`` is the approval of a study's terms, and ``approval`` that of a single job."""
+Action: TypeAlias = Literal[
+    "approved", "reviewed", "declined", "withdrew", "paused", "resumed", "refreshed", "told"
+]
 
 
 class _Record(BaseModel):
@@ -60,14 +70,12 @@ class TrialOutcome(_Record):
     """Number of records that the job would use, if it is known."""
     metrics: tuple[str, ...] = ()
     """Names of the metrics that the task has reported."""
-    releases: tuple[str, ...] = ()
-    """IDs of the releases that the job would make (`fedcore.analyses.statistics.release_log`)."""
-    risks: tuple[str, ...] = ()
-    """How they differ from earlier releases by only a few people."""
+    cause: str = ""
+    """If a rule of the dataset refuses the job: why, in fixed wording for the organizer."""
     subject: str = ""
     """Checksum of what was tried. If that changes, so may the outcome."""
     at: float = 0.0
-    """When it began."""
+    """The `Decisions.trial_requested_at` that it answers."""
 
 
 class DataUse(_Record):
@@ -116,7 +124,7 @@ class PooledData(_Record):
 
 
 class Entry(_Record):
-    """Something that a person has done about a job."""
+    """Something that a person has done about a study or a job."""
 
     action: Action
     by: str
@@ -124,6 +132,75 @@ class Entry(_Record):
     note: str = ""
     partner_keys: dict[str, str] = {}
     """For an approval: the public key that it accepts for each partner, by the partner's name."""
+
+
+class Approval(_Record):
+    """A steward's consent to the terms of the study in ``offer``, or to exactly that job."""
+
+    by: str
+    at: float
+    offer: Offer
+    use: DataUse
+    sharing: Sharing = Sharing()
+    ask_each: bool = False
+    """Whether each job of the study needs its own approval."""
+    accepted_people: str = ""
+    """The ID of a `PeopleSet` that may be used, although it nearly equals an earlier one."""
+    warnings: tuple[Finding, ...] = ()
+    """Those that the steward has seen."""
+
+
+class Review(_Record):
+    """A technical reviewer's approval of the archive, entrypoint and arguments in ``offer``."""
+
+    by: str
+    at: float
+    offer: Offer
+
+
+class Decisions(_Record):
+    """What people at the site have decided about one study or job."""
+
+    approval: Approval | None = None
+    """The latest one. It does not count while ``declined`` is set."""
+    declined: bool = False
+    note: str = ""
+    """What the organizer is told."""
+    history: list[Entry] = []
+    trial_requested_at: float = 0.0
+    reviews: list[Review] = []
+    """For a study. Declining it or withdrawing from it discards them."""
+    paused: bool = False
+    """For a study."""
+
+    def last_time(self, *actions: Action) -> float:
+        """Return when one of these actions was last taken, or 0."""
+        return max((entry.at for entry in self.history if entry.action in actions), default=0.0)
+
+
+class JobData(_Record):
+    """The rows that a job reads."""
+
+    subject: str
+    """Checksum of the job's terms and its dataset's rules. If those change, so may the rows."""
+    at: float
+    frozen: FrozenCopy | None = None
+    """None if the dataset is not a table."""
+    people: PeopleSet | None = None
+    problem: str = ""
+    """Why the table could not be copied, or its people not identified."""
+
+
+class JobEnd(_Record):
+    """How a job has ended."""
+
+    message: str
+    reason: str = ""
+    """The organizer's reason or phase. Empty if the hub has merely stopped offering the job."""
+    restarts: int = 0
+    """`Offer.restarts` at the end. A higher value in an offer means that the job is continued."""
+    is_confirmed: bool = False
+    """Whether the hub has reported the end too."""
 
 
 class JobRecord(_Record):
@@ -136,42 +213,51 @@ class JobRecord(_Record):
     hub: HubAddress
     offer: Offer
     """It no longer changes once the job has ended."""
+    offered_at: float = 0.0
+
+    # The verdict, which is made anew in each pass.
     state: JobState = "waiting"
     why: str = ""
     """The reason for the state, or how the job has ended."""
-    end_reason: str = ""
-    """The reason or the phase with which the organizer's job has ended, if the site knows it."""
-    code_differs: bool = False
-    """Whether it was last refused because its code differs from that of the other sites."""
+    told: str = ""
+    """That reason in the words that the organizer may see."""
+    withheld: str = ""
+    """What the organizer has asked for and will not get."""
+    note: str = ""
+    """That, and the steward's message, as they were last sent."""
+    is_approvable: bool = False
+    """Whether it is within the policy, and within the terms that it carries."""
     needs: tuple[Step, ...] = ()
     """What a waiting job still needs."""
+    differences: tuple[TermDifference, ...] = ()
+    """How a refused job exceeds its study's terms, or how a waiting one would amend them."""
     use: DataUse | None = None
     """None if the policy does not allow the job to use any dataset."""
     sharing: Sharing = Sharing()
     """What the policy has fixed."""
     warnings: tuple[Finding, ...] = ()
-    """What the steward should know before deciding, for example that the job repeats another one
-    with other partners."""
+    """Earlier studies of the same data with other partners."""
+    risk: str = ""
+    """Set if its people nearly equal those of an earlier result. A steward has to accept that."""
     new_partners: bool = False
     """Whether a partner's key is not the one that a steward has accepted last, so that the
     fingerprint has to be compared."""
     terms: tuple[tuple[str, str], ...] = ()
     """The technical terms as (label, text)."""
-    source: CodeSource = "installed"
-    code_sha256: str = ""
-    folder: str = ""
-    """Where installed code was found."""
     files: dict[str, str] = {}
-    """SHA-256 of each file of the code, unless it is built in."""
-    left_out: dict[str, str] = {}
-    """Why a file of installed code is not covered by an approval."""
+    """SHA-256 of each file of the code from the hub, once that has arrived."""
+
+    # Its preparation.
+    data: JobData | None = None
     trial: TrialOutcome | None = None
     trial_refused_at: float = 0.0
     """Time of the last request for a trial that could not be met."""
+
+    # What has gone wrong.
     error: str = ""
     """The latest error of a trial or a worker, which a steward may pass on to the organizer. It may
     quote the data."""
-    held: str = ""
+    held: tuple[str, ...] = ()
     """Why a job that was running needs a new approval."""
     held_at: float = 0.0
     rollbacks: dict[int, str] = {}
@@ -179,62 +265,46 @@ class JobRecord(_Record):
     which then covers that rollback."""
     failed_requests: dict[int, str] = {}
     """Likewise, the number of failed requests after which each worker has stopped."""
-    offered_at: float = 0.0
-    approved_at: float | None = None
-    """When the site first agreed to it, also automatically."""
+
+    # Its history.
+    approval: Approval | None = None
+    """The approval of its study under which the site has last agreed to it."""
     started_at: float | None = None
     """When its first worker was started. If None, nothing has left the site."""
-    ended_at: float | None = None
     runs: tuple[Offer, ...] = ()
     """The terms under which its workers have run, oldest first. Reports and receipts describe
     these, whatever the hub offers later."""
-    continued: bool = False
-    """Whether it was reopened after its end, and no worker has started since. Its folder still has
-    the earlier results."""
-    contributions: tuple[PooledData, ...] = ()
-    """What the site has agreed to. A hub cannot erase that by changing the offer."""
-    audited_entry: Entry | None = None
-    """The last entry of `Decisions.history` that is in the audit log."""
+    end: JobEnd | None = None
+    """Set as soon as the end is known. The state follows when the last worker has exited."""
+    ended_at: float | None = None
+    has_asked_for_model: bool = False
+    """Whether it was reopened to fetch its final model, which is tried once."""
 
     @property
-    def contribution(self) -> PooledData | None:
-        """What the present offer would combine. A validation site is not among the partners."""
-        if self.use is None:
-            return None
-        partners = tuple(sorted(set(self.offer.partners)))
-        suspended = tuple(sorted(set(partners) & set(self.offer.suspended)))
-        return PooledData(
-            dataset=self.use.name, columns=self.use.columns, partners=partners, suspended=suspended
-        )
-
-    def note_consent(self, now: float) -> None:
-        """Remember that the site agrees to the present offer."""
-        self.approved_at, own = self.approved_at or now, self.contribution
-        if (
-            own is not None
-            and not self.offer.evaluate_only
-            and not any(own.is_like(one) for one in self.contributions)
-        ):
-            self.contributions += (own.model_copy(update={"at": now}),)
+    def study_id(self) -> str:
+        """The ID of its study. A job without terms is its own study."""
+        terms = self.offer.study.terms
+        if terms is None:
+            return self.id
+        return f"{terms.name}.{checksum(self.hub.key, self.offer.namespace)[:16]}"
 
     @property
-    def risks(self) -> tuple[str, ...]:
-        """The risks that the trial has found, which a steward has to accept explicitly."""
-        return () if self.trial is None else self.trial.risks
+    def source(self) -> CodeSource:
+        """Where its code comes from."""
+        return find_source(self.offer.entrypoint)
+
+    @property
+    def booking(self) -> str:
+        """Its key in `StudyRecord.bookings`. With other terms, it counts as another job."""
+        return checksum(self.id, self.offer.spec_sha256)
 
     @property
     def version(self) -> str:
         """Checksum of what a person decides on. A decision on an earlier version is refused."""
-        use = self.use and self.use.model_dump(mode="json")
-        shown = [
-            self.offer.spec_sha256,
-            self.code_sha256,
-            self.held_at,
-            use,
-            [one.problem for one in self.warnings],
-            self.risks,
-        ]
-        return hashlib.sha256(json.dumps(shown).encode()).hexdigest()[:32]
+        people = self.data.people if self.data and self.risk else None
+        is_for_study = "study" in self.needs
+        shown = [self.use, self.warnings, self.held_at, self.new_partners, people, is_for_study]
+        return checksum(self.study_id, self.offer.spec_sha256, shown)
 
     @property
     def qualified_name(self) -> str:
@@ -242,72 +312,72 @@ class JobRecord(_Record):
         return f"{self.offer.namespace}/{self.offer.name}".removeprefix("/")
 
 
+class StudyRecord(_Record):
+    """What a study has used of its approval. Nothing that a hub says can take this back."""
+
+    id: str
+    name: str
+    hub: str
+    """The hub's key."""
+    namespace: str = ""
+    bookings: dict[str, float] = {}
+    """The epsilon of each job to which the site has agreed, or 0, by `JobRecord.booking`."""
+    refusals: tuple[str, ...] = ()
+    """The bookings that the data has stopped, which tells the organizer something about it."""
+    held: str = ""
+    """Why the site has paused it by itself. It goes on once a steward resumes or approves it."""
+    held_at: float = 0.0
+    has_started: bool = False
+    """Whether any of its jobs has."""
+    frozen: FrozenCopy | None = None
+    """The copy of the table that new jobs read."""
+    frozen_use: DataUse | None = None
+    """What has been copied."""
+    frozen_at: float = 0.0
+    tried: tuple[str, ...] = ()
+    """Checksums of the code and the analyses that have passed a trial."""
+    contributions: tuple[PooledData, ...] = ()
+
+
 class SiteRecord(_Record):
-    """All jobs of a site, oldest first."""
+    """The state of a site's agent."""
 
     site: str
+    jobs: list[JobRecord] = []
+    """Oldest first."""
+    studies: dict[str, StudyRecord] = {}
+    released: dict[str, PeopleSet] = {}
+    """By ID, each cohort or subset that an approved job has used. They outlast their studies."""
+    questions: tuple[str, ...] = ()
+    """The open questions of which the steward has been notified."""
+    hub_keys: tuple[str, ...] = ()
+    """The hubs in the last policy that could be read."""
+    removed_hubs: dict[str, float] = {}
+    """By key, when a hub was found missing from the policy. Earlier approvals are void."""
+    day: int = 0
+    changes_today: dict[str, int] = {}
+    """By key, how many offers a hub has made or changed on ``day``, which counts from 1970."""
+    audited: dict[str, int] = {}
+    """By ID of a study or job, the length of `Decisions.history` that has been logged."""
+    unlogged: list[dict[str, Any]] = []
+    """Lines that the audit log still lacks."""
+
+    # For the console and the commands.
     hubs: dict[str, str] = {}
     """By the URL of each hub: why it cannot be reached, or an empty string."""
     reviewers: tuple[str, ...] = ()
     """Who may approve code from a hub."""
     audit: str = ""
     """Path of the audit log."""
-    jobs: list[JobRecord] = []
 
 
-class Approval(_Record):
-    """A steward's consent to exactly these terms."""
-
-    by: str
-    at: float
-    offer: Offer
-    code_sha256: str
-    dataset: str
-    use: DataUse | None = None
-    """As it was shown, for the receipt."""
-    files: dict[str, str] = {}
-    """To tell later which files have changed."""
-    sharing: Sharing = Sharing()
-    releases: tuple[str, ...] = ()
-    """Those of the trial that the steward has seen."""
-    accepted_risks: tuple[str, ...] = ()
-    warnings: tuple[Finding, ...] = ()
-    """Those that the steward has seen."""
+def checksum(*values: object) -> str:
+    """Return a short checksum of records and JSON values."""
+    return hashlib.sha256(to_json(values)).hexdigest()[:32]
 
 
-class Review(_Record):
-    """A technical reviewer's approval of an archive, its entrypoint and its parameters."""
-
-    by: str
-    at: float
-    code_sha256: str
-    entrypoint: str
-    parameters: dict[str, str] = {}
-
-    def covers(self, job: JobRecord) -> bool:
-        """Return whether the job would run what was reviewed."""
-        return (self.code_sha256, self.entrypoint, self.parameters) == (
-            job.code_sha256,
-            job.offer.entrypoint,
-            job.offer.parameters,
-        )
-
-
-class Decisions(_Record):
-    """What people at the site have decided about one job."""
-
-    approval: Approval | None = None
-    """The latest one. It does not count while the job is declined."""
-    review: Review | None = None
-    """Declining the job or withdrawing from it discards the review."""
-    declined: bool = False
-    note: str = ""
-    """What the organizer is told."""
-    trial_requested_at: float = 0.0
-    history: list[Entry] = []
-
-
-_SITE, _DECISIONS = TypeAdapter(SiteRecord), TypeAdapter(dict[str, Decisions])
+_SITE = TypeAdapter(SiteRecord)
+_DECISIONS = TypeAdapter(dict[str, Decisions])
 
 
 class SiteStore:
@@ -318,7 +388,8 @@ class SiteStore:
 
     def __init__(self, state_dir: Path) -> None:
         self.folder = state_dir / PRIVATE
-        self._jobs, self._decisions = self.folder / "jobs.json", self.folder / "decisions.json"
+        self._jobs = self.folder / "jobs.json"
+        self._decisions = self.folder / "decisions.json"
         self.run_lock = self.folder / ".run.lock"
         """Held by ``fedcore site run``."""
         self._stale = self.folder / "jobs.stale"
@@ -346,7 +417,7 @@ class SiteStore:
         return f"the disk of {self.folder.parent} is full" if self._stale.exists() else ""
 
     def read_decisions(self) -> dict[str, Decisions]:
-        """Return the decisions by the ID of the job."""
+        """Return the decisions by the ID of the study or job."""
         return _read(self._decisions, _DECISIONS) or {}
 
     def decisions_version(self) -> object:
@@ -354,8 +425,8 @@ class SiteStore:
         return fingerprint(self._decisions)
 
     @contextmanager
-    def deciding(self, job_id: str) -> Iterator[Decisions]:
-        """Yield a job's decisions under a lock, and store the changes durably.
+    def deciding(self) -> Iterator[defaultdict[str, Decisions]]:
+        """Yield all decisions under a lock, and store the changes durably.
 
         Raise ValueError if that fails.
         """
@@ -363,8 +434,8 @@ class SiteStore:
             if (lock := lock_file(self.folder / ".decisions.lock", _LOCK_SECONDS)) is None:
                 raise ValueError(f"another process has not released {self._decisions}")
             try:
-                decisions = self.read_decisions()
-                yield decisions.setdefault(job_id, Decisions())
+                decisions = defaultdict(Decisions, self.read_decisions())
+                yield decisions
                 write_atomically(
                     self._decisions, _DECISIONS.dump_json(decisions, by_alias=True), 0o600
                 )

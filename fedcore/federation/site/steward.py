@@ -9,17 +9,24 @@ import difflib
 import time
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from fedcore.federation.site.records import Approval, Decisions, Entry, Review, Sharing, SiteStore
+from fedcore.federation.site.records import (
+    MAX_MESSAGE_CHARS,
+    Approval,
+    Decisions,
+    Entry,
+    Review,
+    Sharing,
+    SiteStore,
+)
 from fedcore.shipping.archive import read_archive
 from fedcore.shipping.errors import ProjectError
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from pathlib import Path
 
-    from fedcore.federation.site.records import JobRecord, SiteRecord
+    from fedcore.federation.site.records import Action, JobRecord, SiteRecord, StudyRecord
 
-MAX_MESSAGE_CHARS = 1500
-"""Maximum length of what a steward tells the organizer."""
 _MAX_NAME_CHARS = 200
 _MAX_DIFF_LINES = 5000
 """Comparing takes quadratic time, so longer files are only shown whole."""
@@ -53,7 +60,8 @@ class CodeFile(NamedTuple):
 
         It is empty unless both versions are text of moderate length.
         """
-        before, after = _lines(self.previous), self.lines
+        before = _lines(self.previous)
+        after = self.lines
         if before is None or after is None or max(len(before), len(after)) > _MAX_DIFF_LINES:
             return []
         return list(difflib.unified_diff(before, after, lineterm=""))[2:]
@@ -64,16 +72,15 @@ def _lines(content: bytes | None) -> list[str] | None:
         return None
     # Where Python ends a line, unlike `str.splitlines`.
     lines = (line.decode(errors="backslashreplace") for line in content.splitlines())
-    return [
-        line
-        if line.isprintable()
-        else "".join(c if c.isprintable() or c == "\t" else ascii(c)[1:-1] for c in line)
-        for line in lines
-    ]
+    return [line if line.isprintable() else "".join(map(_visible, line)) for line in lines]
+
+
+def _visible(character: str) -> str:
+    return character if character.isprintable() or character == "\t" else ascii(character)[1:-1]
 
 
 class Steward:
-    """Reads a site's jobs, and records people's decisions.
+    """Reads a site's studies and jobs, and records people's decisions.
 
     ``fedcore site run`` acts on them within a second.
 
@@ -81,7 +88,8 @@ class Steward:
     person was shown. All methods raise ValueError with a message for that person.
     """
 
-    def __init__(self, state_dir: Path) -> None:
+    def __init__(self, state_dir: Path, clock: Callable[[], float] = time.time) -> None:
+        self._clock = clock
         self.state_dir = state_dir
         self.store = SiteStore(state_dir)
 
@@ -99,75 +107,78 @@ class Steward:
 
         Among several with one name, those that have ended do not count.
         """
-        named = [
-            job for job in self.site().jobs if name in {job.offer.name, job.qualified_name, job.id}
-        ]
-        found = (
-            [job for job in named if job.id == name]
-            or [job for job in named if job.state != "ended"]
-            or named
-        )
-        if len(found) != 1:
+        jobs = self.site().jobs
+        named = [job for job in jobs if name in {job.offer.name, job.qualified_name}]
+        with_id = [job for job in jobs if job.id == name]
+        matches = with_id or [job for job in named if job.state != "ended"] or named
+        if len(matches) != 1:
             raise ValueError(
-                f"{len(found) or 'no'} jobs are named {name}; fedcore site jobs lists all jobs "
+                f"{len(matches) or 'no'} jobs are named {name}; fedcore site jobs lists all jobs "
                 "with their IDs"
             )
-        return found[0]
+        return matches[0]
 
-    def decisions(self, job_id: str) -> Decisions:
-        """Return what has been decided about a job."""
-        return self.store.read_decisions().get(job_id, Decisions())
+    def study(self, study_id: str) -> StudyRecord:
+        """Return the study with this ID."""
+        study = self.site().studies.get(study_id)
+        if study is None:
+            raise ValueError(f"there is no study {study_id}")
+        return study
+
+    def decisions(self, subject: str) -> Decisions:
+        """Return what has been decided about the study or the job with this ID."""
+        return self.store.read_decisions().get(subject, Decisions())
 
     def code(self, job_id: str) -> list[CodeFile]:
         """Return the files that the hub has sent for a job. Nothing is unpacked or imported.
 
-        They are compared with the job's last reviewed archive, or else with the site's.
+        They are compared with the study's last reviewed archive, or else with the site's.
         """
         job = self.job(job_id)
         if job.source != "hub" or not job.files:
             return []
-        reviews = [
-            (name == job.id, one.review.at, one.review.code_sha256)
-            for name, one in self.store.read_decisions().items()
-            if one.review
-        ]
-        earlier = [
-            one
-            for one in reviews
-            if (one[0], one[2]) != (True, job.code_sha256) and self.store.archive(one[2]).exists()
-        ]
-        now, before = (
-            self._read_code(job.code_sha256),
-            self._read_code(max(earlier)[2]) if earlier else {},
-        )
-        return [CodeFile(name, now.get(name), before.get(name)) for name in sorted(now | before)]
+        candidates = []
+        for subject, decisions in self.store.read_decisions().items():
+            is_same_study = subject == job.study_id
+            for review in decisions.reviews:
+                sha256 = review.offer.code_sha256
+                is_itself = is_same_study and sha256 == job.offer.code_sha256
+                if not is_itself and self.store.archive(sha256).exists():
+                    candidates.append((is_same_study, review.at, sha256))
+        current = self._read_code(job.offer.code_sha256)
+        previous = self._read_code(max(candidates)[-1]) if candidates else {}
+        names = sorted(current | previous)
+        return [CodeFile(name, current.get(name), previous.get(name)) for name in names]
 
     def request_trial(self, job_id: str) -> None:
         """Ask for a trial, or for another one.
 
         Code that is not built in is tried only after its approval.
         """
-        with self.store.deciding(self._open(job_id).id) as decisions:
-            decisions.trial_requested_at = time.time()
+        with self.store.deciding() as decisions:
+            decisions[self._open(job_id).id].trial_requested_at = self._clock()
 
     def review(self, job_id: str, version: str, by: str) -> None:
-        """Approve the code from the hub. It runs only if the job is approved too."""
-        job, reviewers = self._open(job_id, version), self.site().reviewers
-        if job.source != "hub" or not job.files:
+        """Approve a job's code for its whole study. It runs only if the study is approved too."""
+        job = self._open(job_id, version)
+        entry = self._entry("reviewed", by)
+        reviewers = self.site().reviewers
+        if job.source != "hub" or not job.files or not job.is_approvable:
             raise ValueError(f"{job.offer.name} has no code to review{job.why and f': {job.why}'}")
-        if (by := check_name(by)) not in reviewers:
+        if entry.by not in reviewers:
             raise ValueError(
-                f"{by} is not one of this site's code reviewers: {', '.join(reviewers)}"
+                f"{entry.by} is not one of this site's code reviewers: {', '.join(reviewers)}"
             )
-        with self.store.deciding(job.id) as decisions:
-            decisions.review = Review(
-                by=by,
-                at=time.time(),
-                code_sha256=job.code_sha256,
-                entrypoint=job.offer.entrypoint,
-                parameters=job.offer.parameters,
+        with self.store.deciding() as decisions:
+            decisions[job.study_id].reviews.append(
+                Review(by=entry.by, at=entry.at, offer=job.offer)
             )
-            decisions.history.append(Entry(action="reviewed", by=by, at=decisions.review.at))
+            decisions[job.study_id].history.append(entry)
+
+    def approves_study(self, job: JobRecord) -> bool:
+        """Return whether `approve` would consent to the job's whole study, or only to the job."""
+        is_own_study = job.study_id == job.id
+        return is_own_study or "study" in job.needs or self.decisions(job.study_id).declined
 
     def approve(
         self,
@@ -177,88 +188,99 @@ class Steward:
         *,
         metrics: bool = True,
         comparison: bool = False,
+        ask_each: bool = False,
         force: bool = False,
     ) -> None:
-        """Consent to a job, also after declining it.
+        """Consent to a job, and to its study if `approves_study` says so, also after declining.
 
-        ``metrics`` and ``comparison`` choose what else is shared, where the policy leaves that
-        open. ``force`` accepts `JobRecord.risks`.
+        For the study, ``metrics`` and ``comparison`` choose what else is shared, where the policy
+        leaves that open, and ``ask_each`` makes each further job wait for an approval. ``force``
+        accepts `JobRecord.risk`.
         """
-        job, by = self._open(job_id, version), check_name(by)
-        if job.use is None or job.state not in {"waiting", "declined"}:
+        job = self._open(job_id, version)
+        offer = job.offer
+        entry = self._entry("approved", by)
+        if job.use is None or not job.is_approvable or job.state not in {"waiting", "declined"}:
             raise ValueError(
-                f"{job.offer.name} is not waiting for approval: it is "
+                f"{offer.name} is not waiting for approval: it is "
                 f"{job.state}{job.why and f' ({job.why})'}"
             )
-        if job.risks and not force:
-            raise ValueError(
-                "together with earlier results, this job could reveal individuals; accept that "
-                "risk explicitly, or decline"
-            )
-        with self.store.deciding(job.id) as decisions:
-            decisions.approval = Approval(
-                by=by,
-                at=time.time(),
-                offer=job.offer,
-                code_sha256=job.code_sha256,
-                dataset=job.use.name,
-                use=job.use,
-                files=job.files,
-                sharing=Sharing(
-                    metrics=job.offer.metrics if metrics else (), comparison=comparison
-                ),
-                releases=() if job.trial is None else job.trial.releases,
-                accepted_risks=job.risks,
-                warnings=job.warnings,
-            )
-            decisions.declined, decisions.note = False, ""
-            partners = () if job.offer.cohort is None else job.offer.cohort.sites
-            keys = {partner.name: partner.public_key or "" for partner in partners}
-            note = (
-                "Accepted the risk that comparing it with earlier results reveals individuals."
-                if job.risks
-                else ""
-            )
-            decisions.history.append(
-                Entry(
-                    action="approved", by=by, at=decisions.approval.at, note=note, partner_keys=keys
-                )
-            )
+        is_for_study = self.approves_study(job)
+        if not is_for_study and (not metrics or comparison or ask_each):
+            raise ValueError("those choices were made for the whole study when it was approved")
 
-    def decline(self, job_id: str, by: str, note: str = "") -> None:
-        """Decline a job, or withdraw from it, which stops its workers and any continuation after
-        its end.
+        asked = offer.metrics if offer.study.terms is None else offer.study.metrics
+        approval = Approval(
+            by=entry.by,
+            at=entry.at,
+            offer=offer,
+            use=job.use,
+            sharing=Sharing(metrics=asked if metrics else (), comparison=comparison),
+            ask_each=ask_each,
+            warnings=job.warnings,
+        )
+        if job.risk and job.data is not None and job.data.people is not None:
+            if not force:
+                raise ValueError(f"{job.risk}; accept that risk explicitly, or decline")
+            approval.accepted_people = job.data.people.id
+            entry.note = f"Accepted the risk: {job.risk}."
+
+        entry.partner_keys = offer.partner_keys
+        subjects = {job.id, job.study_id} if is_for_study else {job.id}
+        with self.store.deciding() as decisions:
+            for subject in sorted(subjects):
+                decisions[subject].approval = approval
+                decisions[subject].declined = False
+                decisions[subject].note = ""
+                decisions[subject].history.append(entry)
+
+    def decline(self, subject: str, by: str, note: str = "") -> None:
+        """Decline the study or the job with this ID, or withdraw from it, which stops its workers.
 
         The organizer gets the note.
         """
-        job, by, note = self.job(job_id), check_name(by), _check_message(note)
-        with self.store.deciding(job.id) as decisions:
-            had_agreed = (
-                not decisions.declined and (decisions.approval or job.approved_at) is not None
-            )
-            decisions.declined, decisions.note = True, note
-            decisions.review = None
-            decisions.history.append(
-                Entry(
-                    action="withdrew" if had_agreed else "declined",
-                    by=by,
-                    at=time.time(),
-                    note=note,
-                )
-            )
+        entry = self._entry("declined", by, _check_message(note))
+        job = None if subject in self.site().studies else self.job(subject)
+        with self.store.deciding() as all_decisions:
+            decisions = all_decisions[job.id if job else subject]
+            was_approved = decisions.approval or (job and job.approval)
+            if was_approved and not decisions.declined:
+                entry.action = "withdrew"
+            decisions.declined = True
+            decisions.paused = False
+            decisions.note = entry.note
+            decisions.reviews = []
+            decisions.history.append(entry)
+
+    def manage(
+        self, study_id: str, action: Literal["paused", "resumed", "refreshed"], by: str
+    ) -> None:
+        """Pause an approved study, let it go on, or give its next jobs a new copy of the table."""
+        study = self.study(study_id)
+        entry = self._entry(action, by)
+        with self.store.deciding() as all_decisions:
+            decisions = all_decisions[study.id]
+            if decisions.approval is None or decisions.declined:
+                raise ValueError(f"{study.name} is not approved")
+            if action != "refreshed":
+                decisions.paused = action == "paused"
+            decisions.history.append(entry)
 
     def tell(self, job_id: str, by: str, text: str) -> None:
-        """Send the organizer exactly this text, such as `JobRecord.error` once the steward has read
-        it.
+        """Send the organizer exactly this text, such as `JobRecord.error` once it has been read.
 
         It replaces an earlier note.
         """
-        job, by = self.job(job_id), check_name(by)
-        if not (text := _check_message(text)):
+        job = self.job(job_id)
+        entry = self._entry("told", by, _check_message(text))
+        if not entry.note:
             raise ValueError("the message is empty")
-        with self.store.deciding(job.id) as decisions:
-            decisions.note = text
-            decisions.history.append(Entry(action="told", by=by, at=time.time(), note=text))
+        with self.store.deciding() as decisions:
+            decisions[job.id].note = entry.note
+            decisions[job.id].history.append(entry)
+
+    def _entry(self, action: Action, by: str, note: str = "") -> Entry:
+        return Entry(action=action, by=check_name(by), at=self._clock(), note=note)
 
     def _open(self, job_id: str, version: str | None = None) -> JobRecord:
         job = self.job(job_id)
@@ -282,17 +304,17 @@ class Steward:
 
 def check_name(name: str) -> str:
     """Return a person's name as it is recorded, or raise ValueError."""
-    if not 0 < len(name := " ".join(name.split())) <= _MAX_NAME_CHARS or not name.isprintable():
+    name = " ".join(name.split())
+    if not 0 < len(name) <= _MAX_NAME_CHARS or not name.isprintable():
         raise ValueError(f"enter your name, with at most {_MAX_NAME_CHARS} characters")
     return name
 
 
 def _check_message(text: str) -> str:
     """Return the text as one line that XML-RPC can carry."""
-    if (
-        len(text := " ".join("".join(c if c.isprintable() else " " for c in text).split()))
-        > MAX_MESSAGE_CHARS
-    ):
+    characters = (character if character.isprintable() else " " for character in text)
+    text = " ".join("".join(characters).split())
+    if len(text) > MAX_MESSAGE_CHARS:
         raise ValueError(
             f"the message has {len(text)} characters; shorten it to {MAX_MESSAGE_CHARS}"
         )

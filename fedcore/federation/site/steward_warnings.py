@@ -1,21 +1,17 @@
-"""Warnings for the steward: jobs that reuse data with other partners, and withheld metrics."""
+"""Warnings for the steward: studies that reuse data with other partners, and withheld metrics."""
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING
 
-from fedcore.federation.site.records import Finding
+from fedcore.federation.site.records import Finding, PooledData
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from fedcore.federation.offers import Offer
     from fedcore.federation.site.policy import Reveal
-    from fedcore.federation.site.records import (
-        JobRecord,
-        PooledData,
-    )
+    from fedcore.federation.site.records import DataUse, StudyRecord
 
 
 def describe_withheld(offer: Offer, reveal: Reveal) -> str:
@@ -26,50 +22,42 @@ def describe_withheld(offer: Offer, reveal: Reveal) -> str:
     effect = ""
     if withheld and offer.cohort is not None:
         effect = " With secure aggregation, that removes these metrics for all sites"
-        effect += (
-            "."
-            if offer.cohort.organizations <= 3
-            else ", unless enough others share them and accept sums without this site."
-        )
-    withheld += (
-        ["its comparison with training alone"]
-        if offer.has_baselines and not reveal.comparison
-        else []
-    )
+        if offer.cohort.organizations > 3:
+            effect += ", unless enough others share them and accept sums without this site"
+        effect += "."
+    if offer.has_baselines and not reveal.comparison:
+        withheld.append("its comparison with training alone")
     if not withheld:
         return ""
     return f"This site will not share {', '.join(withheld)[:400]}.{effect}"
 
 
-def find_repeats(job: JobRecord, others: Iterable[JobRecord]) -> tuple[Finding, ...]:
-    """Warn about earlier jobs on the same data with other partners: the difference of two sums is
-    the share of those who differ.
+def find_contribution(offer: Offer, use: DataUse) -> PooledData:
+    """Return what a job's study would combine. A validation site is not among the partners."""
+    terms = offer.study.terms
+    if terms is not None:
+        partners = tuple(sorted(terms.sites))
+        return PooledData(dataset=use.name, columns=terms.columns or None, partners=partners)
+    partners = tuple(sorted(set(offer.partners)))
+    suspended = tuple(name for name in partners if name in offer.suspended)
+    return PooledData(dataset=use.name, columns=use.columns, partners=partners, suspended=suspended)
 
-    Names, parameters and code are not compared, because changing them slightly would avoid the
-    warning.
+
+def find_repeats(
+    pooled: PooledData, job_id: str, studies: Iterable[StudyRecord], since: float
+) -> tuple[Finding, ...]:
+    """Warn about studies from before ``since`` that pool the same data with other partners.
+
+    The difference of two sums is the share of those who differ. Names, parameters and code are not
+    compared, because changing them slightly would avoid the warning.
     """
-    if (own := job.contribution) is None or (job.offer.evaluate_only and not own.partners):
-        return ()
-    # Once the site has agreed to a job, the warning belongs to those that come later.
-    since = next((one.at for one in job.contributions if one.is_like(own)), math.inf)
-    if job.offer.evaluate_only:
-        since = job.approved_at or since
-    found: list[tuple[PooledData, str]] = []
-    for other in others:
-        for earlier in (
-            () if other.state == "ended" and other.started_at is None else other.contributions
-        ):
-            if other is job and set(earlier.partners) <= set(job.offer.partners):
-                continue
-            is_disjoint = (
-                earlier.columns is not None
-                and own.columns is not None
-                and set(earlier.columns).isdisjoint(own.columns)
-            )
-            if earlier.at < since and earlier.dataset == own.dataset and not is_disjoint:
-                found.append((earlier, other.offer.name))
-    by_similarity = sorted(found, key=lambda one: (one[0].columns == own.columns, -one[0].at))
-    names = {_compare_partners(earlier, own): name for earlier, name in by_similarity}
+    names: dict[tuple[frozenset[str], frozenset[str]], str] = {}
+    for other in studies:
+        for earlier in other.contributions:
+            # A study of one job may take on further sites while it runs.
+            has_grown = other.id == job_id and set(earlier.partners) <= set(pooled.partners)
+            if earlier.at < since and not has_grown and _share_columns(earlier, pooled):
+                names.setdefault(_compare_partners(earlier, pooled), other.name)
     return tuple(
         _describe_repeat(name, before, now)
         for (before, now), name in names.items()
@@ -77,17 +65,26 @@ def find_repeats(job: JobRecord, others: Iterable[JobRecord]) -> tuple[Finding, 
     )
 
 
+def _share_columns(earlier: PooledData, later: PooledData) -> bool:
+    if earlier.dataset != later.dataset:
+        return False
+    if earlier.columns is None or later.columns is None:
+        return True
+    return not set(earlier.columns).isdisjoint(later.columns)
+
+
 def _compare_partners(
     earlier: PooledData, later: PooledData
 ) -> tuple[frozenset[str], frozenset[str]]:
-    """Return the partners of both jobs.
+    """Return the partners of both studies.
 
     A suspension is only the hub's claim, so it can add a difference but not remove one.
     """
-    before, now = (frozenset(one.partners).difference(one.suspended) for one in (earlier, later))
-    return (
-        (before, now) if before != now else (frozenset(earlier.partners), frozenset(later.partners))
-    )
+    before = frozenset(earlier.partners).difference(earlier.suspended)
+    now = frozenset(later.partners).difference(later.suspended)
+    if before != now:
+        return before, now
+    return frozenset(earlier.partners), frozenset(later.partners)
 
 
 def _describe_repeat(name: str, before: frozenset[str], now: frozenset[str]) -> Finding:
@@ -98,7 +95,7 @@ def _describe_repeat(name: str, before: frozenset[str], now: frozenset[str]) -> 
     )
     return Finding(
         problem=(
-            f"This job uses the same data as the earlier job {name}, but {changes}. By comparing "
+            f"This study uses the same data as the earlier study {name}, but {changes}. By comparing "
             "the two results, the organizer may work out the figures of "
             f"{', '.join(sorted(before ^ now))}."
         ),

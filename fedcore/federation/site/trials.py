@@ -1,133 +1,123 @@
-"""Start the trials of a site's jobs, and collect their outcomes.
+"""Run the trials that a site's agent has planned, and collect their outcomes.
 
 `fedcore.federation.site.trial_process` carries them out.
 """
 
 from __future__ import annotations
 
-import hashlib
 import signal
 import time
-from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.log import log_event
+from fedcore.federation.site.agent.observation import TrialEnded
+from fedcore.federation.site.job_folder import write_policy
 from fedcore.federation.site.records import Finding, TrialOutcome
-from fedcore.federation.site.worker_policy import narrow
 from fedcore.supervision.processes import last_line
 
 if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from pathlib import Path
+
     from fedcore._util.files.guarded_path import GuardedPath
+    from fedcore.federation.site.agent.plan import JobProcesses
     from fedcore.federation.site.launching import SiteProcesses
-    from fedcore.federation.site.policy import Grant, SitePolicy
-    from fedcore.federation.site.records import JobRecord
     from fedcore.supervision.supervisor import Exited
 
 TRIAL = "trial"
 """Name of the process."""
-OFFER, POLICY, OUTCOME = "offer.json", "policy.json", "outcome.json"
-"""Files in a trial's folder."""
+OFFER = "offer.json"
+OUTCOME = "outcome.json"
 _MAX_TRIALS = 2
-"""How many run at once without ``maxJobs``. Each loads the data, and a steward may approve a long
-queue in one sitting."""
+"""How many run at once without ``maxJobs``. Each loads the data, and a study may queue many jobs."""
 _SLOW_SECONDS = 600.0
 """A trial that has run for this long no longer counts toward `_MAX_TRIALS`, so that it cannot block
 all others."""
+_KILL_SECONDS = 1.0
+
+
+@dataclass(slots=True)
+class _RunningTrial:
+    """Times are monotonic seconds."""
+
+    planned: JobProcesses
+    started_at: float
+    canceled_at: float | None = None
 
 
 class Trials:
     """The running trials. Each has a subfolder of ``folder``, which is deleted afterwards."""
 
-    def __init__(self, processes: SiteProcesses, folder: GuardedPath) -> None:
-        self._processes, self._folder = processes, folder
-        self.running: dict[str, float] = {}
-        """When each has started, in monotonic seconds, by the ID of its job."""
-        self.discard_folders()
+    def __init__(
+        self,
+        processes: SiteProcesses,
+        folder: GuardedPath,
+        site_dir: Path,
+        emit: Callable[[TrialEnded], None],
+    ) -> None:
+        self._processes = processes
+        self._folder = folder
+        self._site_dir = site_dir
+        self._emit = emit
+        self.running: dict[str, _RunningTrial] = {}
+        folder.discard()  # interrupted trials may have left files
 
-    def update(self, job: JobRecord, policy: SitePolicy, grant: Grant, since: float) -> None:
-        """Start a trial unless the job has had one with the same terms and rules after ``since``.
+    def sync(self, planned: Mapping[str, JobProcesses], max_jobs: int | None = None) -> None:
+        """Cancel the trials that are no longer planned, and start the others as room allows."""
+        now = time.monotonic()
+        for job_id, trial in self.running.items():
+            if trial.canceled_at is not None:
+                if now - trial.canceled_at >= _KILL_SECONDS:
+                    self._processes.monitor.send(TRIAL, signal.SIGKILL, job_id)
+            elif job_id not in planned or planned[job_id].subject != trial.planned.subject:
+                trial.canceled_at = now
+                # This lets a launcher end what it has started elsewhere.
+                self._processes.monitor.send(TRIAL, signal.SIGTERM, job_id)
 
-        The caller has checked the consent.
-        """
-        path, folder = grant.dataset.path, self._folder / job.id
-        narrowed = narrow(policy, grant, job, folder).model_dump_json(
-            by_alias=True, exclude_none=True
-        )
-        subject = hashlib.sha256(
-            f"{job.offer.spec_sha256} {path and path.exists()} {narrowed}".encode()
-        ).hexdigest()[:32]
-        if job.trial is not None and job.trial.subject == subject and job.trial.at >= since:
-            return
-        self.cancel(job)
-        job.trial, job.error = None, ""
-        recent = sum(
-            time.monotonic() - started < _SLOW_SECONDS for started in self.running.values()
-        )
-        if job.id in self.running or (
-            len(self.running) >= policy.max_jobs if policy.max_jobs else recent >= _MAX_TRIALS
-        ):
-            return
-        job.trial = TrialOutcome(state="running", subject=subject, at=max(time.time(), since))
+        recent = sum(now - trial.started_at < _SLOW_SECONDS for trial in self.running.values())
+        room = max_jobs - len(self.running) if max_jobs else _MAX_TRIALS - recent
+        waiting = [job_id for job_id in planned if job_id not in self.running]
+        for job_id in waiting[: max(room, 0)]:
+            self.running[job_id] = _RunningTrial(planned[job_id], now)
+            self._start(planned[job_id])
+
+    def _start(self, planned: JobProcesses) -> None:
+        job = planned.job
+        folder = self._folder / job.id
+        arguments = ["site", "trial", str(folder)]
         try:
             folder.discard()
-            folder.mkdir()
+            write_policy(folder, job, planned.policy, self._site_dir)
             (folder / OFFER).write(job.offer.model_dump_json().encode())
-            (folder / POLICY).write(narrowed.encode())
             self._processes.start(
-                job, TRIAL, ["site", "trial", str(folder)], folder, policy.launcher, tether=True
+                job, TRIAL, arguments, folder, planned.policy.launcher, tether=True
             )
         except OSError as error:
-            self._end(
-                job,
-                _failed(
-                    f"The trial cannot start: {error}.",
-                    "Ask your administrator to check the site's disk.",
-                ),
-            )
-        else:
-            self.running[job.id] = time.monotonic()
+            self._end(job.id, _failed(f"The trial cannot start: {error}.", "the site's disk"))
 
-    def cancel(self, job: JobRecord) -> None:
-        """Kill a job's trial, if it is running."""
-        if job.trial is not None and job.trial.state == "running":
-            job.trial = None
-            # Lets a launcher end what it has started elsewhere.
-            self._processes.monitor.send(TRIAL, signal.SIGTERM, job.id)
-        elif job.id in self.running:
-            self._processes.monitor.send(TRIAL, signal.SIGKILL, job.id)
-
-    def take_exit(self, job: JobRecord, exited: Exited) -> None:
-        """Record the outcome of a trial whose process has ended."""
-        self.running.pop(job.id, None)
-        folder = self._folder / job.id
-        problem = (
-            f"The trial ended without a result (exit code {exited.exit_code}). "
-            f"{last_line(folder / f'{TRIAL}.log')}"
-        )
-        outcome = _failed(
-            problem,
-            (
-                "Ask your administrator to check the free memory, and the launcher if the policy "
-                "has one."
-            ),
-        )
-        with suppress(OSError, ValueError):
+    def take_exit(self, job_id: str, exited: Exited) -> None:
+        """Report the outcome of a trial whose process has ended."""
+        folder = self._folder / job_id
+        try:
             outcome = TrialOutcome.model_validate_json((folder / OUTCOME).read_bytes())
-        self._end(job, outcome)
-
-    def discard_folders(self) -> None:
-        """Delete what interrupted trials have left."""
-        self._folder.discard()
-
-    def _end(self, job: JobRecord, outcome: TrialOutcome) -> None:
-        (self._folder / job.id).discard()
-        if job.trial is not None:
-            job.trial = outcome.model_copy(
-                update={"subject": job.trial.subject, "at": job.trial.at}
+        except (OSError, ValueError):
+            problem = (
+                f"The trial ended without a result (exit code {exited.exit_code}). "
+                f"{last_line(folder / f'{TRIAL}.log')}"
             )
-            job.error = " ".join(one.problem for one in outcome.errors)
-            log_event("trial", job=job.offer.name, outcome=outcome.state)
+            outcome = _failed(problem, "the free memory, and the launcher if the policy has one")
+        self._end(job_id, outcome)
+
+    def _end(self, job_id: str, outcome: TrialOutcome) -> None:
+        trial = self.running.pop(job_id)
+        (self._folder / job_id).discard()
+        if trial.canceled_at is None:
+            outcome.subject = trial.planned.subject
+            log_event("trial", job=trial.planned.job.offer.name, outcome=outcome.state)
+            self._emit(TrialEnded(job_id, outcome))
 
 
-def _failed(problem: str, remedy: str) -> TrialOutcome:
-    return TrialOutcome(state="failed", errors=(Finding(problem=problem.strip(), remedy=remedy),))
+def _failed(problem: str, suspect: str) -> TrialOutcome:
+    finding = Finding(problem=problem.strip(), remedy=f"Ask your administrator to check {suspect}.")
+    return TrialOutcome(state="failed", errors=(finding,))

@@ -1,73 +1,198 @@
-"""Narrow a site's policy to one approved job, for the workers of that job."""
+"""The policy of one job's workers: the site's policy, narrowed to what has been approved.
+
+``fedcore site run`` writes it for each job. For a worker that is started by hand, its owner does.
+"""
 
 from __future__ import annotations
 
-import hashlib
-import json
-from pathlib import Path
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
-from fedcore.federation.site.policy_job_rules import ApprovedTerms, WorkLimits
+from pydantic import Field
+
+from fedcore._util.files.strict_model import Model
+from fedcore.federation.offers import list_settings
+from fedcore.federation.site.admission import grant_data, refuse, required_members
+from fedcore.federation.site.policy import SitePolicy
+from fedcore.federation.site.rows_per_person import has_one_row_per_person
+from fedcore.protocol.messages import PrivacyPlan, TaskKind
+from fedcore.tasks.project_lookup import is_script
 
 if TYPE_CHECKING:
-    from fedcore._util.files.guarded_path import GuardedPath
-    from fedcore.federation.offers import CohortTerms
-    from fedcore.federation.site.policy import Grant, SitePolicy
-    from fedcore.federation.site.records import JobRecord
+    from collections.abc import Iterator
+
+    from fedcore.aggregation.tensors.request import RequestFile
+    from fedcore.client.options import WorkerOptions
+    from fedcore.federation.offers import Offer
+    from fedcore.federation.site.admission import Grant
+    from fedcore.federation.site.policy import Reveal
+    from fedcore.protocol.messages import TaskOrder, Welcome
 
 
-def narrow(policy: SitePolicy, grant: Grant, job: JobRecord, folder: GuardedPath) -> SitePolicy:
-    """Return the policy for the workers of one job.
+class ApprovedJob(Model):
+    """What a coordinator has to announce, beyond the rules of the dataset."""
 
-    It allows exactly what was offered, so a coordinator cannot ask for more.
+    parameters: dict[str, str] = Field({})
+    """The task's parameters."""
+    methods: tuple[str, ...] = ()
+    """Methods that a strategy may call, besides ``train`` and those of a built-in analysis."""
+    slots: int = Field(1, ge=1)
+    """Number of the site's workers, which share the privacy budget."""
 
-    With secure aggregation it names a roster in ``folder``, which the caller has to write.
-    """
-    rule, offer, cohort = grant.rule, job.offer, job.offer.cohort
-    min_epochs = max(rule.limits.min_epochs, 0.0 if cohort is None else cohort.min_epochs)
-    exact = {
-        "name": offer.name,
-        "code_sha256": job.code_sha256,
-        "parameters": {name: (value,) for name, value in offer.parameters.items()},
-        "limits": WorkLimits(epochs=offer.epochs, min_epochs=min_epochs, rounds=offer.rounds),
-        "secure_aggregation": "required" if offer.masked else None,
-        "evaluate_only": offer.evaluate_only,
-        "dataset": grant.name,
-        "methods": {
-            name: limits
-            for name, limits in rule.methods.items()
-            if name in {"train", *offer.methods}
-        },
-        "approved": ApprovedTerms(
-            privacy=offer.privacy,
-            slots=max(len(set(offer.indexes)), 1),
-            replicas=offer.replicas,
-            settings=offer.settings,
-            from_hub=job.source == "hub",
-        ),
-    }
-    if cohort is not None:
-        roster = rule.roster or Path(str(roster_file(folder, cohort)))
-        exact |= {"roster": roster, "minimum_cohort": max(rule.minimum_cohort, cohort.smallest)}
-        exact |= {"members": "all"} if cohort.members(rule.members).everyone else {}
-    datasets = {grant.name: grant.dataset.model_copy(update={"allow": grant.disclosure.level})}
-    return policy.model_copy(
-        update={
-            "hubs": (),
-            "code_reviewers": (),
-            "max_jobs": None,
-            "datasets": datasets,
-            "jobs": (rule.model_copy(update=exact),),
+    # Only ``fedcore site run`` knows the rest, from the offer.
+    settings: dict[str, str] | None = None
+    privacy: PrivacyPlan | None = None
+    replicas: int = 0
+    code_sha256: str = ""
+
+
+class WorkerPolicy(SitePolicy):
+    """The file of ``fedcore worker --policy``."""
+
+    approved: ApprovedJob = ApprovedJob()
+
+    def pin(self, entrypoint: str, welcome: Welcome) -> Welcome:
+        """Return a welcome with the approved values of the terms that may change while a job runs.
+
+        With a schedule of its choice, a coordinator could shrink all updates but one, and with a
+        number of workers, a task's share of rows.
+        """
+        if self.approved.settings is None:
+            return welcome
+        pinned: dict[str, Any] = {"planned_epochs": None}
+        if is_script(entrypoint):
+            pinned["planned_epochs"] = self.limits.rounds * self.limits.epochs
+        if welcome.masking is None and welcome.evaluator is None:
+            pinned["replicas"] = self.approved.replicas
+        return welcome.model_copy(update=pinned)
+
+    def admit(self, entrypoint: str, welcome: Welcome) -> Grant:
+        """Return what the job that a coordinator announces may do, or raise ValueError."""
+        trains = welcome.evaluator is None
+        settings = list_settings(welcome)
+        grant = grant_data(self.offered_to(None), entrypoint, welcome, settings, trains=trains)
+
+        problems = [
+            f"parameter {name} is not the approved one"
+            for name in _differing_keys(welcome.parameters, self.approved.parameters)
+        ]
+        if trains and not grant.disclosure.is_built_in:
+            unlisted = set(welcome.methods or ()) - {"train", *self.approved.methods}
+            problems += [f"it may call {name}(), which is not approved" for name in unlisted]
+        if grant.disclosure.needs_masks and welcome.replicas >= 3 and welcome.masking is None:
+            problems.append(
+                "statistics of three or more sites need security.secureAggregation.mode: required"
+            )
+        refuse([*problems, *self._compare_with_offer(welcome, grant)])
+        return grant
+
+    def _compare_with_offer(self, welcome: Welcome, grant: Grant) -> Iterator[str]:
+        approved = self.approved
+        if approved.settings is None:
+            return
+        for name in _differing_keys(list_settings(welcome), approved.settings):
+            yield f"its {name} is not the one that was offered"
+
+        if approved.privacy is not None:
+            # Extra rounds cost no extra budget, and the hub and the coordinator learn about them at
+            # different times.
+            same_rounds = {"rounds": approved.privacy.rounds}
+            plan = welcome.privacy
+            if plan is None or plan.model_copy(update=same_rounds) != approved.privacy:
+                yield "its privacy budget is not the one that was offered"
+
+        validates = welcome.evaluator is not None or welcome.index >= welcome.replicas
+        if validates and not grant.dataset.evaluate_only:
+            yield "it was approved for training, but would make this site a validation site"
+
+    def check_request(
+        self, grant: Grant, order: TaskOrder, request: RequestFile | None, model_bytes: int
+    ) -> Iterator[str]:
+        """Yield the violations in a single request."""
+        limits = self.limits
+        trains = order.kind is TaskKind.TRAIN
+        first_round = 1 if trains else 0
+        if order.round < first_round or (trains and order.work is None):
+            yield f"a malformed request to {order.kind}"
+            return
+        epochs = order.work.epochs if trains and order.work else limits.epochs
+        yield from limits.check_work(epochs, order.round)
+        if order.baseline is not None:
+            yield from limits.check_work(order.baseline.epochs, order.baseline.rounds)
+
+        if request is None:
+            if trains:
+                yield from limits.check_reply("train", model_bytes)
+            return
+        # Together with their sum, a weighted mean of the same statistics would reveal more about
+        # each site than the totals do.
+        allowed = {"sum"} if grant.disclosure.is_built_in else {"sum", "mean"}
+        if grant.disclosure.level != "detailed":
+            for name in request.call.reductions - allowed:
+                yield f"replies that are reduced with {name} need the level detailed"
+        yield from limits.check_reply(request.call.method, request.reply_layout.data_bytes)
+
+    def apply(self, grant: Grant, options: WorkerOptions) -> WorkerOptions:
+        """Return a worker's options with the safeguards of its dataset.
+
+        Raises ValueError if a privacy budget has no ledger.
+        """
+        dataset = grant.dataset
+        safeguards: dict[str, Any] = {
+            "data_dir": dataset.path or options.data_dir,
+            "secure_aggregation": dataset.needs_secure_aggregation,
+            "minimum_cohort": dataset.minimum_cohort,
+            "members": dataset.members,
+            "roster": dataset.roster,
+            "clip_norm": dataset.clip_norm,
+            "privacy_slots": self.approved.slots,
         }
-    )
+        budget = dataset.privacy
+        if budget is not None:
+            if budget.ledger is None:
+                raise ValueError(f"the privacy budget of {grant.name} needs privacy.ledger")
+            safeguards |= {
+                "privacy_ledger": budget.ledger,
+                "epsilon_ceiling": budget.epsilon,
+                "ceiling_delta": budget.delta,
+                "ceiling_unit": budget.unit,
+            }
+        rules = replace(dataset.rules, disclosure=grant.disclosure.level)
+        return options.model_copy(update=safeguards).with_dataset(rules, has_one_row_per_person)
 
 
-def roster_file(folder: GuardedPath, cohort: CohortTerms) -> GuardedPath:
-    """Return the roster's path.
+def _differing_keys(left: dict[str, str], right: dict[str, str]) -> list[str]:
+    return [key for key in sorted(left | right) if left.get(key) != right.get(key)]
 
-    It contains a hash of the keys, so that a change of partners also changes the policy.
+
+def narrow(policy: SitePolicy, grant: Grant, offer: Offer, reveal: Reveal) -> WorkerPolicy:
+    """Return a policy that allows exactly what was offered, so a coordinator cannot ask for more.
+
+    `fedcore.federation.site.job_folder.write_policy` adds the files that it needs.
     """
-    return (
-        folder
-        / f"roster-{hashlib.sha256(json.dumps(cohort.roster).encode()).hexdigest()[:16]}.json"
+    dataset = grant.dataset
+    limits = {"epochs": offer.epochs, "rounds": offer.rounds}
+    rules: dict[str, Any] = {"allow": grant.disclosure.level, "evaluate_only": offer.evaluate_only}
+    cohort = offer.cohort
+    if cohort is not None:
+        limits["min_epochs"] = max(policy.limits.min_epochs, cohort.min_epochs)
+        members = cohort.members(required_members(offer, dataset))
+        rules["secure_aggregation"] = "required"
+        rules["members"] = "all" if members.everyone else "quorum"
+        rules["minimum_cohort"] = max(dataset.minimum_cohort, cohort.smallest)
+    return WorkerPolicy(
+        datasets={grant.name: dataset.model_copy(update=rules)},
+        limits=policy.limits.model_copy(update=limits),
+        launcher=policy.launcher,
+        reveal=reveal,
+        audit=policy.audit,
+        approved=ApprovedJob(
+            parameters=offer.parameters,
+            methods=offer.methods,
+            slots=max(len(offer.indexes), 1),
+            settings=offer.settings,
+            privacy=offer.privacy,
+            replicas=offer.replicas,
+            code_sha256=offer.code_sha256,
+        ),
     )

@@ -1,20 +1,128 @@
-"""``spec.study``: what the sites are told about a job."""
+"""``spec.study``: what the sites are told about a job, and the terms that they approve."""
 
 # ruff: noqa: TC001 - pydantic reads the annotations
 
 from __future__ import annotations
 
-from pydantic import Field
+from datetime import UTC, date, datetime, timedelta
+from typing import Annotated, Literal, Self
+
+from pydantic import AfterValidator, ConfigDict, Field, model_validator
 
 from fedcore._util.files.strict_model import Model
-from fedcore.spec.field_types import Name
+from fedcore.protocol.disclosure import DATASET_NAME, Level
+from fedcore.protocol.messages import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
+from fedcore.spec.analyses import AnalysisName
+from fedcore.spec.field_types import JobName, Name
+from fedcore.spec.rules import broken_rule, rule, rules
+
+STUDY_FILE = "study.yaml"
+_SHOWS_SITES = (
+    "without secure aggregation, or with members: quorum, a site's own results can be read; set "
+    "resultsBySite: true"
+)
+_Text = Annotated[str, Field(max_length=256)]
+
+
+def _check_date(text: str) -> str:
+    return date.fromisoformat(text).isoformat()
+
+
+class StudyBudget(Model):
+    """The differential privacy that all training jobs of a study must have."""
+
+    epsilon: float = Field(gt=0)
+    """Maximum sum of the epsilons of all jobs."""
+    delta: float = Field(DEFAULT_DELTA, ge=MIN_DELTA, le=MAX_DELTA)
+    """Maximum delta of each job."""
+    unit: Literal["record", "patient"] = "record"
+    """What each job must protect."""
+
+
+class StudyTerms(Model):
+    """The limits within which a study's jobs run on a single approval. Changing any of them is an
+    amendment, which the sites have to approve.
+    """
+
+    model_config = ConfigDict(
+        json_schema_extra=rules(
+            rule(
+                "self.resultsBySite || (self.secureAggregation && self.members == 'all')",
+                _SHOWS_SITES,
+            )
+        )
+    )
+
+    name: JobName
+    """Name by which the sites recognize the study."""
+    dataset: str = Field(max_length=63, pattern=DATASET_NAME)
+    """Name of the dataset in each site's policy."""
+    columns: tuple[_Text, ...] = Field((), max_length=1000, strict=False)
+    """Columns that jobs may use. If empty, all that a site offers."""
+    sites: tuple[JobName, ...] = Field(max_length=1000, strict=False)
+    """Sites that train."""
+    validation_sites: tuple[JobName, ...] = Field((), max_length=1000, strict=False)
+    """Sites that only evaluate models. Their metrics are not masked."""
+    kinds: tuple[Literal[AnalysisName, "code"], ...] = Field(
+        min_length=1, max_length=16, strict=False
+    )
+    """Built-in analyses that jobs may run, and ``code`` for code that the sites review."""
+    arguments: dict[Name, Annotated[tuple[_Text, ...], Field(max_length=64, strict=False)]] = Field(
+        {}, max_length=64
+    )
+    """Parameters of a task, or options of a script such as ``--lr``, that may vary without a new
+    review. Each has a list of values, or of ranges such as ``0.001..0.1``."""
+    disclosure: Level = "aggregate"
+    """Highest disclosure level of a job."""
+    secure_aggregation: bool = True
+    """Whether all training jobs must use secure aggregation."""
+    members: Literal["all", "quorum"] = "all"
+    """Whether each sum must include all sites of its job."""
+    minimum_cohort: int = Field(3, ge=3, le=1000)
+    """Minimum number of sites in a masked sum."""
+    workers_per_site: int = Field(1, ge=1, le=1000)
+    """Maximum number of workers at a site. Each answers once per round."""
+    results_by_site: bool = False
+    """Whether jobs may reveal a training site's own results, for example by leaving it out."""
+    comparison: bool = False
+    """Whether jobs may compare their model with training alone (``evaluation.baselines``)."""
+    jobs: int = Field(ge=1, le=10_000)
+    """Maximum number of jobs, including those that a site's data refuses. A job that is changed,
+    for example by adding rounds, counts again."""
+    rounds: int = Field(50, ge=1, le=1_000_000)
+    """Maximum number of rounds in a job. The default is enough for statistics and regressions."""
+    epochs: float = Field(1.0, gt=0)
+    """Maximum number of epochs in a round."""
+    privacy: StudyBudget | None = None
+    """One privacy budget for the whole study."""
+    until: Annotated[
+        str,
+        Field(max_length=10, pattern="^2[0-9]{3}-[0-9]{2}-[0-9]{2}$"),
+        AfterValidator(_check_date),
+    ]
+    """Last day on which jobs may run, as YYYY-MM-DD in UTC."""
+
+    @model_validator(mode="after")
+    def _admits_results_by_site(self) -> Self:
+        hides_sites = self.secure_aggregation and self.members == "all"
+        if not hides_sites and not self.results_by_site:
+            raise broken_rule("resultsBySite", _SHOWS_SITES)
+        return self
+
+    @property
+    def ends_at(self) -> float:
+        """The end of the last day, in seconds since 1970."""
+        last_day = datetime.fromisoformat(self.until).replace(tzinfo=UTC)
+        return (last_day + timedelta(days=1)).timestamp()
 
 
 class Study(Model):
-    """What the sites' data stewards are told about a job. Their approvals cover it."""
+    """What the sites' data stewards approve. If a job for sites has none, it is read from a
+    ``study.yaml`` in the job's folder or the one above.
+    """
 
     title: str = Field("", max_length=200)
-    """Title of the request. If empty, the job's name."""
+    """Title of the request. If empty, the name of the study or job."""
     purpose: str = Field("", max_length=2000)
     """Why the data is needed, in plain language."""
     contact: str = Field("", max_length=300)
@@ -22,5 +130,7 @@ class Study(Model):
     ethics_reference: str = Field("", max_length=200)
     """Reference number of the ethics approval."""
     metrics: tuple[Name, ...] = Field(("loss", "accuracy", "roc_auc"), max_length=64, strict=False)
-    """Metrics that the sites are asked to share if the task reports them, in addition to
-    ``evaluation.metric``."""
+    """Metrics that the sites are asked to share if the task reports them. Without ``terms``,
+    ``evaluation.metric`` is added."""
+    terms: StudyTerms | None = None
+    """If unset, the study consists of this one job, which is approved exactly as it is."""

@@ -133,8 +133,7 @@ class TaskSpec(Model):
     """SHA-256 that this file must have. Sites approve it with the job; ``fedcore run`` fills it
     in."""
     dataset: str | None = Field(None, max_length=63, pattern=DATASET_NAME)
-    """Name of the dataset in each site's policy. It can be left out if a site has only one, or its
-    rule for the job names one."""
+    """Name of the dataset in each site's policy. It can be left out if a site offers only one."""
     disclosure: Literal["aggregate", "detailed"] | None = None
     """What the task's outputs can show, as its author declares it to the sites: only aggregates, or
     single records. If unset, noisy with ``privacy``, detailed if a strategy calls methods other

@@ -6,7 +6,6 @@ import hashlib
 import json
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
@@ -22,7 +21,6 @@ from fedcore.client.exit_status import (
     needs_rollback,
 )
 from fedcore.client.lifecycle import Contribution
-from fedcore.federation.site.approved_files import read_approved_files, record_outputs
 from fedcore.federation.site.gate.audit import (
     AUDIT,
     SMALL_BYTES,
@@ -31,8 +29,7 @@ from fedcore.federation.site.gate.audit import (
     write_audit,
 )
 from fedcore.federation.site.gate.request_record import RequestRecord, Ticket
-from fedcore.federation.site.policy import REFUSED, read_policy
-from fedcore.federation.site.policy_job_rules import MethodLimits
+from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.metrics.pooling import without_histograms
 from fedcore.protocol.causes import is_permanently_declined
 from fedcore.protocol.messages import TaskKind, UpdateReport
@@ -40,7 +37,7 @@ from fedcore.worker import allowlist
 from fedcore.worker.gate import Gate
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterable, Iterator, Mapping
 
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.client.options import WorkerOptions
@@ -48,6 +45,9 @@ if TYPE_CHECKING:
     from fedcore.federation.site.gate.audit import AuditEvent
     from fedcore.protocol.messages import Hello, ModelScore, TaskOrder, Welcome
 
+REFUSED = str(PublicCause.POLICY)
+"""The only explanation of a refusal that the coordinator gets. The details are in the site's own
+log and audit log."""
 MAX_FAILURES = 3
 """Each failure can tell the organizer something about the records, so after this many a person has
 to look."""
@@ -75,43 +75,29 @@ class PolicyGate(Gate):
     # -- the job -----------------------------------------------------------------------------------
 
     def check_code(self) -> None:
-        """Read the policy, and refuse a job or code that it does not name."""
+        """Read the policy and open the audit log, before any code of the job is imported."""
         options = self._options
         assert options.policy is not None
         try:
-            self._policy = read_policy(options.policy)
+            self._policy = WorkerPolicy.read(options.policy)
         except ValueError as error:
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"--policy: {error}")) from None
         self._state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._audit = self._policy.audit or self._state_dir / AUDIT
         with self._auditing():  # before joining a job, which would otherwise wait for this worker
             self._audit.touch(0o600)
-        if (rule := self._policy.rule(options.job)) is None:
-            raise self._refusal(f"the policy does not name the job {options.job}")
-        self._rule, own_files = rule, list(self._policy.own_files)
-        if rule.approved is not None and rule.approved.from_hub:
-            self.code_sha256 = rule.code_sha256 or ""
-            return
-        # Otherwise `fedcore site run` has listed them, and both must get the same checksum.
-        if rule.approved is None:
-            own_files += [
-                value for name, value in options if isinstance(value, Path) and name != "job_dir"
-            ]
-        try:
-            files = read_approved_files(options.entrypoint, options.job_dir, own_files)
-        except ValueError as error:
-            raise self._refusal(str(error)) from None
-        self._refuse(rule.check_code(options.entrypoint, files.sha256))
-        self.code_sha256 = files.sha256
-        record_outputs(files, own_files)
+        # Without a steward, nothing else would bound the number of answers.
+        if "rounds" not in self._policy.limits.model_fields_set:
+            raise self._refusal("the policy of a worker needs limits.rounds")
+        self.code_sha256 = self._policy.approved.code_sha256
 
     def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
         """Refuse terms that the policy does not allow, and return the options with its settings."""
-        welcome = self._welcome = self._rule.pin(welcome)
+        welcome = self._welcome = self._policy.pin(self._options.entrypoint, welcome)
         try:
-            self._grant = grant = self._policy.admit_welcome(self._rule, welcome)
+            self._grant = grant = self._policy.admit(self._options.entrypoint, welcome)
             self._run = welcome.run_id
-            options = grant.apply(self._options)
+            options = self._policy.apply(grant, self._options)
         except ValueError as error:
             raise self._refusal(str(error)) from None
         for index in (
@@ -200,8 +186,8 @@ class PolicyGate(Gate):
             if request is None
             else request.call.method
         )
-        self._refuse(self._grant.check_request(order, request, asked.get("bytes", 0)))
-        number = {TaskKind.INIT: 0, TaskKind.FINISH: self._rule.limits.rounds}.get(
+        self._refuse(self._policy.check_request(self._grant, order, request, asked.get("bytes", 0)))
+        number = {TaskKind.INIT: 0, TaskKind.FINISH: self._policy.limits.rounds}.get(
             kind, order.round
         )
         self._ticket = Ticket(number, asked.get("sha256") or f"{order.seed} {order.layout_only}")
@@ -247,13 +233,6 @@ class PolicyGate(Gate):
                 raise WorkerExitError(needs_rollback(rollbacks, first))
             counts.roll_back(first, rollbacks)
         if counts.is_new(kind, ticket):
-            if (limit := self._rule.methods.get(self._method, MethodLimits()).calls) is not None:
-                if len(calls := counts.calls.setdefault(self._method, [])) >= limit:
-                    raise self._refusal(
-                        f"another call of {self._method}(), at most {count(limit, 'is', 'are')} "
-                        "allowed"
-                    )
-                calls.append(order.round)
             counts.latest[kind] = ticket
         if kind is TaskKind.TRAIN and order.evaluate:
             if counts.allows(
@@ -334,7 +313,7 @@ class PolicyGate(Gate):
                 return stored[0]
         failure = own.rejection or (own.declined if is_permanently_declined(own) else "")
         if self._method and not own.declined:
-            self._refuse(self._rule.check_reply(self._method, _data_bytes(answer.weights)))
+            self._refuse(self._policy.limits.check_reply(self._method, _data_bytes(answer.weights)))
             if problem := self._check_samples(own.samples):
                 log_event("declined", at="warning", round=order.round, reason=problem)
                 answer = Contribution(UpdateReport(base=own.base, declined=REFUSED))
@@ -530,9 +509,10 @@ class PolicyGate(Gate):
 
     # -- the audit log -----------------------------------------------------------------------------
 
-    def _refuse(self, problems: list[str]) -> None:
-        if problems:
-            raise self._refusal("; ".join(problems))
+    def _refuse(self, problems: Iterable[str]) -> None:
+        message = "; ".join(problems)
+        if message:
+            raise self._refusal(message)
 
     def _refusal(self, problem: str, *, deviated: bool = True) -> WorkerExitError:
         self._log("refused", problem=problem)

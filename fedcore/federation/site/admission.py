@@ -1,0 +1,172 @@
+"""Check a job against a site's policy. No approval can overrule these checks.
+
+Nothing here reads the site's data.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Literal, TypeAlias
+
+from fedcore._util.text import count
+from fedcore.tasks.errors import InvalidParameterError
+from fedcore.tasks.job_disclosure_level import ANALYSES, Disclosure, find_disclosure
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Mapping
+
+    from fedcore.federation.offers import CohortTerms, Offer
+    from fedcore.federation.site.policy import HubAddress, SitePolicy
+    from fedcore.federation.site.policy_datasets import SiteDataset
+    from fedcore.protocol.messages import Welcome
+
+CodeSource: TypeAlias = Literal["built-in", "example", "hub"]
+_EXAMPLES = {"fedcore.tasks.mnist:task", "fedcore.tasks.mnist:numpy_task"}
+"""The tasks that come with FedCore. A hub must not be able to call any other function in it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Grant:
+    """What a policy allows one job: a dataset with its name, and a disclosure level."""
+
+    name: str
+    dataset: SiteDataset
+    disclosure: Disclosure
+
+    def min_samples(self, method: str) -> int:
+        """Return the minimum number of samples behind a reply."""
+        if self.dataset.min_samples is not None:
+            return self.dataset.min_samples
+        # A built-in analysis applies the dataset's thresholds itself.
+        is_exempt = self.disclosure.level == "detailed" or self.disclosure.is_built_in
+        return self.dataset.min_count if method == "train" and not is_exempt else 1
+
+
+def find_source(entrypoint: str) -> CodeSource:
+    """Return where the code of an entrypoint has to come from."""
+    if entrypoint.startswith(ANALYSES):
+        return "built-in"
+    return "example" if entrypoint in _EXAMPLES else "hub"
+
+
+def refuse(problems: Iterable[str]) -> None:
+    """Raise ValueError with all problems, if there are any."""
+    message = "; ".join(problems)
+    if message:
+        raise ValueError(message)
+
+
+def admit_offer(policy: SitePolicy, hub: HubAddress | None, offer: Offer) -> Grant:
+    """Return what an offered job may do with the site's data, or raise ValueError."""
+    grant = grant_data(
+        policy.offered_to(hub),
+        offer.entrypoint,
+        offer,
+        offer.settings,
+        trains=not offer.evaluate_only,
+    )
+    problems = [*policy.limits.check_work(offer.epochs, offer.rounds)]
+    if offer.masked != (offer.cohort is not None):
+        problems.append("its terms contradict each other in secure aggregation")
+    elif offer.cohort is not None:
+        problems += _check_cohort(offer, offer.cohort, grant.dataset)
+        problems += policy.limits.check_work(offer.cohort.min_epochs, 0)
+    elif grant.dataset.needs_secure_aggregation:
+        problems.append("it would not use secure aggregation")
+
+    has_table_per_slot = "{index}" in offer.parameters.get("table", "")
+    if grant.disclosure.is_built_in and len(offer.indexes) > 1 and not has_table_per_slot:
+        problems.append(
+            "it has several worker slots for the site, whose table would count more than once"
+        )
+    refuse(dict.fromkeys(problems))
+    return grant
+
+
+def grant_data(
+    datasets: Mapping[str, SiteDataset],
+    entrypoint: str,
+    job: Offer | Welcome,
+    settings: Mapping[str, str],
+    *,
+    trains: bool,
+) -> Grant:
+    """Check what a hub offers, or a coordinator announces, against the rules of its dataset.
+
+    Raises ValueError with all violations.
+    """
+    name = _choose_dataset(datasets, job.dataset)
+    dataset = datasets[name]
+    plan = job.privacy if trains else None
+    methods = job.methods if trains else None
+    try:
+        disclosure = find_disclosure(
+            entrypoint, job.parameters, methods or (), job.disclosure, private=plan is not None
+        )
+    except InvalidParameterError as error:
+        raise ValueError(str(error)) from None
+    if not trains:
+        disclosure = replace(disclosure, has_metrics=True)
+
+    problems = [f"dataset {name}: {problem}" for problem in disclosure.violations(dataset.rules)]
+    if trains and dataset.evaluate_only:
+        problems.append("it wants the site to train, but the policy allows only evaluation")
+    budget = dataset.privacy
+    if budget is not None and plan is not None and plan.unit != budget.unit:
+        problems.append(
+            f"it protects each {plan.unit}, but the privacy budget is for each {budget.unit}"
+        )
+    if "encoding.max_norm" in settings:
+        problems.append(
+            "aggregation.maxNorm would reveal the size of this site's update despite the masks; "
+            "the job can use aggregation.clipNorm instead"
+        )
+    refuse(problems)
+    return Grant(name, dataset, disclosure)
+
+
+def _choose_dataset(datasets: Mapping[str, SiteDataset], name: str | None) -> str:
+    if name is None and len(datasets) == 1:
+        return next(iter(datasets))
+    if name is not None and name in datasets:
+        return name
+    asked = f"asks for the dataset {name}" if name else "names no dataset (task.dataset)"
+    raise ValueError(
+        f"it {asked}, but its hub may use {', '.join(datasets) or 'none'}; see fedcore site "
+        "add-dataset"
+    )
+
+
+def _check_cohort(offer: Offer, cohort: CohortTerms, dataset: SiteDataset) -> Iterator[str]:
+    if not cohort.is_consistent:
+        yield "not every partner has its own slots and key"
+        return
+
+    # The steward is shown the cohort, and the worker is held to the settings.
+    shown = {
+        "masking.min_epochs": cohort.min_epochs,
+        "masking.max_epochs": offer.epochs,
+        "masking.per_round": cohort.per_round,
+        "replicas": cohort.workers,
+    }
+    for name, value in shown.items():
+        if name in offer.settings and offer.settings[name] != json.dumps(value):
+            yield f"its terms contradict each other in {name}"
+
+    problem = cohort.members(required_members(offer, dataset)).problem
+    if problem:
+        yield problem
+    if cohort.smallest < dataset.minimum_cohort:
+        yield (
+            f"a sum may have only {count(cohort.smallest, 'organization')}, at least "
+            f"{dataset.minimum_cohort} are required"
+        )
+
+
+def required_members(offer: Offer, dataset: SiteDataset) -> str | None:
+    """Return the ``members`` setting for a job: the stricter one of its dataset and its study."""
+    terms = offer.study.terms
+    if terms is None or dataset.members == "all":
+        return dataset.members
+    return terms.members

@@ -1,0 +1,71 @@
+"""What a site should be doing. Whatever is running and not in the plan has to be stopped."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from fedcore.federation.site.gate.audit import audit_time
+
+if TYPE_CHECKING:
+    from fedcore.federation.offers import Offer, SiteReport
+    from fedcore.federation.site.frozen_data import FrozenCopy
+    from fedcore.federation.site.gate.audit import AuditEvent
+    from fedcore.federation.site.gate.hub_watcher import WantedFile
+    from fedcore.federation.site.records import DataUse, JobRecord, SiteRecord
+    from fedcore.federation.site.worker_policy import WorkerPolicy
+
+_MAX_UNLOGGED = 1000
+
+
+class DataRequest(NamedTuple):
+    """Find the people that a job uses, in a frozen copy of its table."""
+
+    job: JobRecord
+    subject: str
+    at: float
+    use: DataUse
+    """The dataset, and the columns of the whole study."""
+    frozen: FrozenCopy | None
+    """The copy to use, or None to make a new one."""
+
+
+class JobProcesses(NamedTuple):
+    """The workers of a job, or its trial."""
+
+    job: JobRecord
+    policy: WorkerPolicy
+    subject: str
+    """If this changes, the processes have to be replaced."""
+    may_start: bool = True
+    """If False, those that are running continue, but no other is started."""
+
+
+@dataclass(slots=True)
+class SitePlan:
+    """The result of a pass. Jobs are named by ID, and hubs by key."""
+
+    state: SiteRecord
+    """It has to be on disk, with its lines in the audit log, before the rest is carried out."""
+    now: float
+    offers: dict[str, Offer] = field(default_factory=dict)
+    """The jobs that are on offer, including those that have ended."""
+    data_requests: list[DataRequest] = field(default_factory=list)
+    """Only the first is carried out, since the others may then be able to share its copy."""
+    copies: list[FrozenCopy] = field(default_factory=list)
+    """The frozen copies that are still needed."""
+    trials: dict[str, JobProcesses] = field(default_factory=dict)
+    workers: dict[str, JobProcesses] = field(default_factory=dict)
+    ended: list[str] = field(default_factory=list)
+    """Jobs that have just ended, and need a report and a receipt."""
+    reports: dict[str, SiteReport] = field(default_factory=dict)
+    downloads: dict[str, list[WantedFile]] = field(default_factory=dict)
+    notices: list[str] = field(default_factory=list)
+    """New questions for the steward. They quote neither the data nor a hub's free text."""
+
+    def log(self, event: AuditEvent, job: JobRecord | None, **fields: Any) -> None:
+        """Add a line for the audit log."""
+        line = {"event": event, "at": audit_time(self.now)}
+        if job is not None:
+            line |= {"job": job.offer.name, "id": job.id, "hub": job.hub.url}
+        self.state.unlogged = [*self.state.unlogged, line | fields][-_MAX_UNLOGGED:]

@@ -1,0 +1,41 @@
+"""Options of ``fedcore site run``."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from fedcore.client.options import check_encrypted
+from fedcore.federation.site.gate.audit import AUDIT
+from fedcore.federation.site.policy import SitePolicy
+
+
+@dataclass(frozen=True, slots=True)
+class SiteSettings:
+    """Where a site's files are. All paths are absolute."""
+
+    key: Path
+    """Private key of the site, in a file that is named after it."""
+    policy: Path
+    state_dir: Path
+    insecure: bool = False
+
+    @property
+    def site(self) -> str:
+        """Name of the site."""
+        return self.key.stem
+
+    def read_policy(self) -> SitePolicy:
+        """Return the policy with the default paths filled in, or raise ValueError."""
+        policy = SitePolicy.read(self.policy)
+        if not self.insecure:
+            for hub in policy.hubs:
+                check_encrypted("the hub", hub.url)
+        datasets = dict(policy.offered_to(None))
+        default_path = os.environ.get("FEDCORE_DATA")
+        for name, dataset in datasets.items():
+            if dataset.path is None and default_path:
+                datasets[name] = dataset.model_copy(update={"path": Path(default_path).absolute()})
+        audit = policy.audit or self.state_dir / AUDIT
+        return policy.model_copy(update={"datasets": datasets, "audit": audit})

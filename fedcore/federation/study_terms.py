@@ -1,0 +1,208 @@
+"""Compare a job with the terms of its study.
+
+A site does so before each job, and the organizer before submitting one. Nothing here depends on a
+site's data, so the organizer may be told the result.
+"""
+
+from __future__ import annotations
+
+import shlex
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from fedcore.protocol.disclosure import exceeds
+from fedcore.spec.analyses import BUILT_IN_ANALYSES
+from fedcore.tasks.project_lookup import is_script
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from fedcore.federation.offers import Offer
+    from fedcore.spec.sections.study import Study, StudyTerms
+    from fedcore.tasks.job_disclosure_level import Disclosure
+
+_KINDS = {analysis.task: name for name, analysis in BUILT_IN_ANALYSES.items()}
+
+
+class TermDifference(NamedTuple):
+    """A term, with what is asked for and what has been agreed. Both are JSON values."""
+
+    term: str
+    asked: Any
+    agreed: Any
+
+    def __str__(self) -> str:
+        return f"{self.term}: {show_term(self.asked)} instead of {show_term(self.agreed)}"
+
+
+def show_term(value: Any) -> str:
+    """Return the JSON value of a term as text."""
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, dict):
+        value = [f"{name} ({show_term(entry)})" for name, entry in value.items()]
+    if isinstance(value, list | tuple):
+        value = ", ".join(map(show_term, value))
+    return "none" if value in {None, ""} else str(value)
+
+
+def list_terms(study: Study) -> dict[str, Any]:
+    """Return the description and the terms of a study as one mapping of JSON values."""
+    fields = study.model_dump(mode="json", by_alias=True)
+    terms = fields.pop("terms") or {}
+    return fields | terms
+
+
+def find_amendments(asked: Mapping[str, Any], agreed: Mapping[str, Any]) -> list[TermDifference]:
+    """Return the entries in which two mappings of terms differ."""
+    return [
+        TermDifference(term, value, agreed.get(term))
+        for term, value in asked.items()
+        if value != agreed.get(term)
+    ]
+
+
+def find_excess(
+    study: Study, offer: Offer, disclosure: Disclosure, site: str
+) -> Iterator[TermDifference]:
+    """Yield how the job that is offered to a site goes beyond a study's terms.
+
+    The date, the number of jobs and the total epsilon depend on the site's history, and are left to
+    `fedcore.federation.site.agent.consent`.
+    """
+    terms = study.terms
+    if terms is None:
+        return
+
+    # Names that must be listed.
+    listed = {
+        "dataset": ([offer.dataset], [terms.dataset]),
+        "columns": (disclosure.columns or (), terms.columns or disclosure.columns or ()),
+        "kinds": ([_KINDS.get(offer.entrypoint, "code")], terms.kinds),
+        "metrics": (offer.metrics, study.metrics),
+        "sites": (offer.partners, terms.sites),
+    }
+    for term, (names, allowed) in listed.items():
+        unlisted = [name for name in names if name not in allowed]
+        if unlisted:
+            yield TermDifference(term, unlisted, list(allowed))
+
+    # Numbers that have a limit.
+    limited = {
+        "rounds": (offer.rounds, terms.rounds),
+        "epochs": (offer.epochs, terms.epochs),
+        "workersPerSite": (len(offer.indexes), terms.workers_per_site),
+        "workers": (offer.replicas, len(terms.sites) * terms.workers_per_site),
+    }
+    for term, (number, limit) in limited.items():
+        if number > limit:
+            yield TermDifference(term, number, limit)
+
+    if exceeds(disclosure.level, terms.disclosure):
+        yield TermDifference("disclosure", disclosure.level, terms.disclosure)
+    if offer.has_baselines and not terms.comparison:
+        yield TermDifference("comparison", asked=True, agreed=False)
+    for name, value in split_arguments(offer).varying:
+        if not any(_matches(value, allowed) for allowed in terms.arguments[name]):
+            yield TermDifference(f"arguments.{name}", value, list(terms.arguments[name]))
+    yield from _check_role(terms, offer, disclosure, site)
+
+
+def _check_role(
+    terms: StudyTerms, offer: Offer, disclosure: Disclosure, site: str
+) -> Iterator[TermDifference]:
+    """Yield how a job exposes a site more than its role in the study does."""
+    if offer.evaluate_only:
+        # An evaluation leaves without masks or noise.
+        evaluators = [name for name in terms.validation_sites if name not in terms.sites]
+        if terms.results_by_site and terms.privacy is None:
+            evaluators += terms.sites
+        if site not in evaluators:
+            yield TermDifference("validationSites", site, evaluators)
+        return
+
+    if site not in terms.sites:
+        yield TermDifference("sites", site, list(terms.sites))
+    if not terms.results_by_site:
+        # A sum without one site, subtracted from a sum with it, is that site's own result.
+        if set(offer.partners) < set(terms.sites):
+            yield TermDifference("sites", list(offer.partners), list(terms.sites))
+        if disclosure.by_site:
+            yield TermDifference("resultsBySite", asked=True, agreed=False)
+    yield from _check_masks(terms, offer)
+    yield from _check_noise(terms, offer)
+
+
+def _check_masks(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
+    cohort = offer.cohort
+    if cohort is None:
+        if terms.secure_aggregation:
+            yield TermDifference("secureAggregation", asked=False, agreed=True)
+        return
+    if cohort.organizations > len(cohort.sites):
+        yield TermDifference("sites", "the organizer's own workers", list(terms.sites))
+    members = cohort.members(terms.members)
+    if members.problem:
+        yield TermDifference("members", "sums of some sites", terms.members)
+    smallest = cohort.organizations if members.everyone else cohort.smallest
+    if smallest < terms.minimum_cohort:
+        yield TermDifference("minimumCohort", smallest, terms.minimum_cohort)
+
+
+def _check_noise(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
+    budget = terms.privacy
+    plan = offer.privacy
+    if budget is None:
+        return
+    # A built-in analysis adds no noise, whatever its offer says.
+    if plan is None or offer.entrypoint in _KINDS:
+        yield TermDifference("privacy", None, budget.model_dump())
+        return
+    if plan.delta > budget.delta:
+        yield TermDifference("privacy.delta", plan.delta, budget.delta)
+    if plan.unit != budget.unit:
+        yield TermDifference("privacy.unit", plan.unit, budget.unit)
+
+
+class SplitArguments(NamedTuple):
+    """The arguments of a job, divided by whether its study lets them vary."""
+
+    fixed: list[tuple[str, str | None]]
+    """Names and values in their order, with None for each value that may vary."""
+    varying: list[tuple[str, str]]
+
+
+def split_arguments(offer: Offer) -> SplitArguments:
+    """Divide a job's parameters, and its script's options. Raise ValueError for unclosed quotes."""
+    parameters = dict(offer.parameters)
+    options: list[tuple[str, str]] = []
+    terms = offer.study.terms
+    may_vary = () if terms is None else tuple(terms.arguments)
+    if is_script(offer.entrypoint):
+        options += _pair_options(shlex.split(parameters.pop("args", "")), may_vary)
+    arguments = [*sorted(parameters.items()), *options]
+    return SplitArguments(
+        fixed=[(name, None if name in may_vary else value) for name, value in arguments],
+        varying=[(name, value) for name, value in arguments if name in may_vary],
+    )
+
+
+def _pair_options(words: Sequence[str], options: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield each of these options with its value, and all other words with an empty name."""
+    remaining = iter(words)
+    for word in remaining:
+        name, equals, value = word.partition("=")
+        if name not in options:
+            yield "", word
+        elif equals:
+            yield name, value
+        else:
+            yield name, next(remaining, "")
+
+
+def _matches(value: str, allowed: str) -> bool:
+    """Return whether a value is the allowed one, or a number in a range such as ``1..5``."""
+    low, _, high = allowed.partition("..")
+    try:
+        return value == allowed or float(low) <= float(value) <= float(high)
+    except ValueError:
+        return False
