@@ -70,7 +70,7 @@ def _compare(tables: list[pl.DataFrame], parameters: dict[str, str]) -> float | 
             tasks = []
             for index, table in enumerate(tables):
                 rules = (
-                    DatasetRules(releases=Path(folder, "releases", str(index)))
+                    DatasetRules(secret_file=Path(folder, "secrets", str(index)))
                     if has_policy
                     else None
                 )

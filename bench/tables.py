@@ -3,8 +3,8 @@
 Both sides are whole commands, run in turn on the same cores. The control is one of these:
 
 - ``pooled``: XGBoost's ``hist`` or statsmodels on all rows, against ``fedcore run``
-- ``ungated``: a coordinator and workers without policies, against the same with the policy, audit
-  log and release log of a site
+- ``ungated``: a coordinator and workers without policies, against the same with the policy and
+  audit log of a site
 - ``tenth``: ``fedcore run`` on a tenth of the rows. It also reports a worker's peak memory,
   relative to its columns as float64
 """

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore.analyses.statistics.release_log import ReleaseLog
+from fedcore._util.files.secret import lasting_secret
 from fedcore.analyses.tables.categories import as_text
 from fedcore.tasks.errors import TaskSetupError
 
@@ -50,8 +50,8 @@ def hold_out(table: pl.DataFrame, context: Context, fraction: float) -> NDArray[
     # The organizer chooses the seed and the fraction. With a public hash, they could single out an
     # identifier and see whether it is here.
     secret = b""
-    if rules.releases is not None:
-        secret = ReleaseLog.of(rules).secret()
+    if rules.secret_file is not None:
+        secret = lasting_secret(rules.secret_file)
 
     people = as_text(table[rules.person]).fill_null("")
     held_out = [

@@ -21,7 +21,6 @@ from fedcore.cli.hints import HintingCommand
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from fedcore.federation.site.pending_releases import PendingRelease
     from fedcore.federation.site.policy import HubAddress
     from fedcore.federation.site.records import JobRecord
     from fedcore.federation.site.runner import SiteSettings
@@ -42,7 +41,6 @@ class _SiteGroup(CliGroup):
             "approve",
             "decline",
             "tell",
-            "release",
             "receipt",
             "report",
         ),
@@ -572,8 +570,6 @@ def _choose_hub(
 @_command("jobs")
 def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
     """List the jobs that are offered to this site, and their states."""
-    from fedcore.federation.site.pending_releases import pending_releases
-
     with _steward(state_dir) as steward:
         site = steward.site()
         problem = steward.store.find_write_problem()
@@ -590,8 +586,6 @@ def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
                 job.state = "paused"
                 job.why = problem
             print(_describe(job, files=files))
-        if pending_releases(state_dir):
-            print("a release is waiting for approval; see fedcore site release")
 
 
 @contextmanager
@@ -686,13 +680,6 @@ def approve(
             help="Show the organizer how the global model compares with this site's own.",
         ),
     ] = False,
-    force: Annotated[
-        bool,
-        typer.Option(
-            "--force",
-            help="Approve even if it differs from an earlier release by only a few people.",
-        ),
-    ] = False,
     state_dir: _StateDir = _STATE,
     yes: _Yes = False,
 ) -> None:
@@ -712,8 +699,6 @@ def approve(
             )
         if chosen.state in {"waiting", "declined"}:
             print(_describe(chosen))
-            if chosen.risks and not force:
-                raise ValueError("read the warning above, and pass --force if you accept that risk")
             if not yes:
                 typer.confirm("Take part?", abort=True)
         steward.approve(
@@ -722,7 +707,6 @@ def approve(
             _signer(by),
             metrics=not no_metrics,
             comparison=share_comparison,
-            force=force,
         )
         review = steward.decisions(chosen.id).review
     is_reviewed = review is not None and review.covers(chosen)
@@ -822,85 +806,6 @@ def report(state_dir: _StateDir = _STATE) -> None:
             for table in comparison.tables():
                 print(align([table.head, *table.rows]))
                 print(fill(table.note, 100))
-
-
-@_command("release")
-def release(
-    *,
-    prefix: Annotated[
-        str,
-        typer.Argument(
-            metavar="ID",
-            help="ID of the release, or a prefix of it. Needed if several are waiting.",
-        ),
-    ] = "",
-    state_dir: _StateDir = _STATE,
-    by: _By = "",
-    yes: _Yes = False,
-    force: Annotated[
-        bool,
-        typer.Option(
-            "--force",
-            help="Approve it even if it differs from an earlier one by only a few people.",
-        ),
-    ] = False,
-) -> None:
-    """Review and approve new statistics or a regression.
-
-    All but the first statistics of a dataset need approval, and so does whatever differs from an
-    earlier release by only a few people.
-
-    Exit codes: 0 approved, 1 not approved, 2 no release or several releases are waiting.
-    """
-    from fedcore.cli.stats import describe
-
-    with _reporting():
-        pending = _find_release(state_dir, prefix)
-    chosen = pending.release
-    if chosen.summary is None:
-        content = f"{count(chosen.people, 'person', 'people')}: {printable(chosen.title)}"
-    else:
-        content = describe([chosen.summary])
-    print(
-        f"release {chosen.id[:8]} of dataset {pending.log.dataset} ({chosen.data})\n\n{content}\n\n"
-        f"{count(len(pending.earlier), 'earlier release')}:"
-    )
-    for earlier in pending.earlier:
-        people = count(earlier.people, "person", "people")
-        title = printable(earlier.title)
-        print(f"  {earlier.at:%Y-%m-%d %H:%M} UTC  {earlier.data}  {people}: {title}")
-    for risk in pending.risks:
-        print(f"warning: {printable(risk)}")
-
-    if pending.risks and not force:
-        print(
-            "not approved: the difference between the releases could reveal their values; wait "
-            "for more data, or pass --force"
-        )
-        raise typer.Exit(1)
-    if not yes:
-        typer.confirm("Release this?", abort=True)
-    with _reporting():
-        pending.approve(_signer(by), force=force)
-    print("approved")
-
-
-def _find_release(state_dir: Path, prefix: str) -> PendingRelease:
-    """Return the waiting release whose ID starts with a prefix; raise ValueError unless unique."""
-    from fedcore.federation.site.pending_releases import pending_releases
-
-    matches = [
-        pending for pending in pending_releases(state_dir) if pending.release.id.startswith(prefix)
-    ]
-    if not matches:
-        subject = "no such release" if prefix else "no release"
-        raise ValueError(
-            f"{subject} is waiting in {state_dir}; pass the site's directory as --state-dir"
-        )
-    if len({match.release.id for match in matches}) > 1:
-        choices = ", ".join(f"{match.release.id[:8]} ({match.release.data})" for match in matches)
-        raise ValueError(f"several releases are waiting; choose one of {choices}")
-    return matches[0]
 
 
 @_command("check job.yaml --policy site.yaml")

@@ -152,7 +152,7 @@ class WorkerOptions(ProcessOptions):
     """For a site that was away when its job succeeded: download the final model and pass it to the
     task, without joining the job."""
     site_dir: Path | None = None
-    """Directory that all jobs of a site share. It contains the privacy ledger and the release log
+    """Directory that all jobs of a site share. It contains the privacy ledger and the secret
     of each dataset."""
     job_dir: Path | None = None
     """Directory to prepend to the import path."""

@@ -30,9 +30,9 @@ class DatasetRules:
         those of DataSHIELD.
     max_parameter_ratio : float
         Maximum number of parameters of a regression per person.
-    releases : Path or None
-        Folder that records what all jobs have released about the dataset. None if the worker has no
-        ``--site-dir``.
+    secret_file : Path or None
+        File with the key that hides who is held out, and the checksum of the rows, from the
+        organizer. It is created on first use. None if the worker has no ``--site-dir``.
     """
 
     person: str | None = None
@@ -41,4 +41,4 @@ class DatasetRules:
     min_count: int = 10
     min_category_count: int = 3
     max_parameter_ratio: float = 0.33
-    releases: Path | None = None
+    secret_file: Path | None = None

@@ -37,6 +37,8 @@ class Disclosure:
     """Whether a job with three or more workers must use secure aggregation."""
     has_metrics: bool = True
     """False for an analysis that never evaluates a model."""
+    by_site: bool = False
+    """Whether the results tell about single sites, and not only about their sum."""
 
     @property
     def is_built_in(self) -> bool:

@@ -93,7 +93,7 @@ def test_without_a_person_column_new_rows_at_the_end_move_no_others():
 
 def test_the_split_of_a_site_depends_on_a_secret_that_it_keeps(tmp_path):
     def split_at(site):
-        rules = replace(CONTEXT.dataset, releases=tmp_path / site / "releases/stays")
+        rules = replace(CONTEXT.dataset, secret_file=tmp_path / site / "secrets/stays")
         return held_out_people(draw_stays(200), replace(CONTEXT, dataset=rules))
 
     assert split_at("a") == split_at("a") != split_at("b")

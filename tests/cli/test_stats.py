@@ -8,14 +8,10 @@ import pytest
 from typer.testing import CliRunner
 
 from fedcore.analyses import Schema
-from fedcore.analyses.statistics.differencing import Release
-from fedcore.analyses.statistics.release_log import ReleaseLog
-from fedcore.analyses.statistics.summary import summarize
 from fedcore.cli.main import app
 from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key
-from fedcore.tasks import DatasetRules
 from support import warm
-from support.coordinator import FEDCORE, KEY, start_coordinator, stop_coordinator, until
+from support.coordinator import FEDCORE, KEY, start_coordinator, stop_coordinator
 from support.limits import HANG_SECONDS
 from tests.cluster.places import REPOSITORY
 
@@ -94,9 +90,7 @@ def job(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_job_gives_the_pooled_statistics_after_a_site_has_approved_its_new_release(
-    job, fedcore, tmp_path
-):
+def test_a_job_gives_the_pooled_statistics(job, fedcore, tmp_path):
     tables = [stays(index, 60 + 20 * index) for index in range(3)]
     for index, table in enumerate(tables):
         table.write_csv(tmp_path / f"site-{index}/table.csv")
@@ -106,24 +100,8 @@ def test_a_job_gives_the_pooled_statistics_after_a_site_has_approved_its_new_rel
     (tmp_path / "site-1/table.format.yaml").write_text(
         f"columns: {tables[1].columns}\nmissing: [-9]"
     )
-    earlier, question = tables[0].head(90), {"age": "number"}
-    policy = DatasetRules("patient")
-    release = Release.of(
-        tmp_path / "old.csv", earlier, policy, question, summarize(earlier, "patient", 10, question)
-    )
-    ReleaseLog(tmp_path / "site-0/site/releases/stays").wait_for(release, print)
 
     coordinator = job("study")
-    until(ReleaseLog(tmp_path / "site-0/site/releases/stays").pending)
-    until((tmp_path / "site-0/site/private/jobs.json").exists)
-    assert (
-        "see fedcore site release" in fedcore("site", "jobs", "--state-dir", "site-0/site").output
-    )
-    assert not coordinator.events("round_closed")
-    approved = fedcore("site", "release", "--state-dir", "site-0/site", "--yes")
-    assert (approved.exit_code, "180 records of 60 people" in approved.output) == (0, True), (
-        approved.output
-    )
     assert coordinator.process.wait(timeout=HANG_SECONDS) == 0
 
     shown = fedcore("stats", coordinator.run_dir, "--schema", "schema.json")

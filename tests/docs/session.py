@@ -72,7 +72,6 @@ REHEARSED = {
     "fedcore site unit": "needs a site that has joined",
     "fedcore site jobs": "needs a site that runs",
     "fedcore site approve": "as fedcore site jobs",
-    "fedcore site release": "needs a worker that waits for it; tests/cli/test_stats.py runs it",
     "python -m bench": "takes minutes; tests/bench and tests/bench/experiments run each kind small",
     "python -m pytest": "runs the tests, of which this is one",
     "python -m tests.reference": "takes minutes; tests/reference runs the same jobs and mutations",

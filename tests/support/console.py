@@ -41,7 +41,11 @@ def fetch(url, path="", form=None, **headers):
             "Content-Type": "application/x-www-form-urlencoded",
             **headers,
         }
-    with closing(http.client.HTTPConnection(parts.netloc, timeout=HANG_SECONDS)) as connection:
+    # Unlike a browser, the system may not resolve names under localhost.
+    headers = {"Host": parts.netloc, **headers}
+    with closing(
+        http.client.HTTPConnection("127.0.0.1", parts.port, timeout=HANG_SECONDS)
+    ) as connection:
         method, body = ("GET", None) if form is None else ("POST", urlencode(form))
         connection.request(
             method,

@@ -14,6 +14,7 @@ from fedcore.analyses.boosting import bins
 from fedcore.analyses.boosting.options import BoostingOptions
 from fedcore.analyses.boosting.rows import BoostedRows, require
 from fedcore.analyses.categories import MAX_WORDS, count_words, encode_categories, table_shape
+from fedcore.analyses.errors import missing_column
 from fedcore.analyses.holdout import hold_out
 from fedcore.analyses.objectives import score_margins
 from fedcore.analyses.tables import as_categories, read_site_table
@@ -67,7 +68,9 @@ class BoostingTask:
         if absent := [
             name for name in (*options.features, options.target) if name not in table.columns
         ]:
-            raise TaskSetupError(f"the table has no column {absent[0]!r}")
+            raise TaskSetupError(f"the table has no column {absent[0]!r}") from missing_column(
+                absent[0]
+            )
         target = _read_column(table[options.target], options)
         known = np.flatnonzero(
             ~np.isnan(target)

@@ -49,8 +49,6 @@ __all__ = ["strategy", "task"]
 def task(context: Context) -> RegressionTask | RegressionEvaluator:
     """Create the task for this worker's table.
 
-    If the site's release log finds a risk, wait for approval.
-
     Parameters
     ----------
     context : Context
@@ -71,16 +69,11 @@ def task(context: Context) -> RegressionTask | RegressionEvaluator:
         The table cannot be read, or the rules of the site's dataset do not allow the analysis.
     """
     settings = read_settings(context.parameters)
-    # A site's release log identifies the table by all its columns.
-    needed = None if context.dataset is not None else settings.disclosure.columns
-    table = read_table(
-        site_table(context), person=site_limits(settings, context).person, usecols=needed
-    )
-    return (
-        RegressionEvaluator(table, context)
-        if context.evaluate_only
-        else RegressionTask(table, context)
-    )
+    person = site_limits(settings, context).person
+    table = read_table(site_table(context), person=person, usecols=settings.disclosure.columns)
+    if context.evaluate_only:
+        return RegressionEvaluator(table, context)
+    return RegressionTask(table, context)
 
 
 def strategy(context: StrategyContext) -> Strategy:

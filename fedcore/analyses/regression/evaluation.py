@@ -13,7 +13,7 @@ from fedcore.analyses.objectives import score_margins
 from fedcore.analyses.regression.likelihoods import glm_terms
 from fedcore.analyses.regression.rows_and_disclosure_checks import CompleteRows, are_levels
 from fedcore.analyses.regression.settings import read_settings
-from fedcore.analyses.regression.site import record_release, site_limits
+from fedcore.analyses.regression.site import site_limits
 from fedcore.analyses.regression.site_model import SiteModel
 from fedcore.analyses.tables.categories import MISSING
 from fedcore.tasks.errors import DeclinedError, TaskRefusedError
@@ -159,8 +159,7 @@ class RegressionEvaluator:
             )
             rows.design(rows.levels)
         except DeclinedError as error:
-            raise self._refusal(error) from None
-        record_release(self._table, rows, self._formula.columns(), self._context)
+            raise self._refusal(error) from error
         return rows
 
     def _refusal(self, reason: DeclinedError) -> TaskRefusedError:

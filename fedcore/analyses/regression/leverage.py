@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore.analyses.errors import DisclosureRiskError
+from fedcore.analyses.errors import DataRule, DisclosureRiskError
 from fedcore.analyses.regression.blocks import LazyMatrix, blocks_of, row_blocks, with_constant
 from fedcore.tasks.errors import DeclinedError
 
@@ -170,7 +170,8 @@ class ColumnSpace:
             ):
                 raise DisclosureRiskError(
                     f"one person dominates {subject} (leverage above {MAX_LEVERAGE:g}); look for "
-                    "outliers and rare categories"
+                    "outliers and rare categories",
+                    DataRule.DOMINANCE,
                 )
 
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.analyses.errors import DisclosureRiskError
+from fedcore.analyses.errors import DataRule, DataRuleError, DisclosureRiskError, missing_column
 from fedcore.analyses.regression.blocks import LazyMatrix, join_columns, row_blocks
 from fedcore.analyses.regression.features import (
     CONDITIONS,
@@ -88,16 +88,17 @@ class CompleteRows:
         self.is_guarded = has_policy and limits.min_category_count > 1
         """Whether no person may dominate a sum. A site that allows categories of one person has
         given that up."""
+        for name in formula.columns():
+            if name not in table.columns:
+                raise missing_column(name)
         with _declining():
             self._columns, is_complete = read_columns(table, formula.columns())
             self.people = identify_people(table, limits.person)[is_complete]
         if not is_complete.any():
             empty = [name for name in formula.columns() if not table[name].count()]
-            raise DeclinedError(
-                f"the column {empty[0]} has no values"
-                if empty
-                else "no row has all columns of the formula"
-            )
+            if empty:
+                raise _unusable(empty[0], f"the column {empty[0]} has no values")
+            raise DataRuleError("no row has all columns of the formula")
         is_chosen = self._choose(
             np.ones(len(self.people), bool) if within is None else within[is_complete]
         )
@@ -169,7 +170,8 @@ class CompleteRows:
                 if model != "kaplan-meier":
                     others.design(others.levels)
             except DeclinedError as error:
-                raise type(error)(f"among the rows that are left out, {error}") from None
+                message = f"among the rows that are left out, {error}"
+                raise DisclosureRiskError(message, DataRule.LEFT_OUT) from None
 
     def checksum(self, key: bytes) -> int:
         """Return 24 bits that show whether the rows have changed, in any order.
@@ -191,21 +193,6 @@ class CompleteRows:
                     own *= np.uint64(0x9E3779B97F4A7C15)
                     own ^= own >> np.uint64(32)
         return int.from_bytes(hmac.digest(key, np.sort(hashes).tobytes(), "sha256")[:3])
-
-    def subgroups(self) -> list[tuple[str, NDArray[np.intp]]]:
-        """Return the table's rows on each side of the comparisons and of the subset: a name, and
-        integers of shape (members,).
-        """
-        steps, used = self._steps(self._formula.variables()), np.flatnonzero(self.is_used)
-        sides = [
-            (name, used[values == side])
-            for name, values in steps
-            if np.isin(values, (0, 1)).all()
-            for side in (0, 1)
-        ]
-        return sides + (
-            [("the subset", used), ("the subset", self.left_out)] if len(self.left_out) else []
-        )
 
     def summed(self, design: Matrix) -> LazyMatrix:
         """Return the design, the outcome and the offset, of shape (count, parameters + 2).
@@ -262,7 +249,8 @@ class CompleteRows:
             self.people
         ):
             raise DisclosureRiskError(
-                f"too few people for {len(parameters)} parameters (maxParameterRatio is {ratio:g})"
+                f"too few people for {len(parameters)} parameters (maxParameterRatio is {ratio:g})",
+                DataRule.PARAMETERS,
             )
 
         def columns() -> Iterator[tuple[str, NDArray[np.float64]]]:
@@ -292,7 +280,7 @@ class CompleteRows:
                 )
             is_allowed = is_allowed & (values == 1)
         if not is_allowed.any():
-            raise DeclinedError("no complete row is in the subset")
+            raise DataRuleError("no complete row is in the subset")
         return is_allowed
 
     def _steps(self, variables: Sequence[FormulaVariable]) -> list[tuple[str, NDArray[np.float64]]]:
@@ -348,7 +336,8 @@ class CompleteRows:
                 both & (self.people != self.people[both.argmax()])
             ).any():
                 raise DisclosureRiskError(
-                    f"{first.partition('[')[0]} and {second} together single out one person"
+                    f"{first.partition('[')[0]} and {second} together single out one person",
+                    DataRule.DOMINANCE,
                 )
 
     def _evaluate(self, variable: FormulaVariable) -> NDArray[Any]:
@@ -379,22 +368,25 @@ class CompleteRows:
     def _check_values(self, model: str, max_levels: int) -> None:
         formula, name = self._formula, self._formula.outcome.name
         if model == "poisson" and ((self.outcome < 0) | (self.outcome % 1 != 0)).any():
-            raise DeclinedError(f"{name} must be a count: a whole number of at least 0")
+            raise _unusable(name, f"{name} must be a count: a whole number of at least 0")
         if model not in {"linear", "poisson"} and not np.isin(self.outcome, (0, 1)).all():
-            raise DeclinedError(
-                f"{name} must be 0 or 1; for other codes, write a comparison such as {name} == 2"
+            raise _unusable(
+                name,
+                f"{name} must be 0 or 1; for other codes, write a comparison such as {name} == 2",
             )
         if formula.time is not None and (self.time < 0).any():
-            raise DeclinedError(f"{formula.time.name} is negative in some rows")
+            raise _unusable(formula.time.name, f"{formula.time.name} is negative in some rows")
         for variable, own in zip(formula.predictors, self.levels, strict=True):
             if own and len(own) > max_levels:
-                raise DeclinedError(
+                raise _unusable(
+                    variable.name,
                     f"{variable.name} has more than {max_levels} categories; if it is a number, "
-                    "declare the table's format"
+                    "declare the table's format",
                 )
             if own and max(len(category.encode()) for category in own) > MAX_CATEGORY_BYTES:
-                raise DeclinedError(
-                    f"{variable.name} has a category of more than {MAX_CATEGORY_BYTES} bytes"
+                raise _unusable(
+                    variable.name,
+                    f"{variable.name} has a category of more than {MAX_CATEGORY_BYTES} bytes",
                 )
 
     def _check_counts(self, model: str) -> None:
@@ -406,13 +398,20 @@ class CompleteRows:
         if formula.time is None:
             self._check_spread(formula.outcome.name, self.outcome)
         elif model == "cox" and self.at_risk:
-            self._check_count("events occurred in", _count_people(self.people[self.outcome == 1]))
+            self._check_count(
+                "events occurred in",
+                _count_people(self.people[self.outcome == 1]),
+                DataRule.SPREAD,
+                formula.outcome.name,
+            )
             if _count_people(self.people[np.concatenate(self.at_risk)]) < least:
                 raise DisclosureRiskError(
                     f"fewer than {least} people are at risk at any event ({setting})"
                 )
         self._check_count(
-            "a stratum has", min(_count_people(self.people[rows]) for rows in self._strata)
+            "a stratum has",
+            min(_count_people(self.people[rows]) for rows in self._strata),
+            DataRule.STRATUM,
         )
         for offset in (*map(self._numbers, formula.offsets), self.offset):
             self._check_spread("the offset", offset)
@@ -426,7 +425,7 @@ class CompleteRows:
                 smallest = count_holders(
                     self._cells([self.predictors[index] for index in factors]), self.people
                 ).min()
-                self._check_count(f"a category of {name} has", smallest)
+                self._check_count(f"a category of {name} has", smallest, DataRule.CATEGORY, name)
 
     def _check_spread(self, name: str, values: NDArray[np.float64]) -> None:
         # Usually, a row of each of the first people shows that enough differ from any one value.
@@ -439,12 +438,19 @@ class CompleteRows:
             return
         codes = np.unique(values, return_inverse=True)[1]
         others = self.people[codes != count_holders(codes, self.people).argmax()]
-        self._check_count(f"{name} differs from its most common value in", _count_people(others))
+        self._check_count(
+            f"{name} differs from its most common value in",
+            _count_people(others),
+            DataRule.SPREAD,
+            name,
+        )
 
-    def _check_count(self, subject: str, count: int) -> None:
+    def _check_count(self, subject: str, count: int, rule: DataRule, variable: str = "") -> None:
         if 0 < count < self._limits.min_category_count:
             raise DisclosureRiskError(
-                f"{subject} fewer than {self._limits.min_category_count} people (minCategoryCount)"
+                f"{subject} fewer than {self._limits.min_category_count} people (minCategoryCount)",
+                rule,
+                variable,
             )
 
 
@@ -469,6 +475,10 @@ class _LeftOutRows(CompleteRows):
 
     def _check_values(self, model: str, max_levels: int) -> None:
         pass
+
+
+def _unusable(variable: str, message: str) -> DataRuleError:
+    return DataRuleError(message, DataRule.VALUES, variable)
 
 
 @contextmanager

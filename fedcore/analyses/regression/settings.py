@@ -68,9 +68,10 @@ class RegressionSettings:
         columns = tuple(
             dict.fromkeys(name for formula in self.formulas.values() for name in formula.columns())
         )
+        sums = Disclosure("aggregate", columns, has_metrics=False, by_site=self.has_heterogeneity)
         if "curves" in self.formulas:
-            return Disclosure("detailed", columns, _SURVIVAL_COUNTS, has_metrics=False)
-        return Disclosure("aggregate", columns, has_metrics=False)
+            return replace(sums, level="detailed", warning=_SURVIVAL_COUNTS)
+        return sums
 
 
 def read_settings(values: Mapping[str, str]) -> RegressionSettings:

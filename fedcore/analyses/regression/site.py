@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from fedcore._util.files.secret import lasting_secret
 from fedcore.analyses.categories import encode_categories
 from fedcore.analyses.regression.blocks import sum_powers
 from fedcore.analyses.regression.formula import CATEGORY_TABLE
@@ -16,11 +17,9 @@ from fedcore.analyses.regression.rows_and_disclosure_checks import TIME_TOLERANC
 from fedcore.analyses.regression.settings import read_settings
 from fedcore.analyses.regression.site_model import SiteModel
 from fedcore.analyses.regression.sums_after_fit import blank_sums, compute_sums
-from fedcore.analyses.statistics.differencing import Release
-from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.tables.categories import as_text
 from fedcore.tasks.client_methods import client_method
-from fedcore.tasks.errors import DeclinedError
+from fedcore.tasks.errors import DeclinedError, TaskSetupError
 
 if TYPE_CHECKING:
     import polars as pl
@@ -47,30 +46,6 @@ def site_limits(settings: RegressionSettings, context: Context) -> DatasetRules:
     )
 
 
-def record_release(
-    table: pl.DataFrame, rows: CompleteRows, columns: list[str], context: Context
-) -> None:
-    """Enter sums over these rows in the log of a site with a policy.
-
-    Wait for approval if they differ from others by a few people.
-    """
-    if (rules := context.dataset) is not None:
-        title = (
-            f"{'evaluation of the ' * context.evaluate_only}{context.parameters['model']} model "
-            f"{context.parameters['formula']}"
-        )
-        title += f" where {subset}" if (subset := context.parameters.get("subset")) else ""
-        release = Release.of_rows(
-            title,
-            context.data_dir,
-            table,
-            rules,
-            dict.fromkeys(columns, rows.is_used),
-            subgroups=rows.subgroups(),
-        )
-        ReleaseLog.of(rules).wait_for(release, context.log)
-
-
 class RegressionTask:
     """Answers with sums over the complete rows of a table.
 
@@ -81,36 +56,35 @@ class RegressionTask:
     """
 
     def __init__(self, table: pl.DataFrame, context: Context) -> None:
-        self._table, self._log = table, context.log
+        self._table = table
+        self._log = context.log
         self._settings = read_settings(context.parameters)
         self._settings.disclosure.enforce(context.dataset)
-        self._limits, own = site_limits(self._settings, context), context.dataset
+        self._limits = site_limits(self._settings, context)
         self._model: SiteModel | None = None
         self._diagnosed: tuple[Any, bytes, bytes] | None = None
         self._rows: dict[str, CompleteRows] = {}
         self._refusal: DeclinedError | None = None
-        releases, model, formulas = (
-            None if own is None else ReleaseLog.of(own),
-            self._settings.model,
-            self._settings.formulas,
-        )
+        has_policy = context.dataset is not None
+        model = self._settings.model
+        key = b""
+        if self._limits.secret_file is not None:
+            key = lasting_secret(self._limits.secret_file)
+        elif has_policy:
+            raise TaskSetupError("the worker needs --site-dir, which keeps the dataset's secret")
         try:  # nothing is sent unless all formulas of the job pass the thresholds
             rows = {
-                part: CompleteRows(table, one, model, self._limits, has_policy=own is not None)
-                for part, one in formulas.items()
+                part: CompleteRows(table, formula, model, self._limits, has_policy=has_policy)
+                for part, formula in self._settings.formulas.items()
             }
             if "fit" in rows:
                 rows["fit"].design(rows["fit"].levels)
-            self._check_person(rows.get("fit"), has_policy=own is not None)
+            self._check_person(rows.get("fit"), has_policy=has_policy)
             self._rows = rows
         except DeclinedError as error:
             # The first request raises it again, and the job then names all such sites.
             self._refusal = copy(error)  # without the traceback, which holds the rows
-        key = b"" if releases is None else releases.secret()
-        self._checksums = {one: one.checksum(key) for one in self._rows.values()}
-        if self._rows:
-            part = "fit" if "fit" in formulas else "curves"
-            record_release(table, self._rows[part], formulas[part].columns(), context)
+        self._checksums = {rows: rows.checksum(key) for rows in self._rows.values()}
 
     def check_data(self) -> None:
         """Raise the `DeclinedError` with which every request would be answered, if there is one."""

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore.analyses.errors import DisclosureRiskError
+from fedcore.analyses.errors import DataRule, DisclosureRiskError
 from fedcore.analyses.regression.blocks import LazyMatrix, join_columns, select_rows, sum_powers
 from fedcore.analyses.regression.formula import MAX_PARAMETERS
 from fedcore.analyses.regression.leverage import MAX_LEVERAGE, ColumnSpace
@@ -119,7 +119,7 @@ def _pearson(model: SiteModel, coefficients: Floats, center: Floats) -> Floats:
     )
     by_person = np.bincount(model.rows.people, residual**2 / variance)
     if model.rows.is_guarded and by_person.max() > MAX_LEVERAGE * by_person.sum():
-        raise DisclosureRiskError("one person dominates the residuals")
+        raise DisclosureRiskError("one person dominates the residuals", DataRule.DOMINANCE)
     return np.array([by_person.sum()])
 
 

@@ -7,7 +7,5 @@ The task itself is `fedcore.analyses.statistics.task`.
 - `schema`: pools the sites' statistics, from which every site gets the same encoding
 - `question`: the columns that a job asks for
 - `summary`: what a site reveals about them, after the rules of statistical disclosure control
-- `release_log`: the summaries that a site has released; every one after the first needs approval
-- `differencing`: whether two releases differ by only a few people
 - `sums`: a summary as arrays of a fixed shape, which secure aggregation adds up
 """

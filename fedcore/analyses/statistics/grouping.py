@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore.analyses.errors import missing_column
 from fedcore.analyses.statistics.summary import ColumnSummary, Summary, identify_people, summarize
 from fedcore.analyses.tables import as_categories, stored_name
 from fedcore.analyses.tables.categories import find_lookalikes
@@ -41,7 +42,8 @@ def find_members(
         The table lacks the column, or spells one of the listed values differently.
     """
     if (name := grouping.column) not in table.columns:
-        raise TableError(f"the table has no column {name}", f'the table has no column "{name}"')
+        cause = missing_column(name)
+        raise TableError(str(cause), f'the table has no column "{name}"') from cause
     texts, people = as_categories(table[name]), identify_people(table, person)
     values = {
         label: [stored_name(one, table[name].dtype) for one in listed]

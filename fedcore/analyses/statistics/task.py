@@ -12,10 +12,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.analyses.statistics.differencing import Release
 from fedcore.analyses.statistics.grouping import find_members, summarize_groups
 from fedcore.analyses.statistics.question import read_grouping, read_question
-from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.statistics.summary import summarize
 from fedcore.analyses.statistics.sums import to_sums
 from fedcore.analyses.tables import read_table
@@ -34,10 +32,11 @@ __all__ = ["task"]
 
 
 class Statistics:
-    """The statistics task of one site, which holds only the summary that the site has released."""
+    """The statistics task of one site, which holds only the summary that may leave it."""
 
     def __init__(self, context: Context) -> None:
-        question, rules = read_question(context.parameters), context.dataset
+        question = read_question(context.parameters)
+        rules = context.dataset
         if rules is None:
             raise TaskSetupError(
                 "the worker needs a --policy with a dataset; see docs/reference/site-policy.md"
@@ -48,7 +47,7 @@ class Statistics:
                 "the worker has no data: set the dataset's path to a .csv or .parquet file, or to "
                 "a folder of them"
             )
-        releases, table = ReleaseLog.of(rules), read_table(context.data_dir, person=rules.person)
+        table = read_table(context.data_dir, person=rules.person)
         if not set(rules.columns or question) & set(table.columns):
             raise ValueError(
                 f"{context.data_dir} has none of the columns that are expected; its first line "
@@ -56,19 +55,15 @@ class Statistics:
             )
         if (grouping := read_grouping(context.parameters)) is None:
             summary = summarize(table, rules.person, rules.min_count, question)
-            release = Release.of(context.data_dir, table, rules, question, summary)
         else:
             members = find_members(table, grouping, rules.person, rules.min_count)
             summary = summarize_groups(table, members, rules.person, rules.min_count, question)
-            release = Release.of_groups(
-                context.data_dir, table, rules, question, summary, members=members
-            )
-        self._question, self._summary = question, summary
-        releases.wait_for(release, context.log)
+        self.question = question
+        self.summary = summary
 
     def samples(self) -> int:
         """Return the number of people, or 1 if there are too few to reveal it."""
-        return max(1, self._summary.people)
+        return max(1, self.summary.people)
 
     @client_method
     def sums(self, weights: Weights, work: Work) -> Weights:
@@ -77,7 +72,7 @@ class Statistics:
         ``weights`` are the totals of the previous round, with the same shapes and dtypes.
         """
         del work
-        return to_sums(self._question, self._summary, weights)
+        return to_sums(self.question, self.summary, weights)
 
 
 def _disclosure(parameters: Mapping[str, str]) -> Disclosure:
@@ -91,8 +86,6 @@ def _disclosure(parameters: Mapping[str, str]) -> Disclosure:
 @checked_by(lambda context: read_question(context.parameters))
 def task(context: Context) -> Statistics:
     """Create the task for the table in `Context.data_dir`.
-
-    If the release needs approval, wait for it.
 
     Parameters
     ----------
@@ -109,7 +102,7 @@ def task(context: Context) -> Statistics:
     InvalidParameterError
         The job's parameter ``columns`` is invalid.
     TaskSetupError
-        The site has no policy, no data or no site directory, or the rules of its dataset do not
+        The site has no policy or no data, or the rules of its dataset do not
         allow the question.
     ValueError
         The table cannot be read, or does not match the policy.

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from fedcore.analyses.tables.table_format import TableFormat
     from fedcore.tasks.context import Context
 
+SUFFIXES = (".csv", ".parquet")
 _PARAMETER = "table"
 
 
@@ -167,6 +168,18 @@ def read_cells(path: Path) -> pl.DataFrame:
     return pl.DataFrame(columns)
 
 
+def table_files(path: Path) -> list[Path]:
+    """Return the files of a table in the order of its rows. Raise `TableError` if it has none."""
+    if not path.is_dir():
+        return [path]
+    files = sorted(file for file in path.iterdir() if file.suffix.lower() in SUFFIXES)
+    if not files:
+        raise TableError(
+            "the data folder has no .csv or .parquet file", f"{path} has no .csv or .parquet file"
+        )
+    return files
+
+
 def _read_files(path: Path, read: Callable[[Path], pl.DataFrame]) -> dict[Path, pl.DataFrame]:
     """Apply ``read`` to a file, or to each table in a folder."""
     try:
@@ -174,17 +187,8 @@ def _read_files(path: Path, read: Callable[[Path], pl.DataFrame]) -> dict[Path, 
     except ImportError as error:
         raise ImportError(f"reading tables needs polars; {install_hint('tables')}") from error
 
-    files = (
-        sorted(file for file in path.iterdir() if file.suffix.lower() in {".csv", ".parquet"})
-        if path.is_dir()
-        else [path]
-    )
-    if not files:
-        raise TableError(
-            "the data folder has no .csv or .parquet file", f"{path} has no .csv or .parquet file"
-        )
     tables = {}
-    for file in files:
+    for file in table_files(path):
         try:
             tables[file] = read(file)
         except (OSError, pl.exceptions.PolarsError) as error:

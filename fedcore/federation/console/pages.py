@@ -23,7 +23,6 @@ from fedcore.federation.console.receipt import ACTIONS, make_receipt, used_offer
 from fedcore.federation.console.rendering import render
 from fedcore.federation.console.request import JobRequest
 from fedcore.federation.console.results import read_results
-from fedcore.federation.site.pending_releases import PendingRelease, pending_releases
 from fedcore.federation.site.policy import read_policy
 from fedcore.federation.site.records import Decisions, SiteRecord
 from fedcore.federation.site.steward import MAX_MESSAGE_CHARS
@@ -68,8 +67,6 @@ class Pages:
             ("GET", "/{secret}/requests/{job}/{action:decline|tell}", self._message_page),
             ("POST", "/{secret}/requests/{job}/{action:decline|tell}", self._send_message),
             ("GET", "/{secret}/requests/{job}/code/{digest}/{name:.+}", self._code_file),
-            ("GET", "/{secret}/releases/{dataset}/{release}", self._release_page),
-            ("POST", "/{secret}/releases/{dataset}/{release}", self._release),
             ("GET", "/{secret}/datasets", self._datasets_page),
             (
                 "GET",
@@ -95,10 +92,7 @@ class Pages:
 
     def _requests_page(self, _: Fields) -> web.Response:
         requests = [one for one in self._requests() if one.job.state != "ended"]
-        releases, problem = self._releases()
-        response = self._page(
-            "requests", requests=requests, releases=releases, release_problem=problem
-        )
+        response = self._page("requests", requests=requests)
         if not requests:
             response.headers["Refresh"] = "10"
         return response
@@ -120,13 +114,8 @@ class Pages:
             fields = {
                 name: value
                 for name, value in fields.items()
-                if name not in {"reviewed", "compared", "force"}
+                if name not in {"reviewed", "compared"}
             }
-        releases = [
-            one
-            for one in self._releases()[0]
-            if job.state == "approved" and job.use and one.log.dataset == job.use.name
-        ]
         response = self._page(
             "request",
             error,
@@ -134,7 +123,6 @@ class Pages:
             form=fields,
             code=code,
             code_problem=code_problem,
-            releases=releases,
         )
         if request.is_busy and not error:
             response.headers["Refresh"] = "2"
@@ -175,7 +163,6 @@ class Pages:
                     by,
                     metrics="metrics" in fields,
                     comparison="comparison" in fields,
-                    force="force" in fields,
                 )
             case _:
                 raise web.HTTPBadRequest
@@ -201,47 +188,6 @@ class Pages:
                 "the code has changed since it was shown to you; read the request again"
             )
         return _untrusted_file(fields["name"], content, None)
-
-    # -- releases ----------------------------------------------------------------------------------
-
-    def _release_page(self, fields: Fields, error: str = "") -> web.Response:
-        pending = self._pending(fields)
-        # Slow to import, and many sites have no tables.
-        from fedcore.analyses.statistics.description import describe_summaries
-
-        summary = pending.release.summary
-        jobs = [
-            one
-            for one in self._requests()
-            if one.job.state == "approved" and one.job.use and one.job.use.name == fields["dataset"]
-        ]
-        statistics = None if summary is None else describe_summaries([summary])
-        return self._page(
-            "release", error, pending=pending, statistics=statistics, jobs=jobs, form=fields
-        )
-
-    def _release(self, fields: Fields) -> web.Response:
-        try:
-            self._pending(fields).approve(fields.get("by", ""), force="force" in fields)
-        except ValueError as error:
-            return self._release_page(fields, str(error))
-        return self._redirect("")
-
-    def _pending(self, fields: Fields) -> PendingRelease:
-        for one in pending_releases(self._steward.state_dir):
-            if (one.log.dataset, one.release.id) == (fields["dataset"], fields["release"]):
-                return one
-        raise ValueError("no job is waiting for these figures anymore")
-
-    def _releases(self) -> tuple[list[PendingRelease], str]:
-        """Return the pending releases, or why they are unknown.
-
-        A damaged log must not keep anyone from withdrawing.
-        """
-        try:
-            return pending_releases(self._steward.state_dir), ""
-        except (ValueError, OSError) as error:
-            return [], str(error)
 
     # -- datasets and history ----------------------------------------------------------------------
 

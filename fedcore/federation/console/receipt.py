@@ -6,7 +6,6 @@ Long texts and lists are shortened, so that it prints on one page.
 from __future__ import annotations
 
 import textwrap
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,7 +15,7 @@ from fedcore._util.text import count, first_names, one_line
 from fedcore.federation.console.job_description import LEVELS, PlainTerms, describe_end
 from fedcore.federation.console.rendering import render, sentence, when
 from fedcore.federation.console.traffic import SiteTraffic
-from fedcore.federation.site.gate.audit import read_audit
+from fedcore.federation.site.gate.audit import audit_time, read_chain
 from fedcore.federation.site.job_folder import RECEIPT
 from fedcore.federation.site.steward import Steward
 from fedcore.reporting.html_page import size
@@ -59,35 +58,38 @@ def make_receipt(steward: Steward, job_id: str) -> Receipt:
 
     Raise ValueError if there is no such job.
     """
-    site, job = steward.site(), steward.job(job_id)
+    site = steward.site()
+    job = steward.job(job_id)
     decisions = steward.decisions(job.id)
-    offers, approval = used_offers(job, decisions), decisions.approval
-    terms = dict.fromkeys(one.spec_sha256 for one in offers)
+    offers = used_offers(job, decisions)
+    terms = dict.fromkeys(offer.spec_sha256 for offer in offers)
+    approval = decisions.approval
     if approval is not None and approval.offer.spec_sha256 not in terms:  # nothing has run under it
         approval = None
-    traffic = _read_traffic(GuardedPath.locate(Path(site.audit), steward.state_dir), job.id)
-    used = traffic
-    use = approval.use if approval else job.use if job.offer.spec_sha256 in terms else None
-    if not used.levels and use is not None:
-        used = SiteTraffic(
-            {use.name}, {use.level}, [None if use.columns is None else list(use.columns)]
-        )
-    levels, is_enforced = (
-        [level for level in LEVELS if level in used.levels],
-        None not in used.columns,
-    )
-    plain = [PlainTerms(one, levels[-1], is_enforced) for one in offers if levels]
-    columns = _names(dict.fromkeys(name for names in used.columns for name in names or ()))
-    columns = f"Columns: {columns}." if is_enforced else "The code can read all of its columns."
+    traffic, log_state = _read_traffic(GuardedPath.locate(Path(site.audit), steward.state_dir), job)
     has_run = job.started_at is not None or bool(traffic.levels)
-    notes = [one for one in decisions.history if one.note and one.action != "approved"]
-    accepted = dict.fromkeys(
-        one.note for one in decisions.history if one.note and one.action == "approved"
-    )
-    contacts = "; ".join(_distinct((one.contact for one in offers), 120))
-    partners = sorted(
-        {name for one in offers for name in (*one.partners, *one.validation_sites)} - {site.site}
-    )
+
+    # The log says which data was used. If it does not, name what was approved or asked for.
+    use = job.use if job.offer.spec_sha256 in terms else None
+    if approval is not None:
+        use = approval.use
+    used = traffic
+    if not traffic.levels and use is not None:
+        used = SiteTraffic({use.name}, {use.level}, [use.columns])
+    levels = [level for level in LEVELS if level in used.levels]
+    is_enforced = None not in used.columns
+    plain = [PlainTerms(offer, levels[-1], is_enforced) for offer in offers if levels]
+
+    left = ["No answers: the job has not run at this site."]
+    if has_run:
+        left = _describe_traffic(traffic, plain)
+    reference = f"Job {job.id}, terms {_names(checksum[:12] for checksum in terms)}"
+    warnings = ""
+    if approval is not None:
+        reference += f", code {approval.code_sha256[:12]}"
+        warnings = "; ".join(warning.problem for warning in approval.warnings)
+    contacts = "; ".join(_distinct((offer.contact for offer in offers), 120))
+    sites = {name for offer in offers for name in (*offer.partners, *offer.validation_sites)}
     changes = (
         f"The job ran here under {len(terms)} versions of the request. This receipt covers them "
         "all, oldest first."
@@ -95,45 +97,18 @@ def make_receipt(steward: Steward, job_id: str) -> Receipt:
     rows = {
         "Changes": [changes] if len(terms) > 1 else [],
         "Who asked": [f"{contacts or 'No contact was given'}, through {job.hub.url}"],
-        "Stated purpose": _distinct((one.purpose for one in offers), 300),
-        "Stated ethics reference": _distinct((one.ethics_reference for one in offers), 80),
-        "Other sites asked": [", ".join(map(one_line, partners))],
-        "Decisions": [*_describe_decisions(job, decisions), *accepted],
+        "Stated purpose": _distinct((offer.purpose for offer in offers), 300),
+        "Stated ethics reference": _distinct((offer.ethics_reference for offer in offers), 80),
+        "Other sites asked": [", ".join(map(one_line, sorted(sites - {site.site})))],
+        "Decisions": _describe_decisions(job, decisions),
         "Outcome": [_describe_outcome(job)],
-        "Data used" if has_run else "Data asked for": [
-            f"The dataset “{_names(sorted(used.datasets))}”. {columns}"
-        ]
-        if plain
-        else [],
-        "What left": [
-            *(
-                _describe_traffic(traffic, plain)
-                if has_run
-                else ["No answers: the job has not run at this site."]
-            ),
-            *(
-                [
-                    f"At most {count(len(notes), 'message')} to the organizer. The latest: "
-                    f"“{_short(notes[-1].note, 100)}”"
-                ]
-                if notes
-                else []
-            ),
-            *(
-                ["A notice to the organizer that names what your site does not share."]
-                if traffic.has_named_withheld
-                else []
-            ),
-        ],
+        "Data used" if has_run else "Data asked for": [_describe_data(used)] if plain else [],
+        "What left": [*left, *_describe_messages(decisions, traffic)],
         "Masked together with": _describe_sums(traffic, offers, site.site),
         "Risk": _describe_risk(plain) if plain and has_run else [],
-        "Warnings at approval": []
-        if approval is None
-        else [_short("; ".join(one.problem for one in approval.warnings), 240)],
-        "Reference": [
-            f"Job {job.id}, terms {_names(one[:12] for one in terms)}"
-            + (f", code {approval.code_sha256[:12]}" if approval else "")
-        ],
+        "Warnings at approval": [_short(warnings, 240)],
+        "Reference": [reference],
+        "Audit log": [log_state],
     }
     title = _short(offers[0].title, 120) or offers[0].name
     return Receipt(site.site, title, {label: texts for label, texts in rows.items() if any(texts)})
@@ -142,10 +117,8 @@ def make_receipt(steward: Steward, job_id: str) -> Receipt:
 def receipt_text(state_dir: Path, job_id: str) -> str:
     """Return a job's receipt for the terminal. Raise ValueError if there is no such job."""
     receipt = make_receipt(Steward(state_dir), job_id)
-    lines, width = (
-        [f"Receipt for {receipt.site}: {receipt.title}", ""],
-        max(map(len, receipt.rows)) + 2,
-    )
+    lines = [f"Receipt for {receipt.site}: {receipt.title}", ""]
+    width = max(map(len, receipt.rows)) + 2
     for label, texts in receipt.rows.items():
         wrapped = [
             line
@@ -172,21 +145,47 @@ def write_receipt(state_dir: Path, job_id: str) -> Path:
     return state_dir / job_id / RECEIPT
 
 
-def _read_traffic(audit: GuardedPath, job_id: str) -> SiteTraffic:
-    """Return no traffic at all if the log is damaged or is a pipe, rather than a part of it."""
-    with suppress(OSError, LookupError, TypeError, AttributeError):
-        return SiteTraffic.of(line for line in read_audit(audit) if line.get("id") == job_id)
-    return SiteTraffic()
+def _read_traffic(audit: GuardedPath, job: JobRecord) -> tuple[SiteTraffic, str]:
+    """Return a job's traffic and the log's state. A damaged log gives none, rather than a part."""
+    try:
+        lines, head = read_chain(audit, job.id)
+        # The chain cannot show that its tail was cut off. A resumed job has several ends.
+        if job.state == "ended":
+            ended_at = audit_time(job.ended_at or 0)
+            if not any(line["event"] == "ended" and line["at"] >= ended_at for line in lines):
+                return SiteTraffic(), "Incomplete: it lacks the end of this job."
+        return SiteTraffic.of(lines), f"Unbroken to line {head.line}: {head.sha256}"
+    except ValueError as error:
+        return SiteTraffic(), f"Incomplete or changed: {error}."
+    except (OSError, LookupError, TypeError, AttributeError):
+        return SiteTraffic(), "It cannot be read."
+
+
+def _describe_data(used: SiteTraffic) -> str:
+    dataset = f"The dataset “{_names(sorted(used.datasets))}”."
+    if None in used.columns:
+        return f"{dataset} The code can read all of its columns."
+    columns = dict.fromkeys(name for names in used.columns for name in names or ())
+    return f"{dataset} Columns: {_names(columns)}."
+
+
+def _describe_messages(decisions: Decisions, traffic: SiteTraffic) -> Iterable[str]:
+    notes = [entry.note for entry in decisions.history if entry.note and entry.action != "approved"]
+    if notes:
+        latest = _short(notes[-1], 100)
+        yield f"At most {count(len(notes), 'message')} to the organizer. The latest: “{latest}”"
+    if traffic.has_named_withheld:
+        yield "A notice to the organizer that names what your site does not share."
 
 
 def _describe_decisions(job: JobRecord, decisions: Decisions) -> list[str]:
     lines = [
-        f"{ACTIONS[one.action]} by {_short(one.by, 60)} on {when(one.at)}."
-        for one in decisions.history
-        if one.action != "told"
+        f"{ACTIONS[entry.action]} by {_short(entry.by, 60)} on {when(entry.at)}."
+        for entry in decisions.history
+        if entry.action != "told"
     ]
     if job.approved_at is not None and not any(
-        one.action == "approved" and one.at <= job.approved_at for one in decisions.history
+        entry.action == "approved" and entry.at <= job.approved_at for entry in decisions.history
     ):
         lines.insert(0, f"Approved automatically by the site's rules on {when(job.approved_at)}.")
     if len(lines) > _MAX_ENTRIES + 1:
@@ -202,25 +201,27 @@ def _describe_outcome(job: JobRecord) -> str:
         return "The job has not ended, so this receipt is provisional." + (
             why and f" {sentence(why).rstrip('.')}."
         )
-    return (
-        f"{describe_end(job.end_reason, why).detail} "
-        f"{'' if job.ended_at is None else f'It ended on {when(job.ended_at)}.'}"
-    ).strip()
+    ending = describe_end(job.end_reason, why).detail
+    if job.ended_at is not None:
+        ending += f" It ended on {when(job.ended_at)}."
+    return ending.strip()
 
 
 def _describe_risk(plain: Sequence[PlainTerms]) -> list[str]:
     mixed = (
-        ["Only part of this job used masking."] if len({one.is_masked for one in plain}) > 1 else []
+        ["Only part of this job used masking."]
+        if len({terms.is_masked for terms in plain}) > 1
+        else []
     )
-    risks = dict.fromkeys(text for one in plain for text in one.risk)
+    risks = dict.fromkeys(text for terms in plain for text in terms.risk)
     return [f"{plain[0].headline} (disclosure level: {plain[0].level}).", *mixed, *risks]
 
 
 def _describe_traffic(traffic: SiteTraffic, plain: Sequence[PlainTerms]) -> list[str]:
     if not traffic.levels or not plain:
         return [
-            "Unknown. The job was started, but the audit log does not show that it connected. The "
-            "log may have been moved or damaged."
+            "Unknown. The job was started, but the audit log is incomplete or does not show that "
+            "it connected. The log may have been moved or damaged."
         ]
     answers = " and ".join(
         count(n, f"{kind} answer")
@@ -228,7 +229,7 @@ def _describe_traffic(traffic: SiteTraffic, plain: Sequence[PlainTerms]) -> list
         if n
     )
     leaves = " ".join(
-        dict.fromkeys(one.work.leaves for one in plain if not one.offer.evaluate_only)
+        dict.fromkeys(terms.work.leaves for terms in plain if not terms.offer.evaluate_only)
     )
     lines = [
         f"{answers}, {size(traffic.answer_bytes)} in all. {leaves}"
@@ -251,10 +252,12 @@ def _describe_traffic(traffic: SiteTraffic, plain: Sequence[PlainTerms]) -> list
         )
     if traffic.has_comparison:
         lines.append("Your comparison of the shared model with one trained here alone, unmasked.")
-    samples, held_out = (sum(one[part] for one in traffic.samples.values()) for part in (0, 1))
-    counts = ", and ".join(
-        [f"{samples:,}"] * bool(samples) + [f"{held_out:,} for testing"] * bool(held_out)
-    )
+    samples = sum(training for training, _ in traffic.samples.values())
+    held_out = sum(validation for _, validation in traffic.samples.values())
+    parts = [f"{samples:,}"] if samples else []
+    if held_out:
+        parts.append(f"{held_out:,} for testing")
+    counts = ", and ".join(parts)
     if traffic.samples:
         lines.append(
             f"The number of records or people{counts and f' ({counts})'}, how long each step "
@@ -269,20 +272,19 @@ def _describe_sums(traffic: SiteTraffic, offers: Sequence[Offer], site: str) -> 
     The audit log has only slots, so a slot that has changed hands gets all of its names.
     """
     rosters = [
-        {slot: one.name for one in offer.cohort.sites for slot in one.indexes}
+        {slot: partner.name for partner in offer.cohort.sites for slot in partner.indexes}
         for offer in offers
         if offer.cohort
     ]
     names = {
-        slot: " or ".join(dict.fromkeys(one.get(slot, "the organizer") for one in rosters))
+        slot: " or ".join(dict.fromkeys(roster.get(slot, "the organizer") for roster in rosters))
         for roster in rosters
         for slot in roster
     }
     groups: dict[tuple[str, ...], set[int]] = {}
     for slots, rounds in traffic.sums.items():
-        groups.setdefault(
-            tuple(sorted({names.get(slot, "the organizer") for slot in slots} - {site})), set()
-        ).update(rounds)
+        others = {names.get(slot, "the organizer") for slot in slots} - {site}
+        groups.setdefault(tuple(sorted(others)), set()).update(rounds)
     lines = [
         f"{_names(partners) or 'Nobody'} "
         f"({count(len(rounds), 'answer') if rounds else 'quality measures only'})."
@@ -290,7 +292,7 @@ def _describe_sums(traffic: SiteTraffic, offers: Sequence[Offer], site: str) -> 
     ]
     if len(lines) > 3:
         lines[2:] = [f"{len(lines) - 2} other groups, none of them smaller; see the audit log."]
-    if len(groups) > 1 or (groups and any(one != rosters[0] for one in rosters)):
+    if len(groups) > 1 or (groups and any(roster != rosters[0] for roster in rosters)):
         lines.append("The partners varied. Comparing the totals can reveal one site's part.")
     elif groups:
         lines.append(

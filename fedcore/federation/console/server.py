@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import socket
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, urlsplit
 
 from aiohttp import web
 
-from fedcore.federation.console.access import HEADERS, check_access, load_secret
+from fedcore.federation.console.access import HEADERS, ConsoleAccess, host_name, load_secret
 from fedcore.federation.console.pages import Pages
 from fedcore.federation.site.steward import Steward
 from fedcore.http_server.bodies import RequestBody
@@ -43,18 +45,29 @@ class Console:
         except OSError:
             self._runner.close()
             raise
-        self.url = f"{server.url}/{secret}/"
+        port = urlsplit(server.url).port
+        self.url = f"http://{host_name(secret)}:{port}/{secret}/"
         self._stop = asyncio.Event()
         self._thread = threading.Thread(
             target=self._serve, args=(server,), name="console", daemon=True
         )
         self._thread.start()
 
+        # Browsers try that name at ::1 first, so nobody else may listen there.
+        self._reserved = ExitStack()
+        try:
+            self._reserved.enter_context(socket.socket(socket.AF_INET6)).bind(("::1", port))
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:  # otherwise the machine has no IPv6
+                self.close()
+                raise
+
     def close(self) -> None:
         """Stop serving, and free the port."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._stop.set)
             self._thread.join()
+        self._reserved.close()
 
     def _serve(self, server: HttpServer) -> None:
         with self._runner:
@@ -70,7 +83,7 @@ def start_console(state_dir: Path, policy_file: Path, port: int | None) -> Conso
     Raises
     ------
     ValueError
-        The port is taken, or the secret cannot be read or created.
+        The port is taken, the policy is invalid, or the secret cannot be read or created.
     """
     steward = Steward(state_dir.absolute())
     try:
@@ -79,14 +92,16 @@ def start_console(state_dir: Path, policy_file: Path, port: int | None) -> Conso
         raise ValueError(
             f"cannot keep the console's secret in {steward.store.folder}: {error.strerror}"
         ) from None
+    access = ConsoleAccess(secret, policy_file.absolute())
     pages = Pages(steward, policy_file.absolute(), secret)
     routes = [
-        web.route(method, path, _handler(pages, view)) for method, path, view in pages.routes()
+        web.route(method, path, _handler(pages, view, access))
+        for method, path, view in pages.routes()
     ]
 
     def listen(port: int) -> Console:
         return Console(
-            HttpServer(_LOOPBACK, port, routes, middlewares=[_guard(secret)], headers=HEADERS),
+            HttpServer(_LOOPBACK, port, routes, middlewares=[_guard(access)], headers=HEADERS),
             secret,
         )
 
@@ -102,12 +117,12 @@ def start_console(state_dir: Path, policy_file: Path, port: int | None) -> Conso
         ) from None
 
 
-def _guard(secret: str) -> Middleware:
+def _guard(access: ConsoleAccess) -> Middleware:
     @web.middleware
     async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = connection_of(request)
         try:
-            check_access(request, secret)
+            access.admit(request)
         except web.HTTPForbidden:
             connection.report_refusal("unauthorized")
             raise
@@ -117,9 +132,12 @@ def _guard(secret: str) -> Middleware:
     return guard
 
 
-def _handler(pages: Pages, view: View) -> Handler:
+def _handler(pages: Pages, view: View, access: ConsoleAccess) -> Handler:
     async def handle(request: web.Request) -> web.Response:
         form = await _read_form(request)
+        form["user"] = access.user(request)
+        if form["user"]:
+            form["by"] = form["user"]
         try:
             # Views read files and wait for locks.
             return await asyncio.to_thread(view, {**form, **request.match_info})

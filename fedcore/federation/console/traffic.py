@@ -15,7 +15,7 @@ from fedcore.metrics.statistic import reveals_scores
 from fedcore.privacy.secure_aggregation.metrics import STATISTIC, TRAIN_LOSS, metric_name
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Iterable, Mapping, Sequence
 
 
 @dataclass(slots=True)
@@ -24,7 +24,7 @@ class SiteTraffic:
 
     datasets: set[str] = field(default_factory=set)
     levels: set[str] = field(default_factory=set)
-    columns: list[list[str] | None] = field(default_factory=list)
+    columns: list[Sequence[str] | None] = field(default_factory=list)
     """For each time that a worker has joined. None if the code could read all."""
     samples: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The numbers of training and validation samples that each worker slot has reported last."""
@@ -49,7 +49,8 @@ class SiteTraffic:
     @classmethod
     def of(cls, lines: Iterable[Mapping[str, Any]]) -> Self:
         """Add up the lines of one job."""
-        self, asked = cls(), {}
+        self = cls()
+        asked = {}  # the kind of each slot's latest request
         for line in lines:
             slot = line.get("index") or 0
             match line["event"]:
@@ -72,14 +73,17 @@ class SiteTraffic:
                 case "sent":
                     self._add_message(line)
                 case "summed":
-                    if "members" in line:
-                        self.sums.setdefault(frozenset(line["members"]), set()).update(
-                            [line["round"]] * (asked.get(slot) == "train")
-                        )
-                    for name, holders in line.get("metrics", {}).items():
-                        self.masked_metrics.add(_plain_name(name))
-                        self.sums.setdefault(frozenset(holders), set())
+                    self._add_sum(line, is_answer=asked.get(slot) == "train")
         return self
+
+    def _add_sum(self, line: Mapping[str, Any], *, is_answer: bool) -> None:
+        if "members" in line:
+            rounds = self.sums.setdefault(frozenset(line["members"]), set())
+            if is_answer:
+                rounds.add(line["round"])
+        for name, holders in line.get("metrics", {}).items():
+            self.masked_metrics.add(_plain_name(name))
+            self.sums.setdefault(frozenset(holders), set())
 
     def _add_message(self, line: Mapping[str, Any]) -> None:
         report = line["report"]
@@ -92,20 +96,19 @@ class SiteTraffic:
             for part in ("metrics", "statistics", "train_metrics")
             for name in report.get(part, ())
         ]
-        names += ["loss"] * (TRAIN_LOSS in report)
+        if TRAIN_LOSS in report:
+            names.append("loss")
         self.unmasked_metrics.update(names)
         self.unmasked_histograms.update(
             name for name, text in report.get("statistics", {}).items() if reveals_scores(text)
         )
         self.metric_reports += bool(names)
-        self.has_comparison |= any(one.get("metrics") for one in report.get("scores", ()))
+        self.has_comparison |= any(score.get("metrics") for score in report.get("scores", ()))
 
 
 def _plain_name(summed: str) -> str:
-    return (
-        "loss"
-        if summed == TRAIN_LOSS
-        else metric_name(summed)
-        if summed.startswith(STATISTIC)
-        else summed.partition(".")[2]
-    )
+    if summed == TRAIN_LOSS:
+        return "loss"
+    if summed.startswith(STATISTIC):
+        return metric_name(summed)
+    return summed.partition(".")[2]

@@ -185,8 +185,6 @@ def _find_changes(approval: Approval, grant: Grant, job: JobRecord) -> Iterator[
         )
     if approval.dataset != grant.name:
         yield f"it was approved for the dataset {approval.dataset}"
-    if job.started_at is None and not set(job.risks) <= set(approval.accepted_risks):
-        yield "its trial found that it could reveal individuals"
     yield from (one.problem for one in job.warnings if one not in approval.warnings)
 
 

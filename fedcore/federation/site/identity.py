@@ -29,10 +29,9 @@ def prove_identity(
     private = read_site_key(key)
     question = secrets.token_hex(16)
     answer: Any = client.call("fedcore.challenge", (question,))
-    nonce, signature = (
-        str(answer.get(name, "")) if isinstance(answer, dict) else ""
-        for name in ("nonce", "signature")
-    )
+    fields = answer if isinstance(answer, dict) else {}
+    nonce = str(fields.get("nonce", ""))
+    signature = str(fields.get("signature", ""))
     if not check_challenge(public_key, question, nonce, signature):
         raise ValueError(
             f"the server does not have the key {public_key}; ask the organizer for the right key "

@@ -30,10 +30,8 @@ class PauseReason(NamedTuple):
 
         ``cause`` applies unless the disk is full.
         """
-        return cls(
-            PublicCause.DISK_FULL if error.errno in NO_SPACE else cause,
-            f"cannot write to {error.filename or path}: {error.strerror}",
-        )
+        public = PublicCause.DISK_FULL if error.errno in NO_SPACE else cause
+        return cls(public, f"cannot write to {error.filename or path}: {error.strerror}")
 
     @classmethod
     def of_exit(cls, exited: Exited, log: GuardedPath) -> PauseReason:
@@ -42,7 +40,7 @@ class PauseReason(NamedTuple):
             public: str = PublicCause.DISK_FULL
         elif exited.cause in PublicCause.__members__:
             public = PublicCause[exited.cause]
-        elif exited.exit_code > 128:
+        elif exited.exit_code > 128:  # ended by a signal
             public = "its worker was killed, for example for lack of memory"
         else:
             public = _REASONS_OF_EXITS.get(exited.reason, PublicCause.FAILED)

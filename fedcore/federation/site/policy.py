@@ -160,8 +160,8 @@ class Grant:
                 "ceiling_unit": privacy.unit,
             }
             changes |= {"privacy_ledger": self.ledger(given.site_dir), **ceiling}
-        releases = given.site_dir and given.site_dir / "releases" / self.name
-        rules = replace(self.dataset.rules, disclosure=self.disclosure.level, releases=releases)
+        secret = given.site_dir and given.site_dir / "secrets" / self.name
+        rules = replace(self.dataset.rules, disclosure=self.disclosure.level, secret_file=secret)
         return given.model_copy(update=changes).with_dataset(rules, has_one_row_per_person)
 
 
@@ -181,6 +181,8 @@ class SitePolicy(Model):
     code_reviewers: tuple[Annotated[str, Field(min_length=1, max_length=200)], ...] = ()
     """Names of the people who may approve code from a hub. If there are none, such code is
     refused."""
+    user_header: str | None = Field(None, pattern=r"^[A-Za-z0-9-]+$")
+    """HTTP header in which an authenticating proxy gives the console the user's name."""
     launcher: tuple[Annotated[str, Field(min_length=1)], ...] = ()
     """Command that is put before that of each worker and trial, such as
     ``[apptainer, exec, fedcore.sif]``."""

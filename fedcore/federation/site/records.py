@@ -51,7 +51,7 @@ class Finding(_Record):
 
 
 class TrialOutcome(_Record):
-    """The outcome of trying a job on the site's data. It stays at the site."""
+    """The outcome of trying a job on the site's data. Only ``cause`` may leave the site."""
 
     state: Literal["running", "passed", "failed"]
     errors: tuple[Finding, ...] = ()
@@ -60,10 +60,8 @@ class TrialOutcome(_Record):
     """Number of records that the job would use, if it is known."""
     metrics: tuple[str, ...] = ()
     """Names of the metrics that the task has reported."""
-    releases: tuple[str, ...] = ()
-    """IDs of the releases that the job would make (`fedcore.analyses.statistics.release_log`)."""
-    risks: tuple[str, ...] = ()
-    """How they differ from earlier releases by only a few people."""
+    cause: str = ""
+    """The rule on which a built-in analysis has failed, in fixed words for the organizer."""
     subject: str = ""
     """Checksum of what was tried. If that changes, so may the outcome."""
     at: float = 0.0
@@ -218,11 +216,6 @@ class JobRecord(_Record):
             self.contributions += (own.model_copy(update={"at": now}),)
 
     @property
-    def risks(self) -> tuple[str, ...]:
-        """The risks that the trial has found, which a steward has to accept explicitly."""
-        return () if self.trial is None else self.trial.risks
-
-    @property
     def version(self) -> str:
         """Checksum of what a person decides on. A decision on an earlier version is refused."""
         use = self.use and self.use.model_dump(mode="json")
@@ -232,7 +225,6 @@ class JobRecord(_Record):
             self.held_at,
             use,
             [one.problem for one in self.warnings],
-            self.risks,
         ]
         return hashlib.sha256(json.dumps(shown).encode()).hexdigest()[:32]
 
@@ -268,9 +260,6 @@ class Approval(_Record):
     files: dict[str, str] = {}
     """To tell later which files have changed."""
     sharing: Sharing = Sharing()
-    releases: tuple[str, ...] = ()
-    """Those of the trial that the steward has seen."""
-    accepted_risks: tuple[str, ...] = ()
     warnings: tuple[Finding, ...] = ()
     """Those that the steward has seen."""
 

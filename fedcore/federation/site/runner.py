@@ -63,7 +63,6 @@ from fedcore.federation.site.job_folder import (
 )
 from fedcore.federation.site.launching import SiteProcesses
 from fedcore.federation.site.pauses import PauseReason
-from fedcore.federation.site.pending_releases import release_approved
 from fedcore.federation.site.policy import read_policy
 from fedcore.federation.site.records import Decisions, JobRecord, SiteRecord, SiteStore
 from fedcore.federation.site.same_code import find_difference, read_code
@@ -685,8 +684,6 @@ class SiteRunner:
                 wanted = narrow(policy, grant, record, job.folder).model_dump_json(
                     by_alias=True, exclude_none=True
                 )
-                if job.running and decisions.approval is not None and decisions.approval.releases:
-                    release_approved(self._directory, decisions.approval)
         record.terms = tuple(describe_terms(job.offer, policy, job.grant, decided=bool(wanted)))
         # Behind a hub, no coordinator is left to tell its workers.
         is_gone = job.offer.path and job.offer.phase in _ENDED
@@ -840,18 +837,12 @@ class SiteRunner:
             )
             people = {entry.action: entry.by for entry in decisions.history}
             checksums = {"spec_sha256": job.offer.spec_sha256, "code_sha256": record.code_sha256}
-            risks = (
-                decisions.approval.accepted_risks
-                if decisions.approval is not None and state == "approved"
-                else ()
-            )
             self._record(
                 job,
                 state,
                 problem=why or None,
                 told=job.public or None,
                 by=people or None,
-                risks=risks or None,
                 **checksums,
             )
 

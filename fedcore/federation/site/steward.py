@@ -177,23 +177,17 @@ class Steward:
         *,
         metrics: bool = True,
         comparison: bool = False,
-        force: bool = False,
     ) -> None:
         """Consent to a job, also after declining it.
 
         ``metrics`` and ``comparison`` choose what else is shared, where the policy leaves that
-        open. ``force`` accepts `JobRecord.risks`.
+        open.
         """
         job, by = self._open(job_id, version), check_name(by)
         if job.use is None or job.state not in {"waiting", "declined"}:
             raise ValueError(
                 f"{job.offer.name} is not waiting for approval: it is "
                 f"{job.state}{job.why and f' ({job.why})'}"
-            )
-        if job.risks and not force:
-            raise ValueError(
-                "together with earlier results, this job could reveal individuals; accept that "
-                "risk explicitly, or decline"
             )
         with self.store.deciding(job.id) as decisions:
             decisions.approval = Approval(
@@ -207,22 +201,13 @@ class Steward:
                 sharing=Sharing(
                     metrics=job.offer.metrics if metrics else (), comparison=comparison
                 ),
-                releases=() if job.trial is None else job.trial.releases,
-                accepted_risks=job.risks,
                 warnings=job.warnings,
             )
             decisions.declined, decisions.note = False, ""
             partners = () if job.offer.cohort is None else job.offer.cohort.sites
             keys = {partner.name: partner.public_key or "" for partner in partners}
-            note = (
-                "Accepted the risk that comparing it with earlier results reveals individuals."
-                if job.risks
-                else ""
-            )
             decisions.history.append(
-                Entry(
-                    action="approved", by=by, at=decisions.approval.at, note=note, partner_keys=keys
-                )
+                Entry(action="approved", by=by, at=decisions.approval.at, partner_keys=keys)
             )
 
     def decline(self, job_id: str, by: str, note: str = "") -> None:

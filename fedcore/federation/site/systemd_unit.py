@@ -55,17 +55,9 @@ def make_unit(
     ]
     file = state_dir / PRIVATE / SECRETS if secret else None
     if file is not None:
-        escaped = {name: re.sub(r'["\\$`]', r"\\\g<0>", value) for name, value in secret.items()}
-        try:
-            for folder in state_dir, file.parent:
-                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-            write_atomically(
-                file, "".join(f'{name}="{value}"\n' for name, value in escaped.items()), 0o600
-            )
-        except OSError as error:
-            raise ValueError(f"--state-dir: cannot write {file}: {error.strerror}") from None
+        _write_secrets(file, secret)
         lines.append(f"EnvironmentFile={str(file).replace('%', '%%')}")
-    # Only here are variables expanded.
+    # systemd expands variables only in the command.
     start = " ".join(_quoted(argument.replace("$", "$$")) for argument in command)
     settings = "".join(f"{line}\n" for line in lines)
     text = f"""\
@@ -90,10 +82,23 @@ WantedBy=multi-user.target"""
     return text, file
 
 
+def _write_secrets(file: Path, variables: Mapping[str, str]) -> None:
+    text = ""
+    for name, value in variables.items():
+        escaped = re.sub(r'["\\$`]', r"\\\g<0>", value)
+        text += f'{name}="{escaped}"\n'
+    try:
+        for folder in file.parent.parent, file.parent:
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_atomically(file, text, 0o600)
+    except OSError as error:
+        raise ValueError(f"--state-dir: cannot write {file}: {error.strerror}") from None
+
+
 def _is_secret(name: str, value: str) -> bool:
-    return bool(_SECRET_NAME.search(name)) or (
-        "@" in value and (name.lower().endswith("_proxy") or "://" in value)
-    )
+    is_address = name.lower().endswith("_proxy") or "://" in value
+    has_login = is_address and "@" in value
+    return has_login or bool(_SECRET_NAME.search(name))
 
 
 def _absolute(name: str, value: str) -> str:
@@ -105,5 +110,5 @@ def _absolute(name: str, value: str) -> str:
 def _quoted(word: str) -> str:
     """Quote a word for systemd, which expands specifiers and C escapes."""
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
-    escaped = re.sub(r"[\x00-\x1f\x7f]", lambda found: f"\\x{ord(found[0]):02x}", escaped)
+    escaped = re.sub(r"[\x00-\x1f\x7f]", lambda match: f"\\x{ord(match[0]):02x}", escaped)
     return escaped if re.fullmatch(r"""[^\s"'\\;]+""", escaped) else f'"{escaped}"'

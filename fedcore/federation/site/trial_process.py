@@ -1,6 +1,7 @@
 """Try an offered job on a site's data.
 
-It opens no connection, spends no privacy budget, and records no release.
+It opens no connection and spends no privacy budget. For a built-in analysis, this is the check of
+the dataset's thresholds.
 """
 
 from __future__ import annotations
@@ -10,14 +11,15 @@ import json
 import os
 import shlex
 from dataclasses import replace
+from functools import cached_property
 from typing import TYPE_CHECKING
 
 from fedcore._util.extras import EXTRAS
 from fedcore._util.text import count
-from fedcore.analyses.errors import DisclosureRiskError
+from fedcore.analyses.errors import DataRule, DataRuleError, DisclosureRiskError
 from fedcore.analyses.statistics.description import explain_others
-from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.statistics.summary import OTHERS
+from fedcore.analyses.statistics.task import Statistics
 from fedcore.analyses.tables import read_table
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import CREATING_TASK
@@ -40,6 +42,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+    import polars as pl
+
     from fedcore.analyses.statistics.summary import Summary
     from fedcore.client.task_runner import TaskRunner
 
@@ -51,25 +55,22 @@ _ASK_ORGANIZER = (
 
 
 def try_offer(folder: Path, site_dir: Path, job_dir: Path | None, data_dir: Path | None) -> None:
-    """Carry out the trial that `fedcore.federation.site.trials` has prepared in a folder, and write
-    its outcome there.
-    """
-    (folder / OUTCOME).write_text(
-        _SiteTrial(folder, site_dir, job_dir, data_dir).run().model_dump_json(), "utf-8"
-    )
+    """Carry out the trial that is prepared in a folder, and write its outcome there."""
+    outcome = _SiteTrial(folder, site_dir, job_dir, data_dir).run()
+    (folder / OUTCOME).write_text(outcome.model_dump_json(), "utf-8")
 
 
 class _SiteTrial:
     def __init__(
         self, folder: Path, site_dir: Path, job_dir: Path | None, data_dir: Path | None
     ) -> None:
-        self._folder, self._site_dir = folder, site_dir
+        self._folder = folder
         self._offer = offer = Offer.model_validate_json((folder / OFFER).read_bytes())
         self._policy = read_policy(folder / POLICY)
         self._grant = grant = self._policy.admit_offer(self._policy.jobs[0], offer)
-        # Unlike `Grant.apply`, this keeps the privacy ledger and the release log in the trial's
-        # folder.
-        self._rules = replace(grant.dataset.rules, releases=folder / "releases" / grant.name)
+        # The secret is the worker's, so that the same people are held out. Unlike `Grant.apply`,
+        # this keeps the privacy ledger in the trial's folder.
+        self._rules = replace(grant.dataset.rules, secret_file=site_dir / "secrets" / grant.name)
         self._path = grant.dataset.path or data_dir
         self._options = WorkerOptions(
             coordinator="http://localhost",
@@ -86,14 +87,15 @@ class _SiteTrial:
             errors = [*self._check_setup()] or [*self._check_task()]
         except (Exception, SystemExit) as error:  # noqa: BLE001 - whatever it is, the steward has to see it
             errors = [self._explain(error)]
-        return (
-            self._outcome.model_copy(update={"state": "failed", "errors": tuple(errors)})
-            if errors
-            else self._outcome
-        )
+        if errors:
+            self._outcome.state = "failed"
+            self._outcome.errors = tuple(errors)
+        return self._outcome
 
     def _check_setup(self) -> Iterator[Finding]:
-        rule, path, project = self._grant.rule, self._path, self._offer.project
+        rule = self._grant.rule
+        path = self._path
+        project = self._offer.project
         if path is None and self._grant.disclosure.is_built_in:
             yield Finding(
                 problem="This site has no dataset.",
@@ -127,9 +129,11 @@ class _SiteTrial:
                 ),
             )
 
-    def _check_task(self) -> Iterator[Finding]:
-        offer, grant, index = self._offer, self._grant, min(self._offer.indexes, default=0)
-        welcome = Welcome(
+    def _welcome(self) -> Welcome:
+        """Return what the coordinator would tell the site's first worker."""
+        offer = self._offer
+        index = min(offer.indexes, default=0)
+        return Welcome(
             session="",
             run_id="trial",
             index=index,
@@ -142,154 +146,102 @@ class _SiteTrial:
             evaluator=max(index - offer.replicas, 0) if offer.evaluate_only else None,
             trained_privately=json.loads(offer.settings.get("trained_privately", "null")),
         )
-        (state_dir := self._folder / "state" / "task").mkdir(parents=True)
+
+    def _check_task(self) -> Iterator[Finding]:
+        grant = self._grant
+        welcome = self._welcome()
+
+        # 1. Create the task. A built-in analysis reads its table and applies its thresholds.
+        state_dir = self._folder / "state" / "task"
+        state_dir.mkdir(parents=True)
         runner = runner_class(welcome)(
             import_entrypoint(self._options), grant.rule.pin(welcome), self._options, state_dir
         )
-        if grant.disclosure.is_built_in:
-            getattr(runner.task, "check_data", lambda: None)()
-            self._check_releases()
-        known = runner.abilities
-        if not (known.eval_samples_unknown if offer.evaluate_only else known.samples_unknown):
-            self._outcome.samples = samples = (
-                known.eval_samples if offer.evaluate_only else known.samples
+        task: object = runner.task
+        if isinstance(task, Statistics):
+            self._check_groups(task.summary.by)
+            self._check_columns(task)
+        elif grant.disclosure.is_built_in and hasattr(task, "check_data"):
+            task.check_data()
+
+        # 2. Count the records as the gate will.
+        abilities = runner.abilities
+        training = None if abilities.samples_unknown else abilities.samples
+        validation = None if abilities.eval_samples_unknown else abilities.eval_samples
+        samples = validation if self._offer.evaluate_only else training
+        self._outcome.samples = samples
+        needed = grant.min_samples("train")
+        if samples is not None and samples < needed:
+            self._set_cause(DataRule.PEOPLE)
+            yield Finding(
+                problem=f"The job would use {count(samples, 'record')}, but the rules of the "
+                f"dataset require at least {needed}.",
+                remedy="Check that the export is complete. If it is, decline the request.",
             )
-            if samples < (needed := grant.min_samples("train")):
-                problem = (
-                    f"The job would use {count(samples, 'record')}, but the rules of the dataset "
-                    f"require at least {needed}."
-                )
-                yield Finding(
-                    problem=problem,
-                    remedy="Check that the export is complete. If it is, decline the request.",
-                )
-                return
-        if (
-            TaskKind.EVALUATE in known.tasks
-            and not known.eval_samples_unknown
-            and known.eval_samples < grant.dataset.min_count
-        ):
-            problem = (
-                "No validation metric will leave this site: it has fewer than "
-                f"{grant.dataset.min_count} validation records."
-            )
+            return
+        has_few_held_out = validation is not None and validation < self._rules.min_count
+        if TaskKind.EVALUATE in abilities.tasks and has_few_held_out:
             self._warn(
-                problem, "Tell the organizer, who can set aside more records for validation."
+                "No validation metric will leave this site: it has fewer than "
+                f"{self._rules.min_count} validation records.",
+                "Tell the organizer, who can set aside more records for validation.",
             )
-        # Otherwise the hub has the inputs.
-        if (
-            TaskKind.INIT in known.tasks
-            and welcome.methods is None
-            and offer.initial_weights is None
-        ):
+
+        # 3. Train briefly, unless only the hub has the inputs.
+        needs_hub = welcome.methods is not None or self._offer.initial_weights is not None
+        if TaskKind.INIT in abilities.tasks and not needs_hub:
             self._train(runner, welcome)
 
     def _train(self, runner: TaskRunner, welcome: Welcome) -> None:
         file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
         train_briefly(runner, welcome, 1.0, file)
         report = runner.evaluate(TaskOrder(kind=TaskKind.EVALUATE, round=1), file)
-        self._outcome.metrics = names = tuple({**report.metrics, **report.statistics})
-        if self._offer.main_metric not in {None, *names} and self._offer.privacy is None:
-            self._warn(
-                (
-                    f"The job needs the metric {self._offer.main_metric}, but its code did not "
-                    "report it."
-                ),
-                "Tell the organizer.",
-            )
+        self._outcome.metrics = tuple({**report.metrics, **report.statistics})
+        needed = self._offer.main_metric
+        if needed and needed not in self._outcome.metrics and self._offer.privacy is None:
+            problem = f"The job needs the metric {needed}, but its code did not report it."
+            self._warn(problem, "Tell the organizer.")
 
-    def _check_releases(self) -> None:
-        releases = ReleaseLog.of(self._rules).released()
-        earlier = ReleaseLog(self._site_dir / "releases" / self._grant.name).released()
-        self._outcome.releases = tuple(one.id for one in releases)
-        table = None
-        for release in releases:
-            groups = {} if release.summary is None else release.summary.by
-            self._check_groups(groups)
-            for name, column in (
-                release.summary.columns.items() if release.summary is not None else ()
-            ):
-                if column.absent:
-                    self._outcome.warnings += (
-                        self._lacks_column(
-                            name, " The statistics of this column will leave out this site."
-                        ),
-                    )
-                elif not column.count:
-                    why = (
-                        "its values are not of the kind that the job expects"
-                        if column.mismatched
-                        else column.reason or "it is empty"
-                    )
-                    self._warn(
-                        f"This site will send no statistics of the column {name}: {why}.",
-                        "If that is a mistake, correct the export.",
-                    )
-                elif column.categories.get(OTHERS) and not groups and self._path is not None:
-                    table = (
-                        read_table(self._path, person=self._rules.person)
-                        if table is None
-                        else table
-                    )
-                    self._warn(
-                        *explain_others(
-                            table,
-                            name,
-                            tuple(release.question[name]),
-                            self._rules.person,
-                            self._rules.min_count,
-                        )
-                    )
-            if release.id in {one.id for one in earlier}:
-                continue
-            if risks := release.risks(earlier):
-                self._outcome.risks += tuple(risks)
-                problem = (
-                    "Together with earlier results, this one could reveal individuals "
-                    f"({'; '.join(risks[:3])})."
-                )
+    def _check_columns(self, task: Statistics) -> None:
+        rules = self._rules
+        for name, column in task.summary.columns.items():
+            if column.absent:
+                consequence = " The statistics of this column will leave out this site."
+                self._outcome.warnings += (self._lacks_column(name, consequence),)
+            elif not column.count:
+                why = column.reason or "it is empty"
+                if column.mismatched:
+                    why = "its values are not of the kind that the job expects"
                 self._warn(
-                    problem,
-                    (
-                        "Ask the organizer to use the same people as before, or wait until more "
-                        "data has changed."
-                    ),
+                    f"This site will send no statistics of the column {name}: {why}.",
+                    "If that is a mistake, correct the export.",
                 )
-            elif release.summary is not None and (
-                titles := [one.title for one in earlier if one.summary is not None]
-            ):
-                problem = (
-                    f"This dataset has already released {'; '.join(titles)}. The organizer can "
-                    "compare those with the new ones."
-                )
-                self._warn(problem, "Approve only if the study needs both.")
+            elif column.categories.get(OTHERS) and not task.summary.by:
+                asked = tuple(task.question[name])
+                self._warn(*explain_others(self._table, name, asked, rules.person, rules.min_count))
 
     def _check_groups(self, groups: dict[str, Summary]) -> None:
         remedy = (
             "Check that the export uses the agreed codes. If it does, there is nothing to do: the "
             "results will show the gap."
         )
-        for label, part in groups.items():
-            if not part.rows:
-                self._warn(
-                    (
-                        f"The group {label} will leave out this site: it, or all others, have too "
-                        "few people here."
-                    ),
-                    remedy,
-                )
-            elif names := [
+        for label, group in groups.items():
+            hidden = ", ".join(
                 name
-                for name, column in part.columns.items()
+                for name, column in group.columns.items()
                 if column.suppressed or OTHERS in column.categories
-            ]:
-                self._warn(
-                    (
-                        f"In the group {label}, rare or unlisted values will hide some or all of "
-                        f"{', '.join(names)}."
-                    ),
-                    remedy,
-                )
+            )
+            if not group.rows:
+                why = "it, or all others, have too few people here"
+                self._warn(f"The group {label} will leave out this site: {why}.", remedy)
+            elif hidden:
+                effect = f"rare or unlisted values will hide some or all of {hidden}"
+                self._warn(f"In the group {label}, {effect}.", remedy)
+
+    def _set_cause(self, rule: DataRule, variable: str = "") -> None:
+        # Other code could put records into the fields of an error.
+        if self._grant.disclosure.is_built_in:
+            self._outcome.cause = rule.format(variable)
 
     def _warn(self, problem: str, remedy: str) -> None:
         self._outcome.warnings += (Finding(problem=problem, remedy=remedy),)
@@ -304,8 +256,21 @@ class _SiteTrial:
                 return _lacks_packages(EXTRAS["tables"].split())
             modules = (cause.name for cause in failed_imports if cause.name)
             return _lacks_module(next(modules, "a module"))
-        text = _error_text(error)[:_MAX_PROBLEM_CHARS].rstrip(".")
-        if unreadable := next((one for one in chain if isinstance(one, TableError)), None):
+
+        # The person column is the site's own setting, so the organizer is not told its name.
+        person = self._rules.person
+        columns = self._read_columns()
+        if person and columns and person not in columns:
+            return self._lacks_column(person)
+
+        violation = next((cause for cause in chain if isinstance(cause, DataRuleError)), None)
+        if violation is not None:
+            self._set_cause(violation.rule, violation.variable)
+            if violation.rule == DataRule.COLUMN:
+                return self._lacks_column(violation.variable)
+
+        unreadable = next((cause for cause in chain if isinstance(cause, TableError)), None)
+        if unreadable is not None:
             remedy = (
                 "Ask your administrator to correct the export, or to declare its format with: "
                 f"{self._change} --format KEY=VALUE"
@@ -314,11 +279,9 @@ class _SiteTrial:
                 problem=f"The table cannot be read: {str(unreadable)[:_MAX_PROBLEM_CHARS]}",
                 remedy=remedy,
             )
-        if present := self._read_columns():
-            for name in (self._rules.person, *(self._grant.disclosure.columns or ())):
-                if name and name not in present and name in text:
-                    return self._lacks_column(name)
-        if isinstance(error, DisclosureRiskError):
+
+        text = _error_text(error)[:_MAX_PROBLEM_CHARS].rstrip(".")
+        if isinstance(violation, DisclosureRiskError):
             remedy = (
                 "Ask the organizer to merge rare categories or to leave out a variable, or "
                 "decline. This rule protects individuals."
@@ -328,28 +291,29 @@ class _SiteTrial:
             problem=f"The job does not work with this site's data: {text}.", remedy=_ASK_ORGANIZER
         )
 
+    @cached_property
+    def _table(self) -> pl.DataFrame:
+        assert self._path is not None
+        return read_table(self._path, person=self._rules.person)
+
     def _read_columns(self) -> list[str]:
         if self._path is None or not self._grant.disclosure.is_built_in:
             return []
         try:
-            return read_table(self._path, person=self._rules.person).columns
+            return self._table.columns
         except (OSError, ValueError):
             return []
 
     def _lacks_column(self, name: str, consequence: str = "") -> Finding:
         columns = {column.casefold(): column for column in self._read_columns()}
-        similar = "".join(
-            f"The table has {columns[one]}. "
-            for one in difflib.get_close_matches(name.casefold(), columns, n=1)
-        )
-        other = (
-            f"run {self._change} --person COLUMN"
-            if name == self._rules.person
-            else "ask the organizer to leave it out"
-        )
+        matches = difflib.get_close_matches(name.casefold(), columns, n=1)
+        similar = f"The table has {columns[matches[0]]}. " if matches else ""
+        alternative = "ask the organizer to leave it out"
+        if name == self._rules.person:
+            alternative = f"run {self._change} --person COLUMN"
         return Finding(
             problem=f"The table has no column {name}.{consequence}",
-            remedy=f"{similar}Add or rename the column in the export, or {other}.",
+            remedy=f"{similar}Add or rename the column in the export, or {alternative}.",
         )
 
 

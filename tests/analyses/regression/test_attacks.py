@@ -8,13 +8,10 @@ from dataclasses import replace
 import numpy as np
 import polars as pl
 import pytest
-from typer.testing import CliRunner
 
 from bench.leverage import measure_leverage
 from fedcore.analyses.regression import strategy, task
 from fedcore.analyses.regression.site import RegressionTask
-from fedcore.analyses.statistics import task as statistics
-from fedcore.cli.site import app
 from fedcore.strategy import run_in_process
 from fedcore.tasks import Context, DatasetRules, DeclinedError, Work
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
@@ -47,20 +44,12 @@ TARGET, OLDEST = TABLE.row(101, named=True), TABLE.row(-1, named=True)
 AGE = TARGET["age"]
 
 
-class WaitingError(Exception):
-    """The task has begun to wait for approval."""
-
-
-def leave(_line):
-    raise WaitingError
-
-
 @pytest.fixture
 def rules(tmp_path):
-    return DatasetRules(person="id", releases=tmp_path / "releases/stays")
+    return DatasetRules(person="id", secret_file=tmp_path / "secrets/stays")
 
 
-def site(rules, model, formula, table=TABLE, log=leave, **more):
+def site(rules, model, formula, table=TABLE, log=print, **more):
     """Create a site's task. Without rules, it has no protection."""
     parameters = {"model": model, "formula": formula, "minCategoryCount": "1", **more}
     return RegressionTask(table, Context(0, 1, 0, parameters, dataset=rules, log=log))
@@ -342,7 +331,7 @@ def test_the_checksum_confirms_no_guess_but_survives_a_restart(rules):
         == checksum(rules)
         not in {
             checksum(None),
-            checksum(replace(rules, releases=rules.releases.with_name("guess"))),
+            checksum(replace(rules, secret_file=rules.secret_file.with_name("guess"))),
         }
     )
 
@@ -403,16 +392,6 @@ def test_thresholds_apply_to_a_subset_and_to_the_rows_that_it_leaves_out(
         sums(site(rules, "linear", formula, subset=subset))
 
 
-@pytest.mark.parametrize(
-    ("formula", "subset"),
-    [("lab ~ z", "age >= 40"), ("lab ~ z", "age < 40"), ("lab ~ I(age >= 40)", "")],
-)
-def test_a_subset_that_differs_from_an_earlier_group_by_one_person_waits(rules, formula, subset):
-    site(rules, "linear", formula, subset=subset)
-    with pytest.raises(WaitingError):
-        site(rules, "linear", "lab ~ z", subset="age > 40")
-
-
 def diagnose(one, name, coefficients):
     weights = {"coefficients": np.array(coefficients, float), "center": np.zeros(len(coefficients))}
     return one.derivatives(weights, request(one, diagnostics=[name]))
@@ -465,78 +444,6 @@ def test_the_time_of_the_only_event_in_a_category_is_withheld(rules):
     assert "proportional_hazards.csv" not in run.files
 
 
-# -- two jobs --------------------------------------------------------------------------------------
-
-OTHERS = pl.col("id") != TARGET["id"]
-GAP = TABLE.with_columns(z=pl.when(OTHERS).then("z"))
-
-
-@pytest.mark.parametrize(
-    ("first", "second", "table"),
-    [
-        ("y ~ lab", "y ~ lab + z", GAP),
-        ("y ~ lab", "y ~ lab", GAP.filter(OTHERS)),
-        (f"y ~ lab:I(age < {AGE})", f"y ~ lab:I(age <= {AGE})", GAP),
-    ],
-    ids=["missing value", "other file", "subgroup"],
-)
-def test_regressions_that_differ_by_one_person_need_someone_to_override_a_warning(
-    rules, tmp_path, first, second, table
-):
-    reviews = []
-
-    def review(_line):
-        reviews.extend(
-            CliRunner().invoke(app, ["release", f"--state-dir={tmp_path}", "--yes", *more])
-            for more in ([], ["--force"])
-        )
-        assert [one.exit_code for one in reviews] == [1, 0], reviews[0].output
-
-    before = sums(site(rules, "linear", first, GAP))[1]
-    assert before - sums(site(rules, "linear", second, table, review))[1] == pytest.approx(
-        TARGET["lab"]
-    )
-    assert all(
-        text in reviews[0].output for text in ("dataset stays", second, "by fewer than 10 people")
-    )
-    site(rules, "linear", second, table)  # a restart needs no further approval
-
-
-def describe(rules, table, folder):
-    table.write_parquet(folder / "stays.parquet")
-    return statistics.task(
-        Context(
-            0, 3, 0, {"columns": "lab: number"}, folder / "stays.parquet", dataset=rules, log=leave
-        )
-    )
-
-
-@pytest.mark.parametrize("order", [1, -1])
-def test_statistics_and_regressions_share_the_log(rules, tmp_path, order):
-    first, second = [
-        lambda: describe(rules, GAP, tmp_path),
-        lambda: site(rules, "linear", "lab ~ z", GAP),
-    ][::order]
-    first()
-    with pytest.raises(WaitingError):
-        second()
-
-
-def test_jobs_about_the_same_or_very_different_people_need_no_approval(rules, tmp_path):
-    table = TABLE.with_columns(
-        z=pl.when(pl.col("id") >= 30).then("z"), days=pl.when(pl.col("id") < 169).then("days")
-    )
-    for formula in (
-        "y ~ lab",
-        "y ~ lab + I(age > 50)",
-        "y ~ I(age > 50) + I(age > 60)",
-        "y ~ z",
-        "y ~ days",
-    ):
-        sums(site(rules, "logistic", formula, table))
-    describe(rules, table, tmp_path)
-
-
 # -- what the checks cost, and what they miss ------------------------------------------------------
 
 
@@ -563,3 +470,10 @@ def test_known_limit_the_answers_to_many_moderate_coefficients_can_be_solved_for
     answers = [ask(one, [0, 0.5, 0], [0, age, 0])["information"][0, 2] for age in ages]
     weights = 0.25 / np.cosh(0.25 * (ages - ages[:, None])) ** 2
     np.testing.assert_allclose(np.linalg.solve(weights, answers), table["lab"], atol=0.05)
+
+
+def test_known_limit_two_regressions_that_differ_by_a_missing_value_can_be_subtracted(rules):
+    table = TABLE.with_columns(z=pl.when(pl.col("id") != TARGET["id"]).then("z"))
+    everyone = sums(site(rules, "linear", "y ~ lab", table))[1]
+    others = sums(site(rules, "linear", "y ~ lab + z", table))[1]
+    assert everyone - others == pytest.approx(TARGET["lab"])

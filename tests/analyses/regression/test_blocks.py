@@ -118,7 +118,7 @@ def test_memory_does_not_grow_with_rows_times_parameters(job, has_policy, monkey
 
     def peak(wards):
         rules = (
-            DatasetRules(person="id", releases=tmp_path / f"releases/{wards}")
+            DatasetRules(person="id", secret_file=tmp_path / f"secrets/{wards}")
             if has_policy
             else None
         )

@@ -393,7 +393,7 @@ def test_a_job_can_tighten_the_thresholds_of_a_policy_but_not_lower_them(rows, t
         min_count=1,
         min_category_count=1,
         max_parameter_ratio=1,
-        releases=tmp_path / "releases/stays",
+        secret_file=tmp_path / "secrets/stays",
     )
     for parameters, policy in (lowered, None), (job, lenient):
         assert site(table, parameters, policy).categories({}, FIRST)["totals"][0] == 6

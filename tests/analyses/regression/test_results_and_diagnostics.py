@@ -43,7 +43,8 @@ def fit(table=ROWS, own=None, folder=None, **parameters):
                 1,
                 0,
                 parameters,
-                dataset=folder and DatasetRules(person="id", releases=folder / f"releases/{index}"),
+                dataset=folder
+                and DatasetRules(person="id", secret_file=folder / f"secrets/{index}"),
             ),
         )
         for index, part in enumerate(table.partition_by("site"))
@@ -297,7 +298,7 @@ def test_an_evaluation_has_the_metrics_of_the_predictions(tmp_path):
         fit(ROWS.filter(~AT_FIRST), **LOGISTIC),
         ROWS.filter(AT_FIRST & (pl.col("ward") != "burns")),
     )
-    for rules in None, DatasetRules(releases=tmp_path / "releases/stays"):
+    for rules in None, DatasetRules(secret_file=tmp_path / "secrets/stays"):
         found = evaluate(run.weights, table, rules, **LOGISTIC).metrics
         for name, score, tolerance in (
             ("loss", log_loss, 1e-9),
@@ -322,7 +323,7 @@ def test_an_evaluation_includes_the_offset(model):
 def test_the_concordance_equals_lifelines(terms, tmp_path):
     run = fit(**(job := COX | {"formula": f"Surv(days, sick) ~ {terms}"}))
     found = evaluate(
-        run.weights, rules=DatasetRules(releases=tmp_path / "releases/stays"), **job
+        run.weights, rules=DatasetRules(secret_file=tmp_path / "secrets/stays"), **job
     ).metrics["concordance"]
     assert found == pytest.approx(
         concordance_index(ROWS["days"], -predictions(run).round(12), ROWS["sick"])
@@ -364,7 +365,7 @@ def test_no_option_lets_other_codes_of_the_outcome_count_as_non_events(job):
 
 
 def test_a_site_evaluates_only_the_approved_formula_within_its_thresholds(tmp_path):
-    weights, rules = fit(**LOGISTIC).weights, DatasetRules(releases=tmp_path / "releases/stays")
+    weights, rules = fit(**LOGISTIC).weights, DatasetRules(secret_file=tmp_path / "secrets/stays")
     forged = weights["description"].tobytes().replace(b'["column", "x"]', b'["column", "age"]')
     assert b"age" in forged
     found = evaluate(

@@ -1,6 +1,6 @@
 """The statistics task: its totals are those of the pooled data, and known attacks on it fail.
 
-Where an attack recovers a value, it also runs with the protection off or the warning overridden,
+Where an attack recovers a value, it also runs with the protection off,
 and must then succeed.
 """
 
@@ -12,7 +12,6 @@ import polars as pl
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from typer.testing import CliRunner
 
 from fedcore.analyses import Schema, read_table
 from fedcore.analyses.statistics.question import read_question
@@ -20,7 +19,6 @@ from fedcore.analyses.statistics.strategy import PooledStatistics
 from fedcore.analyses.statistics.summary import summarize
 from fedcore.analyses.statistics.sums import from_sums, zero_sums
 from fedcore.analyses.statistics.task import Statistics, task
-from fedcore.cli.site import app
 from fedcore.cli.stats import describe
 from fedcore.strategy import run_in_process
 from fedcore.tasks import Context, DatasetRules, InvalidParameterError, Work
@@ -29,26 +27,18 @@ from fedcore.tasks.errors import TaskSetupError, describe_error
 WEIGHTS = np.random.default_rng(0).normal(75, 12, 560).round(1).tolist()
 
 
-class WaitingError(Exception):
-    """The task has begun to wait for approval."""
-
-
-def leave(_line):
-    raise WaitingError
-
-
 def run(*sites, rounds=2):
     """Run the strategy of a statistics job, and return the totals."""
-    columns = json.dumps(sites[0]._question)
+    columns = json.dumps(sites[0].question)
     return run_in_process(
         PooledStatistics, sites, rounds=rounds, task_parameters={"columns": columns}
     ).weights
 
 
 def released(question, summary):
-    """Return the task of a site that has released this summary, without files or a release log."""
+    """Return the task of a site that has released this summary, without files."""
     site = object.__new__(Statistics)
-    site._question, site._summary = question, summary
+    site.question, site.summary = question, summary
     return site
 
 
@@ -84,7 +74,6 @@ def site(tmp_path):
         table,
         columns="weight: number",
         *,
-        waiting=leave,
         file="table.csv",
         person=None,
         min_count=10,
@@ -96,21 +85,10 @@ def site(tmp_path):
             person,
             ("weight", "load", "day"),
             min_count=min_count,
-            releases=tmp_path / "site/releases/stays",
         )
-        return task(
-            Context(0, 3, 0, {"columns": columns}, tmp_path / file, dataset=rules, log=waiting)
-        )
+        return task(Context(0, 3, 0, {"columns": columns}, tmp_path / file, dataset=rules))
 
     return create
-
-
-@pytest.fixture
-def review(tmp_path):
-    """Return what runs ``fedcore site release``."""
-    return lambda *words, answer=None: CliRunner().invoke(
-        app, ["release", "--state-dir", str(tmp_path / "site"), *words], input=answer
-    )
 
 
 # -- the numbers are right -------------------------------------------------------------------------
@@ -493,81 +471,11 @@ def test_a_table_that_cannot_be_used_reveals_nothing_in_its_error(site, tmp_path
     assert not [
         value for value in ("Example", "Bonn", "1961", "71.5", str(tmp_path)) if value in sent
     ]
-    assert not (tmp_path / "site").exists(), "it does not use up the first release"
 
 
 # -- differencing attacks --------------------------------------------------------------------------
 
 OLD = WEIGHTS[:500]
-LOADS = [100.0 * row if row < 40 else None for row in range(509)]
-DIFFERENCES = {
-    "one new patient": ("weight", 131.4, {"weight": OLD}, {"weight": [*OLD, 131.4]}),
-    "one patient less": ("weight", -OLD[0], {"weight": OLD}, {"weight": OLD[1:]}),
-    "one corrected value": (
-        "weight",
-        131.4 - OLD[0],
-        {"weight": OLD},
-        {"weight": [131.4, *OLD[1:]]},
-    ),
-    "a column with the day of the export": (
-        "weight",
-        131.4,
-        {"weight": OLD, "day": ["mon"] * 500},
-        {"weight": [*OLD, 131.4], "day": ["tue"] * 501},
-    ),
-    "ten new patients, one with a lab value": (
-        "load",
-        4821.3,
-        {"weight": OLD, "load": LOADS[:500]},
-        {"weight": WEIGHTS[:510], "load": [*LOADS, 4821.3]},
-    ),
-    "first and third answer": (
-        "weight",
-        131.4,
-        {"weight": OLD},
-        {"weight": WEIGHTS},
-        {"weight": [*OLD, 131.4]},
-    ),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("attack", DIFFERENCES)
-def test_a_difference_of_two_answers_needs_a_person_to_override_a_warning(site, review, attack):
-    name, secret, first, *between, last = DIFFERENCES[attack]
-    columns = f"{name}: number"
-    before = from_sums(run(site(first, columns))).columns[name]
-    for table in between:
-        site(table, columns, waiting=lambda line: review("--yes").exit_code == 0 or leave(line))
-
-    def try_to_approve(line):
-        done = review("--yes")
-        assert (done.exit_code, f"warning: {name}: " in done.output) == (1, True), done.output
-        leave(line)
-
-    # Neither a restart nor another name helps.
-    for file in "table.csv", "table.csv", "new-export.csv":
-        with pytest.raises(WaitingError):
-            site(last, columns, waiting=try_to_approve, file=file)
-    after = from_sums(
-        run(site(last, columns, waiting=lambda _: review("--yes", "--force")))
-    ).columns[name]
-    assert total(after) - total(before) == pytest.approx(secret)
-
-
-def test_the_warning_counts_people_although_their_ids_change(site, review):
-    def table(patients, prefix):
-        return {
-            "id": [f"{prefix}{row // 24}" for row in range(24 * patients)],
-            "weight": (WEIGHTS * 2)[: 24 * patients],
-        }
-
-    def show(_line):
-        raise WaitingError(review("--yes").output)
-
-    site(table(20, "a"), person="id")
-    with pytest.raises(WaitingError, match="fewer than 10 people"):
-        site(table(21, "b"), person="id", waiting=show)
 
 
 def test_the_same_question_about_the_same_data_gets_the_same_bytes(site):
@@ -583,58 +491,6 @@ def test_a_changed_file_does_not_change_the_answer_of_a_running_job(site, tmp_pa
     running = site({"weight": OLD})
     (tmp_path / "table.csv").write_text(pl.DataFrame({"weight": [*OLD, 131.4]}).write_csv())
     assert from_sums(run(running)).rows == 500
-
-
-@pytest.mark.parametrize(
-    "change",
-    [{"columns": "load: number"}, {"columns": "weight: [70, 80]"}, {"min_count": 11}],
-    ids=str,
-)
-def test_a_new_question_is_shown_and_needs_approval(site, review, change):
-    table = {"weight": OLD, "load": OLD}
-    site(table)
-
-    def decline(line):
-        assert "fedcore site release" in line
-        done = review(answer="n\n")
-        assert (
-            done.exit_code,
-            "500 records at 1 site" in done.output,
-            "1 earlier release" in done.output,
-        ) == (1, True, True), done.output
-        leave(line)
-
-    with pytest.raises(WaitingError):
-        site(table, waiting=decline, **change)
-    assert review("--yes").exit_code == 2, "no worker waits for it any more"
-    site(table, waiting=lambda line: review(answer="y\n").exit_code == 0 or leave(line), **change)
-    site(table, **change)
-    site(table)
-
-
-def test_an_approval_covers_only_the_release_that_was_shown(site, review):
-    def approve_the_other(line):
-        assert "several releases are waiting" in (said := review("--yes").output)
-        assert review("--yes", said.partition("choose one of ")[2][:8]).exit_code == 0
-        leave(line)
-
-    def start_another_job(_line):
-        with pytest.raises(WaitingError):
-            site({"weight": WEIGHTS[:400]}, waiting=approve_the_other)
-
-    site({"weight": OLD})
-    site({"weight": WEIGHTS}, waiting=start_another_job)
-    with pytest.raises(WaitingError):
-        site({"weight": WEIGHTS[:400]})
-
-
-def test_a_damaged_log_does_not_allow_another_first_release(site, review, tmp_path):
-    site({"weight": OLD})
-    (file,) = (tmp_path / "site/releases/stays").glob("*.json")
-    file.write_text("{")
-    with pytest.raises(WaitingError):
-        site({"weight": WEIGHTS})
-    assert f"{file} is damaged" in review().output
 
 
 # -- mistakes --------------------------------------------------------------------------------------
@@ -666,7 +522,6 @@ def test_a_site_that_is_not_set_up_is_told_what_to_do(site, tmp_path):
         "column weight is not offered": {"dataset": DatasetRules(disclosure="noisy")},
         "only noisy is allowed": {"dataset": DatasetRules()},
         "has no data": {"data_dir": tmp_path},
-        "needs --site-dir": {},
     }
     for message, repair in steps.items():
         with pytest.raises(TaskSetupError, match=message):

@@ -9,7 +9,6 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.analyses.statistics.strategy import PooledStatistics
 from fedcore.analyses.statistics.task import task
 from fedcore.strategy import StrategyError, run_in_process
@@ -35,22 +34,11 @@ def draw(seed, rows):
 
 @pytest.fixture
 def site(tmp_path):
-    """Return what creates a site's task.
-
-    It approves each release that waits, and keeps the risks.
-    """
+    """Return what creates a site's task."""
 
     def create(table, parameters=PARAMETERS, name="site", **rules):
-        rules = DatasetRules(releases=tmp_path / name / "releases/stays", **rules)
-        log = ReleaseLog.of(rules)
-
-        def approve(_line):
-            (release,) = log.pending()
-            create.risks = release.risks(log.released())
-            log.approve(release)
-
         table.write_parquet(file := tmp_path / f"{name}.parquet")
-        return task(Context(0, 3, 0, parameters, file, dataset=rules, log=approve))
+        return task(Context(0, 3, 0, parameters, file, dataset=DatasetRules(**rules)))
 
     return create
 
@@ -160,25 +148,6 @@ def test_thresholds_count_people(site):
     table = stages(200, 200, 0).with_columns(id=np.r_[np.arange(200), np.arange(200) % 9])
     with pytest.raises(StrategyError, match="no site has two groups"):
         table_one(site, [table], person="id")
-
-
-@pytest.mark.parametrize(
-    ("counts", "risk"),
-    [((200, 200, 0), ""), ((200, 200, 3), "fewer than 10"), ((200, 20, 0), "has suppressed")],
-)
-@pytest.mark.parametrize("order", [1, -1])
-def test_a_steward_is_warned_if_subtracting_the_groups_from_other_statistics_isolates_people(
-    site, counts, risk, order
-):
-    for parameters in [{"columns": PARAMETERS["columns"]}, PARAMETERS][::order]:
-        site(stages(*counts), parameters)
-    assert any(risk in one for one in site.risks) == bool(risk)
-
-
-def test_a_steward_is_warned_if_one_person_has_changed_groups(site):
-    site(stages(200, 200, 0))
-    site(stages(201, 199, 0))
-    assert site.risks
 
 
 def test_the_column_must_be_allowed_and_spelled_as_in_the_job(site):

@@ -43,7 +43,7 @@ def write_stays(file, people):
 
 def site_context(file, parameters):
     rules = DatasetRules(
-        person="pid", disclosure="detailed", releases=file.parent / "releases/stays"
+        person="pid", disclosure="detailed", secret_file=file.parent / "secrets/stays"
     )
     return Context(0, 1, 0, parameters, data_dir=file, dataset=rules)
 
@@ -158,7 +158,9 @@ def test_people_are_held_out_by_their_identifier_as_written(tmp_path, added):
         "validationFraction": "0.25",
     }
     context = site_context(file, trees)
-    context = replace(context, dataset=replace(context.dataset, releases=None))  # no random secret
+    context = replace(
+        context, dataset=replace(context.dataset, secret_file=None)
+    )  # no random secret
     network = TableNetwork(context, target="ill", classes=[0, 1], numbers={"height": (170, 10)})
     assert (
         BoostingTask(context).eval_samples()

@@ -2,6 +2,7 @@
 
 import os
 import re
+import socket
 from contextlib import closing
 from typing import get_args, get_origin
 from urllib.parse import urlsplit
@@ -94,11 +95,11 @@ def test_pages_set_no_cookie_cannot_be_framed_and_keep_their_address_to_themselv
 def test_the_secret_is_private_survives_a_restart_and_is_never_empty(site):
     file = site.steward.store.folder / "console.secret"
     assert file.stat().st_mode & 0o777 == 0o600
-    with closing(start_console(site.state_dir, site.folder, 0)) as again:
+    with closing(start_console(site.state_dir, site.folder / "site.yaml", 0)) as again:
         assert urlsplit(again.url).path == urlsplit(site.url).path
     file.write_text("")
     with pytest.raises(ValueError, match="delete it"):
-        start_console(site.state_dir, site.folder, 0)
+        start_console(site.state_dir, site.folder / "site.yaml", 0)
 
 
 def test_a_second_console_has_its_own_port_and_secret(site, monkeypatch):
@@ -106,12 +107,12 @@ def test_a_second_console_has_its_own_port_and_secret(site, monkeypatch):
     assert {
         one.laddr.ip
         for one in psutil.Process().net_connections("tcp")
-        if one.laddr.port == own.port
+        if one.laddr.port == own.port and one.status == "LISTEN"
     } == {"127.0.0.1"}
     with pytest.raises(ValueError, match="choose another --console-port"):
-        start_console(site.folder / "other", site.folder, own.port)
+        start_console(site.folder / "other", site.folder / "site.yaml", own.port)
     monkeypatch.setattr(server, "DEFAULT_PORT", own.port)
-    with closing(start_console(site.folder / "other", site.folder, None)) as other:
+    with closing(start_console(site.folder / "other", site.folder / "site.yaml", None)) as other:
         assert (fetch(other.url).status, fetch(other.url, own.path).status) == (200, 403)
 
 
@@ -227,3 +228,31 @@ def test_links_in_the_folder_of_a_job_are_not_followed(site):
     folder.with_name("receipt.html").symlink_to(table)
     assert not write_receipt(site.state_dir, "study").is_symlink()
     assert table.read_text() == before
+
+
+def test_behind_a_proxy_only_the_name_from_the_proxy_counts(site):
+    site.ask()
+    site.set_policy(userHeader="X-User")
+    proxy = {"Host": "site.example.org", "Origin": "https://site.example.org", "X-User": "steward"}
+    form = {"by": "Typed", "user": "Typed"}
+    assert site.get().status == 403
+    for wrong in {"X-User": None}, {"X-User": ""}, {"x-user": "second"}, {"Origin": "https://a.b"}:
+        assert fetch(site.url, DECLINE, form, **proxy | wrong).status == 403
+    assert site.get("/", **proxy).status == 403
+    assert "You are signed in as steward" in site.get(DECLINE, **proxy).text
+
+    (site.folder / "site.yaml").write_text("{")
+    assert site.get().status == 403
+    assert fetch(site.url, DECLINE, form, **proxy).status == 303
+    assert [entry.by for entry in site.decisions.history] == ["steward"]
+
+
+def test_nobody_else_can_listen_where_a_browser_looks_first(site):
+    try:
+        stranger = socket.create_server(("::1", 0), family=socket.AF_INET6)
+    except OSError:
+        pytest.skip("this machine has no IPv6")
+    with stranger, pytest.raises(ValueError, match="choose another"):
+        start_console(site.state_dir, site.folder / "site.yaml", stranger.getsockname()[1])
+    with pytest.raises(OSError, match="in use"):
+        socket.create_server(("::1", urlsplit(site.url).port), family=socket.AF_INET6)

@@ -1,8 +1,14 @@
 """The console in Chromium."""
 
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from threading import Thread
+from urllib.parse import urlsplit
+
 import pytest
 
 from fedcore.federation.console.receipt import write_receipt
+from fedcore.federation.console.server import start_console
 from fedcore.federation.site.records import Finding
 from tests.federation.console.browsing import ConsoleTab
 from tests.federation.console.served import RECEIPT, REQUEST
@@ -91,3 +97,23 @@ def test_a_report_from_the_hub_runs_no_script_and_does_not_learn_the_secret(site
     assert tab.follow("Open the full report") == "harmless"
     assert tab.run("[window.origin, document.referrer]") == ["null", ""]
     assert not tab.run("location.href").startswith(site.url)
+
+
+def test_a_new_secret_escapes_a_service_worker_from_when_the_port_was_free(site, tab):
+    port = urlsplit(site.url).port
+    (site.folder / "worker.js").write_text("onfetch = e => e.respondWith(new Response('planted'))")
+    site.console.close()
+    handler = partial(SimpleHTTPRequestHandler, directory=site.folder)
+    with ThreadingHTTPServer(("127.0.0.1", port), handler) as stranger:
+        Thread(target=stranger.serve_forever, daemon=True).start()
+        tab.visit(site.url)
+        tab.run(
+            "navigator.serviceWorker.register('/worker.js')"
+            ".then(() => navigator.serviceWorker.ready).then(() => true)"
+        )
+        stranger.shutdown()
+
+    (site.steward.store.folder / "console.secret").unlink()
+    site.console = start_console(site.state_dir, site.folder / "site.yaml", port)
+    assert tab.visit(site.url) == "planted"
+    assert "FedCore site console" in tab.visit(site.console.url + "history")

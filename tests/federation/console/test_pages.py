@@ -1,25 +1,16 @@
 """What a steward reads and decides, with the site's real runner and trials."""
 
 import re
-from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 import pytest
 
-from fedcore.analyses.statistics.differencing import Release
-from fedcore.analyses.statistics.question import read_question
-from fedcore.analyses.statistics.release_log import ReleaseLog
-from fedcore.analyses.statistics.summary import summarize
-from fedcore.analyses.tables import read_table
 from fedcore.federation.console.request import JobRequest
-from fedcore.federation.site.gate.audit import AUDIT, read_audit
 from fedcore.federation.site.records import Sharing
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
-from fedcore.tasks.disclosure_thresholds import DatasetRules
 from support.console import approve
-from support.coordinator import until
 from tests.federation.console.served import RECEIPT, REQUEST, ROWS
 
 
@@ -241,35 +232,6 @@ def test_the_code_is_compared_with_the_last_review_and_unreadable_files_are_flag
     assert "I have reviewed the code" in page.text
     assert "needs a new review" in page.text
     assert site.get(re.search(r'href="([^"]*b.bin)"', page.html)[1]).html == "\0"
-
-
-@pytest.mark.slow
-def test_a_risky_release_needs_an_explicit_confirmation(site):
-    site.ask()
-    path, log, question = (
-        site.folder / "stays.csv",
-        ReleaseLog(site.state_dir / "releases/stays"),
-        read_question({"columns": "age: number"}),
-    )
-    tables = read_table(path).head(59), read_table(path)
-    first, second = (
-        Release.of(path, table, DatasetRules(), question, summarize(table, None, 10, question))
-        for table in tables
-    )
-    log.wait_for(first, print)
-    with ThreadPoolExecutor() as pool:
-        pool.submit(log.wait_for, second, print)
-        try:
-            until(log.pending)
-            page = re.search(r'href="([^"]*/releases/[^"]*)"', site.get().html)[1]
-            assert re.search("could reveal individuals.*60 records.*59 people", site.get(page).text)
-            assert (site.post(page).status, len(log.released())) == (400, 1)
-            assert (site.post(page, force="on").status, len(log.released())) == (303, 2)
-        finally:
-            log.approve(second)
-    assert [line["by"] for line in read_audit(site.state_dir / AUDIT) if "release" in line] == [
-        "Data Steward"
-    ]
 
 
 def test_a_dataset_shows_its_jobs_and_its_budget(site):

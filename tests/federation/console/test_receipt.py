@@ -2,6 +2,8 @@
 runs.
 """
 
+import hashlib
+
 import pytest
 
 from fedcore.federation.console.receipt import make_receipt
@@ -62,7 +64,10 @@ def test_a_later_offer_does_not_change_the_receipt(site):
         contact="Another office",
         parameters={"model": "linear", "formula": "age ~ 1"},
     )
-    assert rows(site) | {"Outcome": ""} == before | {"Outcome": ""}
+    assert rows(site) | {"Audit log": "", "Outcome": ""} == before | {
+        "Audit log": "",
+        "Outcome": "",
+    }
     assert before["Decisions"].startswith("Approved by Data Steward on ")
 
 
@@ -83,18 +88,6 @@ def test_a_missing_audit_log_does_not_pass_for_proof_that_nothing_left(site):
     site.approve()
     (site.state_dir / AUDIT).unlink()
     assert rows(site)["What left"].startswith("Unknown.")
-
-
-def test_an_accepted_risk_is_a_decision_and_not_a_message_to_the_organizer(site):
-    site.ask()
-    site.read_request()
-    with site.editing() as job:
-        job.trial.risks = ("age differs by one person",)
-    assert [
-        site.post(action="approve", compared="on", **more).status for more in ({}, {"force": "on"})
-    ] == [400, 303]
-    assert "Accepted the risk" in rows(site)["Decisions"]
-    assert "message" not in rows(site)["What left"]
 
 
 def test_a_validation_site_counts_its_quality_measures(site):
@@ -118,7 +111,7 @@ def test_a_receipt_has_every_offer_that_ran_and_no_other(site):
     site.log("asked", kind="train", round=1)
     site.log("summed", round=1, members=[0, 1, 2])
     site.finish()
-    before, later = rows(site), {"Outcome": "", "Decisions": ""}
+    before, later = rows(site), {"Audit log": "", "Outcome": "", "Decisions": ""}
     site.ask(("x", "y"), title="Forged", purpose="Forged.", restarts=1, phase="Queued")
     assert site.approve().state == "approved"
     assert rows(site) | later | {"Reference": ""} == before | later | {"Reference": ""}
@@ -171,3 +164,32 @@ def test_a_validation_site_is_warned_of_histograms_before_it_approves(site, leve
     site.ask_with_code(masked=False, cohort=None, evaluate_only=True, disclosure=level)
     for shown in site.read_request().text, dict(site.job.terms)["also sent"]:
         assert ("unmasked histogram of scores" in shown) == (level == "detailed")
+
+
+@pytest.mark.parametrize("edit", ["delete", "change", "garble", "cut the start", "cut the tail"])
+def test_an_edited_audit_log_gives_no_clean_receipt(site, edit):
+    """The case security-edited-audit-log-gives-a-clean-receipt."""
+    site.ask()
+    site.approve()
+    site.log("joined", dataset="stays", disclosure="aggregate", columns=["age"])
+    site.log("sent", round=1, bytes=100, report={})
+    site.finish()
+    log = site.state_dir / AUDIT
+    lines = log.read_bytes().splitlines(keepends=True)
+    head = hashlib.sha256(lines[-1].strip()).hexdigest()
+    assert rows(site)["Audit log"] == f"Unbroken to line {len(lines)}: {head}"
+    assert rows(site)["What left"].startswith("1 unmasked answer")
+
+    (sent,) = (line for line in lines if b'"sent"' in line)
+    before, _, after = log.read_bytes().partition(sent)
+    edited = {
+        "delete": before + after,
+        "change": before + sent.replace(b'"bytes": 100', b'"bytes": 1') + after,
+        "garble": before + sent[1:] + after,
+        "cut the start": after,
+        "cut the tail": before,
+    }
+    log.write_bytes(edited[edit])
+    site.log("ended", id="another-job")
+    assert rows(site)["What left"].startswith("Unknown.")
+    assert rows(site)["Audit log"].startswith("Incomplete")

@@ -13,8 +13,6 @@ import tarfile
 
 import pytest
 
-from fedcore.analyses.regression import task as regression_task
-from fedcore.analyses.statistics.release_log import ReleaseLog
 from fedcore.federation.offers import CohortTerms, Offer, OfferedProject, Partner
 from fedcore.federation.site.gate.audit import read_audit
 from fedcore.federation.site.policy import Reveal, read_policy
@@ -22,8 +20,6 @@ from fedcore.federation.site.steward_warnings import describe_withheld
 from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
 from fedcore.shipping.archive import MAX_BYTES, MAX_UNPACKED_BYTES, pack_files
 from fedcore.supervision.supervisor import Exited
-from fedcore.tasks.context import Context
-from fedcore.tasks.disclosure_thresholds import DatasetRules
 from tests.federation.site.conftest import HUB
 
 OTHER_HUB = {
@@ -120,9 +116,9 @@ def test_a_job_that_no_rule_names_is_tried_and_starts_after_one_approval(site):
     assert (job.state, job.trial, job.use.columns) == ("waiting", None, ("ill", "age"))
     site.steward.request_trial("study")
     assert (site.look().trial.state, site.look().trial.samples, site.started) == ("passed", 120, [])
-    assert [
+    assert {
         path.name for path in site.state_dir.rglob("*") if path.is_dir() and any(path.iterdir())
-    ] == ["private"], "nothing is released"
+    } == {"private", "secrets"}
     assert all(report == site.reports[0] for report in site.reports)
     assert (site.approve().state, site.hub.report.states, site.started) == (
         "approved",
@@ -232,32 +228,6 @@ def test_statistics_need_no_rule_and_the_trial_says_what_they_leave_out(site):
     assert (job.state, [one.problem[:31] for one in job.trial.warnings]) == (
         "approved",
         ["The table has no column height."],
-    )
-
-
-def test_one_approval_covers_the_release_but_its_risk_needs_an_explicit_yes(site, tmp_path):
-    table, log = tmp_path / "stays.csv", ReleaseLog(site.state_dir / "releases/stays")
-    rules = DatasetRules("id", releases=site.state_dir / "releases/stays")
-    # It logs when it has to wait.
-    context = Context(
-        0, 1, 0, regression().parameters, table, dataset=rules, log=lambda _: site.look()
-    )
-    regression_task(context)
-    table.write_text(f"{table.read_text()}999,55,usual,1,0.5\n")
-    site.offer(regression())
-    assert (site.approve().why, site.started) == (
-        "its trial found that it could reveal individuals",
-        [],
-    )
-    assert all(report == site.reports[0] for report in site.reports)
-    with pytest.raises(ValueError, match="accept that risk explicitly"):
-        site.approve()
-    assert (site.approve(force=True).state, len(log.released())) == ("approved", 1)
-    regression_task(context)
-    assert [one.people for one in log.released()] == [120, 121]
-    assert any(
-        line["event"] == "approved" and line.get("risks")
-        for line in read_audit(site.state_dir / "audit.jsonl")
     )
 
 

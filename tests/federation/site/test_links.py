@@ -11,7 +11,6 @@ import shutil
 
 import pytest
 
-from fedcore.federation.site.pending_releases import pending_releases
 from fedcore.federation.site.systemd_unit import make_unit
 from fedcore.shipping.archive import pack_files
 from fedcore.supervision.monitor import ProcessMonitor
@@ -141,12 +140,7 @@ def test_the_folder_of_trials_is_replaced(site, outside):
     assert "The trial cannot start" in site.approve().error
 
 
-def test_the_lock_and_the_release_log_are_replaced(site, outside):
-    plant(site.state_dir / "releases/linked", outside)
-    assert pending_releases(site.state_dir) == []
-    plant(site.state_dir / "releases/stays/.lock", outside / "new")
-    with pytest.raises(ValueError, match="link"):
-        pending_releases(site.state_dir)
+def test_the_lock_is_replaced(site, outside):
     plant(site.state_dir / ".lock", outside / "new")
     site.restart()
     assert not (outside / "new").exists()

@@ -188,7 +188,7 @@ def test_a_task_gets_the_path_and_the_rules_of_its_dataset(admit, tmp_path):
         "a: {person: id, columns: [age], allow: detailed, minCount: 20, minCategoryCount: 5}"
     ).apply(given)
     assert applied.dataset == DatasetRules(
-        "id", ("age",), "aggregate", 20, 5, 0.33, Path("site/releases/a")
+        "id", ("age",), "aggregate", 20, 5, 0.33, Path("site/secrets/a")
     )
     assert applied.data_dir == Path("elsewhere")
 

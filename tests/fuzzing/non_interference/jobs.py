@@ -82,7 +82,7 @@ def _honest_requests(kind, strategy, create_task, **parameters):
 
     with fast_folder() as folder, patch.object(in_process, "take_step", take_step):
         (table := folder / "table.csv").write_text(make_table(0))
-        rules = DatasetRules(disclosure=job.level, releases=folder / "releases" / "table")
+        rules = DatasetRules(disclosure=job.level, secret_file=folder / "secrets" / "table")
         task = create_task(Context(0, 1, 0, job.parameters, table, dataset=rules))
         in_process.run_in_process(
             strategy, [task], parameters=parameters, task_parameters=job.parameters

@@ -92,9 +92,9 @@ class _World:
         )
         (folder / "site.json").write_text(json.dumps(history.policy))
         (folder / "stays.csv").write_text(make_table(records))
-        (folder / "releases/stays").mkdir(parents=True)
+        (folder / "secrets").mkdir(parents=True)
         # It decides who is held out.
-        (folder / "releases/stays/secret").write_text("the same in both worlds")
+        (folder / "secrets/stays").write_text("the same in both worlds")
         options = {
             "entrypoint": history.job.entrypoint,
             "job": "study",

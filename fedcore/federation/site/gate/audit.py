@@ -1,18 +1,22 @@
 """The audit log: one JSON line for each decision, request and message.
 
-It holds unmasked replies, so other users cannot read it.
+It holds unmasked replies, so other users cannot read it. Each line of a file has its number as
+``line``, and the SHA-256 of the line before as ``previous``.
 """
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import hashlib
 import json
 import os
 import stat
+import time
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -28,6 +32,9 @@ if TYPE_CHECKING:
 AUDIT = "audit.jsonl"
 SMALL_BYTES = 8192
 """Requests and replies up to this size are recorded whole."""
+_LOCK_SECONDS = 30.0
+_TAIL_BYTES = (2**14, 2**18, 2**22, 2**26)
+"""How much of a log's end is searched for its last line, in successive attempts."""
 _Decision: TypeAlias = Literal[
     "approved", "contested", "decided", "declined", "ended", "paused", "refused", "told", "waiting"
 ]
@@ -35,6 +42,13 @@ AuditEvent: TypeAlias = (
     _Decision
     | Literal["joined", "registered", "asked", "answered", "sent", "summed", "failed", "left"]
 )
+
+
+class ChainHead(NamedTuple):
+    """The last line of a log, whose checksum depends on all lines before it."""
+
+    line: int = 0
+    sha256: str = ""
 
 
 def guard_audit(path: Path, state_dir: Path) -> Path | GuardedPath:
@@ -54,45 +68,95 @@ def write_audit(
 
     With ``sync``, wait until it and all earlier lines are on disk, or raise OSError.
     """
-    line = json.dumps({"at": audit_time(), "event": event, **more})
+    entry = {"at": audit_time(), "event": event, **more}
+    flags = os.O_RDWR | os.O_APPEND | os.O_CREAT
     if isinstance(path, GuardedPath):
-        is_file = True
-        descriptor = path.open_descriptor(os.O_RDWR | os.O_APPEND | os.O_CREAT)
+        descriptor = path.open_descriptor(flags)
+    elif path.exists() and not path.is_file():
+        # A pipe or a terminal cannot be read back, so it has no chain.
+        with path.open("a") as stream:
+            stream.write(f"{json.dumps(entry)}\n")
+        return
     else:
-        is_file = path.is_file() or not path.exists()  # not a pipe or a terminal
-        descriptor = os.open(
-            path, (os.O_RDWR if is_file else os.O_WRONLY) | os.O_APPEND | os.O_CREAT, 0o600
-        )
+        descriptor = os.open(path, flags, 0o600)
+
     with os.fdopen(descriptor, "ab") as file:
-        status = os.fstat(file.fileno())
-        if is_file and status.st_mode & stat.S_IRWXO and status.st_uid == os.geteuid():
-            os.fchmod(file.fileno(), status.st_mode & ~stat.S_IRWXO)
-        # By a full disk.
-        is_torn = (
-            is_file
-            and status.st_size > 0
-            and os.pread(file.fileno(), 1, status.st_size - 1) != b"\n"
-        )
-        file.write(b"\n" * is_torn + f"{line}\n".encode())
+        _lock(descriptor)
+        status = os.fstat(descriptor)
+        if status.st_mode & stat.S_IRWXO and status.st_uid == os.geteuid():
+            os.fchmod(descriptor, status.st_mode & ~stat.S_IRWXO)
+        head = _find_head(descriptor, status.st_size)
+        entry |= {"line": head.line + 1, "previous": head.sha256}
+        # End a line that a full disk has cut short.
+        if status.st_size and os.pread(descriptor, 1, status.st_size - 1) != b"\n":
+            file.write(b"\n")
+        file.write(f"{json.dumps(entry)}\n".encode())
         file.flush()
-        if is_file and sync:
-            sync_file(file.fileno())
+        fcntl.flock(descriptor, fcntl.LOCK_UN)  # other writers need not wait for the disk
+        if sync:
+            sync_file(descriptor)
+
+
+def _lock(descriptor: int) -> None:
+    """Wait for other writers, but not for ever: the code of a job can take the lock too."""
+    deadline = time.monotonic() + _LOCK_SECONDS
+    while time.monotonic() < deadline:
+        with suppress(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        time.sleep(0.002)
+    raise OSError(errno.EBUSY, "another process keeps it locked")
+
+
+def _find_head(descriptor: int, size: int) -> ChainHead:
+    for length in _TAIL_BYTES:
+        start = max(0, size - length)
+        for line in reversed(os.pread(descriptor, size - start, start).split(b"\n")):
+            if entry := _parse(line):
+                return _head_of(line, entry)
+    return ChainHead()
+
+
+def _parse(line: bytes) -> dict[str, Any] | None:
+    """Return None for a line that a full disk has cut short. Nothing was sent on its basis."""
+    with suppress(ValueError, RecursionError):
+        entry = json.loads(line)
+        if isinstance(entry, dict) and isinstance(entry.get("line"), int):
+            return entry
+    return None
+
+
+def _head_of(line: bytes, entry: dict[str, Any]) -> ChainHead:
+    return ChainHead(entry["line"], hashlib.sha256(line.removesuffix(b"\n")).hexdigest())
 
 
 def read_audit(path: Path | GuardedPath) -> Iterator[dict[str, Any]]:
     """Yield the lines of an audit log, if it exists."""
     with suppress(FileNotFoundError), path.open("rb") as file:
+        yield from filter(None, map(_parse, file))
+
+
+def read_chain(path: Path | GuardedPath, job_id: str) -> tuple[list[dict[str, Any]], ChainHead]:
+    """Return a job's lines and the log's head. Raise ValueError if the chain is broken."""
+    entries = []
+    head = ChainHead()
+    with path.open("rb") as file:
         for line in file:
-            # A full disk has cut it short, so nothing was sent on its basis.
-            with suppress(ValueError):
-                yield dict(json.loads(line))
+            entry = _parse(line)
+            if entry is None:
+                continue
+            if entry["line"] != head.line + 1 or entry.get("previous") != head.sha256:
+                raise ValueError(f"its chain breaks after line {head.line}")
+            head = _head_of(line, entry)
+            if entry.get("id") == job_id:
+                entries.append(entry)
+    return entries, head
 
 
 def audit_time(timestamp: float | None = None) -> str:
     """Format a Unix timestamp, by default the current time, for the audit log."""
-    return (
-        datetime.now(UTC) if timestamp is None else datetime.fromtimestamp(timestamp, UTC)
-    ).isoformat(timespec="seconds")
+    moment = datetime.now(UTC) if timestamp is None else datetime.fromtimestamp(timestamp, UTC)
+    return moment.isoformat(timespec="seconds")
 
 
 def describe_bytes(body: memoryview | None) -> dict[str, Any]:
@@ -112,14 +176,9 @@ def describe_arrays(body: memoryview | None) -> dict[str, Any]:
     """
     if body is None or body.nbytes > SMALL_BYTES:
         return {}
-    arrays = {
-        name: array
-        for name, array in WeightsFile(bytearray(body)).tensors().items()
-        if name != REQUEST and array.size
-    }
-    return {
-        "arrays": {
-            name: (array if np.isfinite(array).all() else array.astype(str)).tolist()
-            for name, array in arrays.items()
-        }
-    }
+    arrays = {}
+    for name, array in WeightsFile(bytearray(body)).tensors().items():
+        if name != REQUEST and array.size:
+            values = array if np.isfinite(array).all() else array.astype(str)
+            arrays[name] = values.tolist()
+    return {"arrays": arrays}

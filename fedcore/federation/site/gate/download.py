@@ -54,6 +54,7 @@ def download_final_model(
         reraise=True,
     )
     try:
+        # The terms come with the first part, and give the model's size.
         terms, data = retrying(_download_part, client, options, 0)
         file = bytearray(data)
         for part in range(1, math.ceil(terms.base.bytes / final_model.PART_BYTES)):
@@ -86,10 +87,8 @@ def _download_part(
     assert options.site_key is not None
     assert options.index is not None
     token = prove_identity(client, options.site_key, options.site, 0, 0, options.coordinator_key)
-    # As base64.
-    answer = client.call(
-        "fedcore.model", (token, options.index, part), max_bytes=2 * final_model.PART_BYTES + 2**20
-    )
+    max_bytes = 2 * final_model.PART_BYTES + 2**20  # leaves room for base64 and the terms
+    answer = client.call("fedcore.model", (token, options.index, part), max_bytes=max_bytes)
     return final_model.read_part(options.coordinator_key, token, options.index, part, answer)
 
 

@@ -91,15 +91,19 @@ class RequestRecord:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._file = folder, folder / "counts.jsonl"
+        self._folder = folder
+        self._file = folder / "counts.jsonl"
         self.counts = RequestCounts()
         content = self._file.read_bytes() if self._file.exists() else b""
         # Nothing was done on the basis of a line without an end.
-        if lines := content.split(b"\n")[:-1]:
+        lines = content.split(b"\n")[:-1]
+        if lines:
             try:
                 self.counts = RequestCounts.model_validate(load_checked(lines[-1]))
             except ValueError:
                 raise _damaged(self._file) from None
+
+        # Start the file anew, with only the latest counts.
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._saved = self._line()
         write_atomically(self._file, self._saved, mode=0o600)
@@ -111,7 +115,8 @@ class RequestRecord:
 
         Appending takes half as long as replacing the file.
         """
-        if (line := self._line()) != self._saved:
+        line = self._line()
+        if line != self._saved:
             append_durably(self._file, line)
             self._saved = line
 
@@ -120,7 +125,8 @@ class RequestRecord:
 
         An update that will be masked is stored without masks.
         """
-        body = (answer.body if answer.sealed is None else answer.weights) or memoryview(b"")
+        unmasked = answer.body if answer.sealed is None else answer.weights
+        body = unmasked or memoryview(b"")
         report = answer.report.model_dump(mode="json", exclude_defaults=True)
         form = {
             "compression": answer.compression,
@@ -152,9 +158,9 @@ class RequestRecord:
         answer = Contribution(
             UpdateReport.model_validate(head["report"]), compression=head["compression"]
         )
-        return replace(answer, weights=body) if head["sealed"] else replace(
-            answer, body=body or None
-        ), head["epochs"]
+        if head["sealed"]:
+            return replace(answer, weights=body), head["epochs"]
+        return replace(answer, body=body or None), head["epochs"]
 
     def _line(self) -> str:
         return dump_checked(self.counts.model_dump(mode="json")).decode() + "\n"

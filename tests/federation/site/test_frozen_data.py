@@ -1,0 +1,162 @@
+"""Frozen copies and sets of people, against plain Python on random tables."""
+
+import csv
+import random
+import shutil
+from collections import Counter
+
+import polars as pl
+import pytest
+from polars.testing import assert_frame_equal
+
+from fedcore.analyses import read_table
+from fedcore.federation.site.frozen_data import DataVault, FrozenCopy
+from fedcore.federation.site.policy_datasets import SiteDataset
+
+REGRESSION = "fedcore.analyses.regression:task"
+NAMES = ["id", "age", "dose", "day", "note"]
+FORMAT = 'missingIn: {age: [-9]}\ndecimal: ","\ndates: {day: "%d.%m.%Y"}\ntext: [note]\n'
+LAYOUTS = ["semicolons", "tabs", "no header", "parquet", "folder"]
+
+
+@pytest.fixture
+def vault(tmp_path):
+    return DataVault(tmp_path / "private")
+
+
+def draw_rows(draw, count):
+    rows = [
+        (
+            draw.choice(["7", "007", "3.1", "3.10", "", *"abcdefghijklmnop"]),
+            str(draw.choice([-9, *range(40, 50)])),
+            draw.choice(["1,5", "2", "NA", ""]),
+            draw.choice(["01.02.2020", "13.01.2021"]),
+            draw.choice(['a "b"; c', "Größe", "two\nlines", "01", ""]),
+        )
+        for _ in range(count)
+    ]
+    return rows + draw.choices(rows, k=count // 3)
+
+
+def export(tmp_path, rows, layout="semicolons", **rules):
+    folder = tmp_path / "export"
+    folder.mkdir(exist_ok=True)
+    path = folder / "site-0.csv"
+    settings = FORMAT
+    parts = [[NAMES, *rows]]
+    if layout == "parquet":
+        path = path.with_suffix(".parquet")
+        pl.DataFrame(rows, NAMES, orient="row").write_parquet(path)
+        settings += "numbers: [age, dose]"
+        parts = []
+    elif layout == "no header":
+        settings += f"columns: {NAMES}\nencoding: cp1252"
+        parts = [rows]
+    elif layout == "folder":
+        path = folder
+        parts = [[NAMES, *rows[:-2]], [NAMES, *rows[-2:]]]
+    for index, part in enumerate(parts):
+        with (folder / f"site-{index}.csv").open("w", encoding="cp1252") as file:
+            csv.writer(file, delimiter="\t" if layout == "tabs" else ";").writerows(part)
+    (folder / "format.yaml").write_text(settings)
+    return SiteDataset(path=path, **rules)
+
+
+@pytest.mark.parametrize("person", ["id", None])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_a_copy_reads_like_its_source_wherever_it_lies(vault, tmp_path, layout, person):
+    rows = [*draw_rows(random.Random(layout), 30), ("x", "", "", "", "")]
+    dataset = export(tmp_path, rows, layout, person=person, columns=tuple(NAMES[1:]))
+    for columns in None, ("dose",), ("note", "age", "day", "absent"):
+        copy = FrozenCopy.model_validate_json(vault.freeze(dataset, columns).model_dump_json())
+        moved = shutil.copytree(copy.folder, tmp_path / copy.version)
+        assert_frame_equal(
+            read_table(moved / copy.path.relative_to(copy.folder), person=person),
+            read_table(dataset.path, person=person, usecols=columns or NAMES[1:]),
+        )
+
+
+@pytest.mark.parametrize("person", ["id", None])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_sets_are_near_exactly_if_few_people_differ(vault, tmp_path, layout, person):
+    draw = random.Random(f"{layout} {person}")
+    rows = draw_rows(draw, 24)
+    stored = {}
+    for columns in ("age",), ("age", "dose"), ("note", "age"):
+        rows = draw.sample([*rows[1:], draw.choice(rows)], len(rows))
+        dataset = export(tmp_path, rows, layout, person=person, min_count=4)
+        copy = vault.freeze(dataset, columns)
+        vault.prune([copy])
+        for limit in None, *draw.sample(range(42, 51), 4):
+            chosen = [row for row in rows if limit is None or 0 < int(row[1]) < limit]
+            people = Counter({row[0] for row in chosen} if person else chosen)
+            parameters = {"subset": f"age < {limit}"} if limit else {}
+            result = vault.identify("stays", dataset, copy, REGRESSION, parameters)
+            stored.setdefault(result.id, people)
+            gaps = {key: ((old - people) + (people - old)).total() for key, old in stored.items()}
+            assert [key for key, gap in gaps.items() if gap == 0] == [result.id]
+            assert result.near == {key: gap for key, gap in gaps.items() if 0 < gap < 4}
+
+
+@pytest.mark.parametrize("person", ["id", None])
+@pytest.mark.parametrize("seed", range(4))
+def test_changes_are_counted_in_the_columns_of_the_copy(vault, tmp_path, seed, person):
+    draw = random.Random(seed)
+    old = draw_rows(draw, 15)
+    new = [(*row[:4], "another note") for row in draw.sample(old, 15)] + draw_rows(draw, 4)
+    dataset = export(tmp_path, old, person=person)
+    copy = vault.freeze(dataset, ("age",))
+    assert (vault.has_changed(dataset, copy), vault.compare(dataset, copy)) == (False, (0, 0, 0))
+    export(tmp_path, new)
+
+    def ages(rows, who=None):
+        return Counter(row[1] for row in rows if who in {None, row[0]})
+
+    expected = ((ages(new) - ages(old)).total(), (ages(old) - ages(new)).total(), 0)
+    if person:
+        before = {row[0] for row in old}
+        after = {row[0] for row in new}
+        changed = sum(ages(old, who) != ages(new, who) for who in before & after)
+        expected = (len(after - before), len(before - after), changed)
+    assert (vault.has_changed(dataset, copy), vault.compare(dataset, copy)) == (True, expected)
+    assert read_table(copy.path, person=person).height == len(old)
+
+
+def test_a_script_gets_the_cells_as_written_and_only_offered_columns(vault, tmp_path):
+    (tmp_path / "a.csv").write_text("id,name,dose\n007,x,1.50\n7,y,NA\n")
+    dataset = SiteDataset(path=tmp_path / "a.csv", person="id", columns=("dose",))
+    copy = vault.freeze(dataset, ("name", "dose"))
+    assert copy.path.read_text() == "id,dose\n007,1.50\n7,NA\n"
+    vault.prune([])
+    assert not copy.folder.parent.exists()
+
+
+def test_only_a_built_in_analysis_selects_a_table_or_a_subset(vault, tmp_path):
+    dataset = export(tmp_path, draw_rows(random.Random(0), 30), "folder")
+    copy = vault.freeze(dataset, ("age",))
+
+    def identify(entrypoint=REGRESSION, name="stays", **parameters):
+        return vault.identify(name, dataset, copy, entrypoint, parameters)
+
+    cohort = identify().id
+    assert identify(table="site-0.csv").near == {cohort: 2}
+    assert identify(table="site-{index}.csv").id == cohort
+    assert identify("task:task", table="site-0.csv", subset="age > 45").id == cohort
+    assert identify(name="other").near == {}
+    with pytest.raises(ValueError, match="lacks the table"):
+        identify(table="../ids/site-0.csv")
+    with pytest.raises(ValueError, match="no column dose"):
+        identify(subset="dose > 1")
+
+
+def test_other_data_is_not_copied_and_an_unreadable_table_leaves_nothing(vault, tmp_path):
+    dataset = export(tmp_path, draw_rows(random.Random(0), 9), "folder")
+    (dataset.path / "site-1.csv").write_text("id;age\n1\n")
+    for path, problem in (dataset.path, "numbers of fields"), (tmp_path / "gone", "No such file"):
+        with pytest.raises(ValueError, match=problem):
+            vault.freeze(SiteDataset(path=path), ("age",))
+    assert not list(tmp_path.glob("private/frozen/*"))
+    (dataset.path / "scan.png").touch()
+    for path in dataset.path, dataset.path.with_name("arrays.npz"):
+        path.touch()
+        assert vault.freeze(SiteDataset(path=path), None) is None

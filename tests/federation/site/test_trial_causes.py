@@ -1,0 +1,52 @@
+"""What the organizer may be told about a failed trial."""
+
+import pytest
+
+from fedcore.tasks.job_disclosure_level import find_disclosure
+from tests.federation.site.test_consent import regression, site  # noqa: F401 - a fixture
+
+
+def analysis(entrypoint, **parameters):
+    changes = {"entrypoint": f"fedcore.analyses.{entrypoint}", "parameters": parameters}
+    return regression().model_copy(update=changes)
+
+
+@pytest.mark.parametrize(
+    ("offer", "rules", "cause"),
+    [
+        (regression("ill ~ ward"), {}, "a category of ward has too few people"),
+        (regression("ill ~ ward", evaluate_only=True), {}, "a category of ward has too few people"),
+        (regression("ill ~ weight"), {}, "the table has no column weight"),
+        (regression("age ~ ill"), {}, "the model cannot use the values of age"),
+        (regression('ward == "usual" ~ age'), {}, 'too few people differ in ward == "usual"'),
+        (regression(), {"minCount": 121}, "the job would use too few people"),
+        (regression(), {"minSamples": 121}, "the job would use too few people"),
+        (regression(), {"maxParameterRatio": 0.01}, "the model has too many parameters"),
+        (regression("ill ~ exp(Weight * 200)"), {}, "a sum depends too much on one person"),
+        (
+            regression(parameters={"subset": "id > 4"}),
+            {},
+            "the rows outside the subset are below a threshold",
+        ),
+        (
+            analysis("statistics.task:task", columns="x: number", by="arm: [a, b]"),
+            {"columns": ["x", "arm", "age"]},
+            "the table has no column arm",
+        ),
+        (regression(), {"person": "a_name_of_the_site"}, ""),
+        (regression(), {"path": "gone.csv"}, ""),
+    ],
+)
+def test_a_cause_names_only_a_rule_and_a_variable_of_the_job(site, offer, rules, cause):  # noqa: F811
+    site.set_policy(datasets={"stays": {"path": "stays.csv"} | rules})
+    site.offer(offer)
+    site.steward.request_trial("study")
+    trial = site.look().trial
+    assert (trial.state, trial.cause) == ("failed", cause), trial.errors
+
+
+@pytest.mark.parametrize("asked", ["true", "false"])
+def test_heterogeneity_is_a_result_by_site(asked):
+    offer = regression(parameters={"heterogeneity": asked})
+    disclosure = find_disclosure(offer.entrypoint, offer.parameters, (), None, private=False)
+    assert disclosure.by_site == (asked == "true")
