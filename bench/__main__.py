@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from bench.against import measure_against
+from bench.analysis import measure_analysis
 from bench.codec_memory import measure_codec_memory
 from bench.federation.kills import measure_federation
 from bench.heart import measure_heart
@@ -144,6 +145,12 @@ def parser() -> argparse.ArgumentParser:
     )
     against.add_argument("--pairs", type=int, default=20, help="number of pairs of runs (20)")
     against.add_argument("--tls", action="store_true", help="use TLS")
+
+    analysis = benches.add_parser(
+        "analysis", help="a small regression at a hub, compared with commit 58fa525b"
+    )
+    analysis.add_argument("checkout", type=Path, help="folder with that commit")
+    analysis.add_argument("--pairs", type=int, default=5, help="number of pairs of jobs (5)")
 
     latency = benches.add_parser(
         "latency",
@@ -481,6 +488,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_start(given.workers, repeats=given.repeats)
         case "surface":
             return measure_surface()
+        case "analysis":
+            return measure_analysis(given.checkout, given.pairs)
         case "against":
             return measure_against(
                 given.checkout,

@@ -23,22 +23,28 @@ def build_version() -> str:
     global _cached_version  # noqa: PLW0603 - importing functools would slow down `import fedcore`
     if _cached_version is None:
         # With a letter in front, because installers strip leading zeros from a part of only digits.
-        _cached_version = f"{RELEASE}+h{_hash_sources()[:_CHECKSUM_DIGITS]}"
+        _cached_version = f"{RELEASE}+h{_hash_build()}"
     return _cached_version
 
 
-def _hash_sources() -> str:
-    """Return the hex SHA-256 of the paths and contents of FedCore's and the operator's sources."""
-    import hashlib
+def _hash_build() -> str:
+    """Return the checksum of FedCore's and the operator's sources."""
     from pathlib import Path
 
     root = Path(_PACKAGE).parent
     operator = root / "fedcore_operator"
     if not operator.is_dir():  # a checkout, not an installation
         operator = root / "operator/fedcore_operator"
+    return hash_sources(Path(_PACKAGE), operator)
+
+
+def hash_sources(*packages: os.PathLike[str]) -> str:
+    """Return a short checksum of the relative paths and the contents of packages' source files."""
+    import hashlib
+    from pathlib import Path
 
     digest = hashlib.sha256()
-    for package in (Path(_PACKAGE), operator):
+    for package in map(Path, packages):
         for folder, subfolders, names in os.walk(package):
             # Changing the list in place tells os.walk which subfolders to visit, and in what order.
             subfolders[:] = sorted(filter(_is_source_folder, subfolders))
@@ -46,7 +52,7 @@ def _hash_sources() -> str:
             for name in sorted(filter(_is_source_file, names)):
                 content = Path(folder, name).read_bytes()
                 digest.update(f"{prefix}/{name}\0{len(content)}\0".encode() + content)
-    return digest.hexdigest()
+    return digest.hexdigest()[:_CHECKSUM_DIGITS]
 
 
 def _is_source_folder(name: str) -> bool:

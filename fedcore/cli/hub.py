@@ -148,3 +148,28 @@ def serve(
         hub.admit(valid_replies)
         print_sites(HubBackend(hub_dir, TerminalMessenger()).sites())
         serve_now(hub_dir, host, port, page_port)
+
+
+@app.command(
+    cls=HintingCommand,
+    epilog="Example: [bold]fedcore hub renew --address https://new.example.org:8470[/bold]",
+)
+def renew(
+    *,
+    address: Annotated[
+        str | None, typer.Option(metavar="URL", help="New address, as https://HOST:PORT.")
+    ] = None,
+    new_key: Annotated[
+        bool, typer.Option("--new-key", help="Also replace the keys of the hub and its jobs.")
+    ] = False,
+    hub_dir: _HubDir = _HUB,
+) -> None:
+    """Give a stopped hub a new certificate, address or key.
+
+    Its sites, jobs and results stay. The sites have to join with the new invitation.
+    """
+    from fedcore.federation.hub.directory import HubDirectory
+
+    with reporting_errors(), as_job_error():
+        invitation = HubDirectory(hub_dir).renew(address, INVITATION, new_key=new_key)
+    print_invitation(invitation, INVITATION, invitation.sites, "fedcore hub serve")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import os
 import sys
 from typing import TYPE_CHECKING, Annotated, ClassVar
 
@@ -89,19 +90,32 @@ app.add_typer(site.app, name="site")
 
 def main() -> None:
     """Run the command ``fedcore``."""
-    name = sys.argv[1] if len(sys.argv) > 1 else ""
-    if name not in _STARTED_OFTEN:
-        start(app)
-        return
-    # Building all the other commands would take each process of a run a tenth of a second.
-    reduced = copy.copy(app)
+    if os.environ.pop("FEDCORE_TETHER", ""):
+        from fedcore.supervision.tether import tether_this_process
+
+        tether_this_process()
+    # Building all the other commands would take each process of a job a tenth of a second.
+    match sys.argv[1:]:
+        case [name, *_] if name in _STARTED_OFTEN:
+            program = _with_only(app, name)
+        case ["site", "trial", *_]:
+            program = _with_only(app, "site")
+            program.add_typer(_with_only(site.app, "trial"), name="site")
+        case _:
+            program = app
+    start(program)
+
+
+def _with_only(program: typer.Typer, name: str) -> typer.Typer:
+    """Return a copy of a program without its groups and its other commands."""
+    reduced = copy.copy(program)
     reduced.registered_groups = []
     reduced.registered_commands = [
         command
-        for command in app.registered_commands
+        for command in program.registered_commands
         if command.callback.__name__ == name  # type: ignore[union-attr]
     ]
-    start(reduced)
+    return reduced
 
 
 def start(program: typer.Typer) -> None:

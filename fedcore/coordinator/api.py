@@ -215,8 +215,8 @@ class Api:
     async def _answer_site(self, method: str, token: str, *arguments: Any) -> Any:
         if self._sites is None or self._challenger is None:
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this server offers no jobs to sites")
-        if method == "fedcore.jobs":
-            return self._sites.offer(self._challenger, token, *arguments)
+        if method == "fedcore.report":
+            return self._sites.report(self._challenger, token, *arguments)
         if method == "fedcore.project":
             return self._sites.project(self._challenger, token)
         if method == "fedcore.model":

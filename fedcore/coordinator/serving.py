@@ -194,7 +194,6 @@ class Coordinator:
         options = self._options
         self._sites = self._make_sites(
             self._runtime,
-            self._job_file.current.job.name,
             options.run_dir,
             options.project_archive,
             promises_results=options.results_seconds > 0,

@@ -1,6 +1,6 @@
 """The interface of the service that answers the calls of ``fedcore site run``.
 
-Offers, results and late delivery belong to federations, which training does not import. Whoever
+Reports, results and late delivery belong to federations, which training does not import. Whoever
 starts a coordinator passes the service in.
 """
 
@@ -24,8 +24,8 @@ class SiteService(Protocol):
     has_delivered: bool
     """Whether a site has confirmed the results or the final model to this process."""
 
-    def offer(self, hub: Challenger, token: str, report: Any) -> dict[str, Any]:
-        """Answer ``fedcore.jobs``. ``report`` is the site's struct, which is not validated yet."""
+    def report(self, hub: Challenger, token: str, report: Any) -> int:
+        """Answer ``fedcore.report``. ``report`` is the site's struct, not validated yet."""
 
     def project(self, hub: Challenger, token: str) -> bytes:
         """Answer ``fedcore.project``."""
@@ -49,10 +49,9 @@ class MakeSiteService(Protocol):
     def __call__(
         self,
         runtime: Runtime,
-        job: str,
         run_dir: Path,
         project: Path | None,
         *,
         promises_results: bool,
     ) -> SiteService:
-        """Return the service for the job of this name, with the archive of its project."""
+        """Return the service of a job, given the archive of its project."""

@@ -4,9 +4,10 @@
 - `site`: an organization's side, with its policy and the gate through which everything leaves
 - `console`: the web pages on which a site's data steward decides
 - `invitation`: how organizer and site exchange their keys
-- `offers`: how a site learns of its jobs
+- `offers`, `offering`: how a site learns of its jobs
+- `analysis_version`, `warm_start`: the version of the built-in analyses, and their quick start
 - `coordinator_api`: the calls that a job's coordinator answers for sites
-- `code_reports`, `final_model`, `site_results`: the rest of what passes between the two sides
+- `final_model`, `site_results`: the rest of what passes between the two sides
 
 Training imports nothing from here. A coordinator and a worker are given the parts that they need.
 """

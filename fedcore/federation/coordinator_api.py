@@ -1,5 +1,4 @@
-"""Handles the calls of ``fedcore site run``: reports, offers, the project, the results and the
-final model.
+"""Answer a site at a job's coordinator: its reports, the project, the results and the model.
 
 See `fedcore.federation.offers`.
 """
@@ -16,16 +15,20 @@ from fedcore._util.process.log import log_event, log_repeated
 from fedcore._util.text import one_line
 from fedcore.coordinator.api import parse_struct
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.federation.code_reports import CodeReports
 from fedcore.federation.final_model import FinalModel
-from fedcore.federation.hub_signatures import sign_offers, sign_results
-from fedcore.federation.offers import DELIVERING, Offer, SiteReport
+from fedcore.federation.hub_signatures import sign_results
+from fedcore.federation.offers import SiteReport
 from fedcore.protocol.errors import RpcFaultError
-from fedcore.protocol.events import ModelDelivered, ResultsDelivered, ResultsPromised, RunStarted
+from fedcore.protocol.events import (
+    ModelDelivered,
+    ResultsDelivered,
+    ResultsPromised,
+    SiteReady,
+)
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.reasons import Phase
-from fedcore.protocol.run_files import EVENTS, worker_name
-from fedcore.runs.event_reader import find_undelivered, find_without_results, read_events
+from fedcore.protocol.run_files import worker_name
+from fedcore.runs.event_reader import find_undelivered, find_without_results
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -51,8 +54,6 @@ class SiteApi:
     ----------
     runtime : Runtime
         Runs the engine.
-    job : str
-        Name of the job.
     run_dir : Path
         Where its results are.
     project : Path, optional
@@ -64,18 +65,15 @@ class SiteApi:
     def __init__(
         self,
         runtime: Runtime,
-        job: str,
         run_dir: Path,
         project: Path | None = None,
         *,
         promises_results: bool = True,
     ) -> None:
         self._runtime = runtime
-        self._job = job
         self._run_dir = run_dir
         self._project = project
         self._promises_results = promises_results
-        self._code = CodeReports(resumed=runtime.event_log.resume > 0)
         self._reports: dict[str, SiteReport] = {}
         self._heard: dict[str, float] = {}
         self._fetched: set[str] = set()
@@ -88,30 +86,12 @@ class SiteApi:
         self.has_delivered = False
         """Whether a site has confirmed the results or the final model to this process."""
 
-    def offer(self, hub: Challenger, token: str, report: Any) -> dict[str, Any]:
-        """Handle a site's poll for jobs: record its report, and return a signed offer of
-        this job.
-        """
+    def report(self, hub: Challenger, token: str, report: Any) -> int:
+        """Record a site's report, and return its count in `contested`."""
         report = parse_struct(SiteReport.model_validate, report)
-        engine = self._runtime.engine
         site = self._identify(hub, token)
         self._take_report(site, report)
-        offer = Offer.of(
-            engine.spec,
-            site,
-            uid=engine.run_id,
-            name=self._job,
-            coordinator_key=hub.public,
-            code=self._code.answer(engine.spec, site.name, report.code.get(engine.run_id, "")),
-            submitted=self._submitted,
-            pending=tuple(
-                one.name for one in self._admitted if self._state(one.name) not in {"ready", "done"}
-            ),
-            phase=DELIVERING if self._lacks_model(site.name) else str(engine.phase),
-            restarts=self._runtime.event_log.resume,
-            contested=self.contested[site.name],
-        )
-        return sign_offers(hub, token, [offer])
+        return self.contested[site.name]
 
     def project(self, hub: Challenger, token: str) -> bytes:
         """Return the archive of the job's code, if it is offered to the sites."""
@@ -128,9 +108,8 @@ class SiteApi:
         site = self._identify(hub, token)
         if not await self._runtime.confirm_end():
             raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
-        if site.name not in self._owed and self._runtime.engine.members.attempts.keys().isdisjoint(
-            site.slots
-        ):
+        has_registered = not site.slots.isdisjoint(self._runtime.engine.members.attempts)
+        if site.name not in self._owed and not has_registered:
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site has not taken part in the job")
         async with self._packing:
             try:
@@ -193,13 +172,6 @@ class SiteApi:
         return [site for site in self._runtime.engine.spec.workers.sites if not site.suspended]
 
     @cached_property
-    def _submitted(self) -> float:
-        return next(
-            (event.time.timestamp() for event in read_events(self._run_dir / EVENTS, RunStarted)),
-            0.0,
-        )
-
-    @cached_property
     def _owed(self) -> set[str]:
         """The sites that have yet to confirm the results. Read it only after the end."""
         return find_without_results(self._run_dir)
@@ -217,25 +189,21 @@ class SiteApi:
         return self._runtime.engine.phase is Phase.SUCCEEDED and site in self._undelivered
 
     def _identify(self, hub: Challenger, token: str) -> Site:
-        site = next(
-            (one for one in self._admitted if hub.asks(token, one.name, one.public_key)), None
+        for site in self._admitted:
+            if hub.asks(token, site.name, site.public_key):
+                hub.accept(token)
+                return site
+        raise RpcFaultError(
+            FaultCode.UNAUTHORIZED,
+            "the job does not name a site with this key, or the site is suspended",
         )
-        if site is None:
-            raise RpcFaultError(
-                FaultCode.UNAUTHORIZED,
-                "the job does not name a site with this key, or the site is suspended",
-            )
-        hub.accept(token)
-        return site
 
-    def _own(self, by_job: dict[str, Any]) -> str:
-        """Return this job's entry in a report. Behind a hub, sites know the job by its UID."""
-        return one_line(
-            by_job.get(self._runtime.engine.run_id) or by_job.get(self._runtime.uid, "")
-        )
+    def _entry(self, by_job: dict[str, Any]) -> str:
+        """Return this job's entry in a field of a report."""
+        return one_line(by_job.get(self._runtime.uid, ""))
 
     def _state(self, site: str) -> str:
-        return self._own(self._reports[site].states) if site in self._reports else ""
+        return self._entry(self._reports[site].states) if site in self._reports else ""
 
     def _is_served(self, site: str) -> bool:
         if self._runtime.engine.phase is Phase.FAILED and site in self._fetched:
@@ -245,17 +213,17 @@ class SiteApi:
         return self._state(site) in _SETTLED and not self._lacks_model(site)
 
     def _take_report(self, site: Site, report: SiteReport) -> None:
-        runtime, before = self._runtime, self._reports.get(site.name)
-        self._reports[site.name], self._heard[site.name] = report, runtime.now()
+        runtime = self._runtime
+        before = self._reports.get(site.name)
+        self._reports[site.name] = report
+        self._heard[site.name] = runtime.now()
         state = self._state(site.name)
         workers = [worker_name(index) for index in sorted(site.slots)]
         if runtime.engine.phase not in {Phase.SUCCEEDED, Phase.FAILED}:
             if before is None and self._promises_results:
                 runtime.carry_out([ResultsPromised(site=site.name, workers=workers)])
             if report != before:
-                reason = self._own(report.refused) or _REASONS.get(state, "")
-                log_event("site", name=site.name, version=report.version, refuses=reason or None)
-                runtime.handle(msg.ReportSite(site.name, reason, self._own(report.notes)))
+                self._record_statement(site.name, report)
             return
         if state == "done" and self._lacks_model(site.name):
             self._undelivered.discard(site.name)
@@ -263,6 +231,19 @@ class SiteApi:
         if site.name in self._owed and self._is_served(site.name):
             self._owed.discard(site.name)
             self._record_delivery(ResultsDelivered(site=site.name))
+
+    def _record_statement(self, site: str, report: SiteReport) -> None:
+        state = self._state(site)
+        reason = self._entry(report.refused) or _REASONS.get(state, "")
+        log_event("site", name=site, version=report.version, refuses=reason or None)
+        # A hub keeps the notes itself, because all users of its machine can read our progress.
+        note = self._entry(report.notes) if self._promises_results else ""
+        self._runtime.handle(msg.ReportSite(site, reason, note))
+        if state == "ready":
+            ready = SiteReady(
+                site=site, fedcore=one_line(report.version), data=self._entry(report.data)
+            )
+            self._runtime.carry_out([ready])
 
     def _record_delivery(self, event: ModelDelivered | ResultsDelivered) -> None:
         self.has_delivered = True

@@ -18,11 +18,19 @@ if TYPE_CHECKING:
 _OFFERS = TypeAdapter(tuple[Offer, ...])
 
 
+def encode_offers(offers: Iterable[Offer]) -> str:
+    """Return offers as JSON."""
+    return _OFFERS.dump_json(tuple(offers), by_alias=True).decode()
+
+
+def digest_offers(jobs: str) -> str:
+    """Return the digest of encoded offers, by which a site says what it has seen."""
+    return hashlib.sha256(jobs.encode()).hexdigest()
+
+
 def sign_offers(hub: Challenger, token: str, offers: Iterable[Offer]) -> dict[str, str]:
-    """Return the result of ``fedcore.jobs``: the offers as JSON, signed with the hub's key and
-    bound to the site's request token.
-    """
-    jobs = _OFFERS.dump_json(tuple(offers), by_alias=True).decode()
+    """Return the result of ``fedcore.jobs``: the offers, signed together with the site's token."""
+    jobs = encode_offers(offers)
     return {"jobs": jobs, "signature": hub.sign(_statement(token, jobs))}
 
 
@@ -34,7 +42,8 @@ def read_offers(hub_key: str, token: str, answer: Mapping[str, Any]) -> tuple[Of
     ValueError
         The answer is not signed with the hub's key, or cannot be read.
     """
-    jobs, signature = str(answer.get("jobs", "")), str(answer.get("signature", ""))
+    jobs = str(answer.get("jobs", ""))
+    signature = str(answer.get("signature", ""))
     if not is_signed(hub_key, signature, _statement(token, jobs)):
         raise ValueError("the list of jobs is not signed with the hub's key")
     try:
@@ -44,16 +53,13 @@ def read_offers(hub_key: str, token: str, answer: Mapping[str, Any]) -> tuple[Of
         raise ValueError(
             f"invalid list of jobs: {'.'.join(map(str, problem['loc']))}: {problem['msg']}"
         ) from None
+    # Reading a key raises ValueError if it is malformed.
     for offer in offers:
-        for key in (
-            offer.coordinator_key,
-            *(
-                site.public_key
-                for site in (offer.cohort.sites if offer.cohort else ())
-                if site.public_key
-            ),
-        ):
-            read_public(key)
+        read_public(offer.coordinator_key)
+        if offer.cohort is not None:
+            for site in offer.cohort.sites:
+                if site.public_key:
+                    read_public(site.public_key)
     return offers
 
 

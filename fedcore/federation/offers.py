@@ -48,7 +48,7 @@ SiteState: TypeAlias = Literal["waiting", "ready", "paused", "declined", "refuse
 steward declines, and a policy refuses. ``done`` means that the job has ended, and that the site
 needs nothing more.
 """
-_PROGRESS = {"code", "phase", "stopped", "restarts", "contested", "pending", "suspended"}
+_PROGRESS = {"phase", "stopped", "restarts", "contested", "pending", "suspended"}
 _NOT_TERMS = {
     "uid",
     "name",
@@ -57,6 +57,7 @@ _NOT_TERMS = {
     "coordinator_key",
     "submitted",
     "spec_sha256",
+    "analysis_version",
     *_PROGRESS,
 }
 """The fields of an `Offer` that locate the job or change while it runs. An approval covers all
@@ -210,19 +211,6 @@ class CohortTerms(_Message):
         return len(self.sites) + (ORGANIZER in self.roster.values())
 
 
-class ExpectedCode(_Message):
-    """The installed code that a site must have (`fedcore.federation.site.same_code`)."""
-
-    may_differ: tuple[Annotated[str, Field(max_length=128)], ...] = Field((), max_length=64)
-    """Patterns of the files that are not compared."""
-    files: dict[str, str] = {}
-    """Checksum of each file, by its path."""
-    site: str = Field("", max_length=45)
-    """One of the majority of sites that have these files."""
-    reported: str = ""
-    """Checksum of the report that the hub has from the site that gets the offer."""
-
-
 class OfferedProject(_Message):
     """The archive of a job's code (`fedcore.shipping.archive`)."""
 
@@ -291,8 +279,8 @@ class Offer(_Message):
     evaluate_only: bool = False
     """Whether the site's workers evaluate without training. Their metrics are then sent unmasked
     and without noise."""
-    code: ExpectedCode | None = None
-    """None if installed code is not compared."""
+    analysis_version: str = Field("", max_length=64)
+    """The hub's `fedcore.federation.analysis_version`."""
     submitted: float = 0.0
     """Seconds since 1970. Sites that cannot run all jobs at once use it to agree on an order."""
     pending: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
@@ -422,5 +410,5 @@ class SiteReport(_Message):
         {}, max_length=MAX_JOBS
     )
     """Why the site does not take part in a job for the moment."""
-    code: dict[_Uid, Annotated[str, Field(max_length=2**18)]] = Field({}, max_length=MAX_JOBS)
-    """Checksums of the task's files as JSON, by the UID of each job that the policy allows."""
+    data: dict[_Uid, Annotated[str, Field(max_length=64)]] = Field({}, max_length=MAX_JOBS)
+    """The version of the data that each job reads."""

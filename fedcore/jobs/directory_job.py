@@ -124,8 +124,11 @@ class DirectoryJob(ABC):
         """Yield once, and with ``follow`` periodically before that, while the job is active."""
         while follow and self._is_active():
             yield
-            time.sleep(_LOOK_SECONDS)
+            self._pause()
         yield
+
+    def _pause(self) -> None:
+        time.sleep(_LOOK_SECONDS)
 
     def _wait_until_inactive(self, advice: str) -> None:
         deadline = time.monotonic() + _STOP_SECONDS

@@ -19,13 +19,11 @@ from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.project import project_files
 from fedcore._util.text import count, first_names
 from fedcore.federation.offers import Offer
-from fedcore.federation.site.job_code import check_reviewable
 from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.jobs.errors import JobError
 from fedcore.protocol.run_files import EVENTS, JOB, MODEL
 from fedcore.shipping.archive import pack
 from fedcore.shipping.errors import ProjectError
-from fedcore.shipping.requirements import read_requirements
 from fedcore.spec.loading import InvalidJobError, check_draft, read_job
 from fedcore.tasks.code_digest import hash_code
 from fedcore.tasks.context import Context
@@ -109,6 +107,8 @@ def prepare_project(
         archive = None
         requirements = []
         if for_cluster or for_sites:
+            from fedcore.shipping.requirements import read_requirements  # slow to import
+
             check_not_run_directory(folder)
             archive = pack(folder, files)
             requirements = read_requirements(file.parent)
@@ -329,6 +329,8 @@ def _check_offer(project: PreparedProject, folder: Path) -> None:
     entrypoint = spec.task.worker_entrypoint
     shipped: Sequence[str] = ()
     if project.archive is not None and project.for_sites:
+        from fedcore.federation.site.job_code import check_reviewable  # slow to import
+
         check_reviewable(project.archive.data)
         shipped = project.archive.names
     if not entrypoint.startswith(ANALYSES):

@@ -260,6 +260,17 @@ class SiteReported(Event):
     """Which metrics it will not share, and what its steward tells the organizer."""
 
 
+class SiteReady(Event):
+    """A site has said that it takes part, and with which versions."""
+
+    event: Literal["site_ready"] = "site_ready"
+    site: str
+    fedcore: str
+    """The version of FedCore at the site."""
+    data: str
+    """The version of its data. Empty if the data is not frozen."""
+
+
 class ResultsPromised(Event):
     """A site polls this coordinator, so it gets the results if one of its workers takes part."""
 
@@ -755,6 +766,7 @@ LogEvent: TypeAlias = (
     | WorkerLost
     | WorkerLeft
     | SiteReported
+    | SiteReady
     | ResultsPromised
     | RoundOpened
     | RoundProgressed

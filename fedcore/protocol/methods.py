@@ -40,12 +40,12 @@ METHODS: dict[str, Method] = {
             "with question, a random string."
         ),
     ),
-    "fedcore.jobs": Method(
-        "struct",
+    "fedcore.report": Method(
+        "int",
         {"token": "string", "report": "struct"},
         (
-            "Return the jobs that include a site as JSON, signed by the hub; the token answers a "
-            "challenge, for index and attempt 0."
+            "Take a site's report, and return how often a second process with its key was refused; "
+            "the token answers a challenge, for index and attempt 0."
         ),
     ),
     "fedcore.project": Method(

@@ -99,6 +99,9 @@ def read_summary(run_dir: Path, end: End | None = None) -> RunSummary:
     current = summary.to_json()
     # The stored summary is up to date if it agrees with the one just computed from the events.
     is_same_state = all(stored.get(key) == current[key] for key in _FROM_EVENTS)
+    # At a hub, the sites' notes are not among the events.
+    if is_same_state and "site_notes" in stored:
+        summary.site_notes = stored["site_notes"] | summary.site_notes
     if is_same_state and all(key in stored for key in _FROM_SUPERVISOR):
         return summary.model_copy(update={key: stored[key] for key in _FROM_SUPERVISOR})
     return summary

@@ -34,6 +34,7 @@ from fedcore.protocol.events import (
     RunContinued,
     RunFinished,
     RunStarted,
+    SiteReady,
     SiteReported,
     SpecChanged,
     UpdateReceived,
@@ -142,6 +143,8 @@ class RunState:
     """Sites that poll the coordinator and have not confirmed the results, with their workers."""
     notes: dict[str, str] = field(default_factory=dict)
     """The latest note of each site."""
+    site_versions: dict[str, dict[str, str]] = field(default_factory=dict)
+    """The latest versions of FedCore and of the data at each site."""
     workers_with_state: int = 0
     """Number of workers that have saved a client state."""
     state_lost: dict[str, int] = field(default_factory=dict)
@@ -314,6 +317,8 @@ class RunState:
                 self.promised.pop(event.site, None)
             case SiteReported():
                 self.notes[event.site] = event.note
+            case SiteReady():
+                self.site_versions[event.site] = {"fedcore": event.fedcore, "data": event.data}
 
     def _feed_flaws(self, event: Event) -> None:
         match event:

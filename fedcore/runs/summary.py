@@ -146,6 +146,7 @@ class RunSummary(_SummaryModel):
     sites: list[str] = []
     validation_sites: list[str] = []
     site_notes: dict[str, str] = {}
+    site_versions: dict[str, dict[str, str]] = {}
     sites_undelivered: list[str] = []
     sites_without_results: list[str] = []
 
@@ -430,6 +431,8 @@ def _add_sites(summary: RunSummary, state: RunState) -> None:
     notes = {site: note for site, note in state.notes.items() if note}
     if notes:
         summary.site_notes = notes
+    if state.site_versions:
+        summary.site_versions = state.site_versions
 
     # Sites that were away when the run ended may have received the final model since.
     away_at_end = None if state.finished is None else state.finished.undelivered

@@ -29,20 +29,24 @@ def check_strategy(
 
 def main() -> None:
     """Run the check, and write its result to the folder in the first argument."""
-    folder, entrypoint, search_dir = sys.argv[1:]
+    folder, _entrypoint, search_dir = sys.argv[1:]
     order = StepOrder(**json.loads(Path(folder, CONTEXT).read_bytes()))
     job_dir = Path(search_dir) if search_dir else None
-    problem = None
+    write_result(Path(folder), find_strategy_problem(order, job_dir))
+
+
+def find_strategy_problem(order: StepOrder, job_dir: Path | None) -> EntrypointProblem | None:
+    """Do what `check_strategy` does, but in this process."""
     try:
-        create_strategy(load_strategy(entrypoint, job_dir), order, data_dir=None)
+        create_strategy(load_strategy(order.entrypoint, job_dir), order, data_dir=None)
     except InvalidParameterError as error:
-        problem = parameter_problem(error, order)
+        return parameter_problem(error, order)
     except (EntrypointError, StrategyError, StrategyMistakeError) as error:
-        problem = EntrypointProblem(explain(error, order))
+        return EntrypointProblem(explain(error, order))
     except Exception:  # noqa: BLE001 - user code
         # The constructor may need data that is not on this machine; the run reports such errors.
-        problem = None
-    write_result(Path(folder), problem)
+        return None
+    return None
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import selectors
 import signal
+import socket
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 from fedcore.supervision.processes import child_environment, start_process
@@ -46,7 +47,7 @@ class ProcessMonitor:
     """
 
     def __init__(self, launcher: Launcher | None = None) -> None:
-        self._launcher = launcher
+        self.launcher = launcher
         self._processes: dict[tuple[str, str], Process] = {}
         self._signals = SignalWaiter()
         self._selector = selectors.DefaultSelector()
@@ -71,11 +72,13 @@ class ProcessMonitor:
         termination: Path | GuardedPath,
         descriptors: Mapping[str, int] | None = None,
         job: str = "",
+        launcher: Launcher | None = None,
     ) -> None:
         """Start ``fedcore ARGUMENTS`` with additional environment variables.
 
         The process appends its output to ``log``, and writes why it ends to ``termination``. For
-        ``descriptors``, see `fedcore._util.process.launcher.Command`.
+        ``descriptors``, see `fedcore._util.process.launcher.Command`. ``launcher`` replaces the
+        monitor's launcher for this process.
         """
         environment = child_environment(
             os.environ, {**variables, "FEDCORE_TERMINATION_FILE": str(termination)}
@@ -89,11 +92,35 @@ class ProcessMonitor:
             log=log,
             termination=termination,
             descriptors=descriptors,
-            launcher=self._launcher,
+            launcher=launcher or self.launcher,
         )
         self._processes[job, name] = process
         if process.child.sentinel is not None:
             self._selector.register(process.child.sentinel, selectors.EVENT_READ)
+
+    def start_strategy(
+        self, name: str, entrypoint: str, variables: Mapping[str, str], log: Path, job: str = ""
+    ) -> int:
+        """Start a strategy's process, and return a socket to it, which the caller has to close.
+
+        It starts faster from the fork server than from the coordinator.
+        """
+        coordinator_end, strategy_end = socket.socketpair()
+        with coordinator_end, strategy_end:
+            self.start(
+                name,
+                ["strategy", entrypoint],
+                variables,
+                log=log,
+                termination=log.with_name("strategy.end"),
+                descriptors={"FEDCORE_STRATEGY_FD": strategy_end.fileno()},
+                job=job,
+            )
+            return coordinator_end.detach()
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable when a fork has exited, for another event loop."""
+        return self._selector.fileno()
 
     def send(self, name: str, number: signal.Signals, job: str = "") -> bool:
         """Send a signal to a process, and return whether there is one."""

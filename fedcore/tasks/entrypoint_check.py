@@ -25,6 +25,7 @@ from fedcore._util.process.log import log_event
 from fedcore.tasks.context import Context
 from fedcore.tasks.entrypoint import CHECK, load_entrypoint
 from fedcore.tasks.errors import EntrypointError, EntrypointProblem, InvalidParameterError
+from fedcore.tasks.job_disclosure_level import ANALYSES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -60,6 +61,9 @@ def check_entrypoint(
         The launcher of the workers. If the task imports a library that the launcher can preload, it
         is preloaded and the check restarts.
     """
+    # Our own code is safe to import here, which saves starting an interpreter.
+    if launcher is None and search_dir is None and entrypoint.startswith(ANALYSES):
+        return _find_problem(entrypoint, None, context)
     encoded = None if context is None else _encode_context(context)
     return run_check(__name__, entrypoint, search_dir, encoded, launcher, timeout)
 
@@ -163,19 +167,26 @@ def main() -> None:
     if libraries:
         _restart_at_import(libraries, folder)
 
+    context = None
+    if (folder / CONTEXT).exists():
+        context = _decode_context((folder / CONTEXT).read_bytes(), search_dir)
+    write_result(folder, _find_problem(entrypoint, search_dir, context))
+
+
+def _find_problem(
+    entrypoint: str, search_dir: Path | None, context: Context | None
+) -> EntrypointProblem | None:
     try:
         create_task = load_entrypoint(entrypoint, search_dir)
         # An entrypoint may have a check of its own (`checked_by`), which needs a worker's context.
         check = getattr(create_task, CHECK, None)
-        context_file = folder / CONTEXT
-        if context_file.exists() and check is not None:
-            check(_decode_context(context_file.read_bytes(), search_dir))
+        if context is not None and check is not None:
+            check(context)
     except EntrypointError as error:
-        write_result(folder, EntrypointProblem(str(error)))
+        return EntrypointProblem(str(error))
     except InvalidParameterError as error:
-        write_result(folder, EntrypointProblem(error.explanation, error.name))
-    else:
-        write_result(folder, None)
+        return EntrypointProblem(error.explanation, error.name)
+    return None
 
 
 def _restart_at_import(libraries: Sequence[str], folder: Path) -> None:

@@ -75,7 +75,7 @@ SUM_ANSWER = frozenset(
 """``metrics`` and ``statistics`` are masked, and ``exponents`` are the largest among all
 members."""
 
-SITE_REPORT = frozenset({"version", "states", "notes", "refused", "code"})
+SITE_REPORT = frozenset({"version", "states", "notes", "refused", "data"})
 
 
 def only(message: _Message, fields: Collection[str]) -> _Message:

@@ -18,8 +18,11 @@ from fedcore.coordinator.runtime import Runtime
 from fedcore.coordinator.serving import Coordinator
 from fedcore.federation.coordinator_api import SiteApi
 from fedcore.federation.final_model import read_part
-from fedcore.federation.hub_signatures import read_offers, read_results
+from fedcore.federation.hub_signatures import read_results
+from fedcore.federation.offers import Offer
 from fedcore.federation.site.gate.audit import read_audit
+from fedcore.federation.site.gate.hub_watcher import HubWatcher
+from fedcore.federation.site.policy import HubAddress
 from fedcore.protocol.auth.keys import coordinator_key, prove, public_text
 from fedcore.protocol.messages import FaultCode
 from fedcore.shipping.archive import read_archive
@@ -62,10 +65,8 @@ class CallingSite:
         )
 
     def poll(self, state="ready", note=""):
-        token = self.token()
-        return read_offers(
-            HUB, token, self.rpc.jobs(token, {"states": {"uid": state}, "notes": {"uid": note}})
-        )[0]
+        by_job = {"states": {"uid": state}, "notes": {"uid": note}, "data": {"uid": "copy 2"}}
+        return self.rpc.report(self.token(), {"version": "0.0.9", **by_job})
 
     def model(self, index=0, part=0):
         return self.rpc.model(self.token(), index, part)
@@ -167,7 +168,7 @@ def fault(call, *arguments):
 def test_the_coordinator_stays_until_the_sites_that_took_part_have_the_results(serve, tmp_path):
     def act(clinic, bank):
         bank.poll("declined", "not this year")
-        assert clinic.poll().pending == ("bank",)
+        clinic.poll()
         assert fault(clinic.results) == FaultCode.BUSY
         clinic.train()
         assert fault(bank.results) == FaultCode.UNAUTHORIZED
@@ -179,6 +180,7 @@ def test_the_coordinator_stays_until_the_sites_that_took_part_have_the_results(s
 
     assert serve(act) == []
     summary = json.loads((tmp_path / "run/summary.json").read_text())
+    assert summary["site_versions"] == {"clinic": {"fedcore": "0.0.9", "data": "copy 2"}}
     assert (summary["site_notes"], summary.get("sites_without_results")) == (
         {"bank": "not this year"},
         None,
@@ -196,7 +198,7 @@ def test_a_site_that_crashes_after_its_last_task_gets_the_results_later(serve, u
     monkeypatch.setattr("fedcore.runs.object_storage.bucket.open_store", lambda *_: store)
 
     def come_back(clinic, _bank):
-        assert clinic.poll().phase == clinic.results()["phase"] == "Succeeded"
+        assert clinic.results()["phase"] == "Succeeded"
         clinic.poll("done")
 
     assert serve(vanish, url=url, results_seconds=0.01) == ["clinic"]
@@ -266,8 +268,7 @@ def test_a_site_that_was_away_downloads_the_final_model_and_finishes(
         clinic.train(leaves=True)
 
     def come_back(clinic, bank):
-        until(lambda: clinic.poll().phase == "Delivering")
-        assert bank.poll().phase == "Succeeded"
+        until(lambda: fault(bank.model, 1) != FaultCode.BUSY)
         assert fault(bank.model, 1) == FaultCode.UNAUTHORIZED, "it has not taken part"
         assert fault(clinic.model, 1) == FaultCode.UNAUTHORIZED, "the slot is the bank's"
         assert fault(clinic.model, 0, -1) == FaultCode.BAD_REQUEST
@@ -345,3 +346,36 @@ def test_only_a_project_for_the_sites_is_served_and_only_to_them(serve, for_site
     assert serve(act, project=PROJECT | {"forSites": for_sites}) == [], (
         "a site that never polls is not awaited"
     )
+
+
+def test_the_coordinator_of_a_hub_keeps_no_notes(serve, tmp_path):
+    def act(clinic, bank):
+        bank.poll("declined", "row 7 is unreadable")
+        clinic.train()
+
+    serve(act, results_seconds=0)
+    assert "row 7" not in (tmp_path / "run/events.jsonl").read_text()
+
+
+def test_a_site_learns_that_another_process_uses_its_key(serve, tmp_path, monkeypatch):
+    """security-stolen-site-key-goes-unnoticed. It is the same behind a hub and a gateway."""
+    monkeypatch.setattr(
+        "fedcore.federation.site.identity.read_site_key", lambda _: coordinator_key("clinic")
+    )
+
+    def act(clinic, _bank):
+        hub = HubAddress(url=clinic.url, key=HUB)
+        watcher = HubWatcher(hub, tmp_path / "clinic.key", None, lambda: None)
+        offer = Offer.model_construct(uid="uid", coordinator_key=HUB)
+        watcher._fetch_offers = lambda **_: (offer,)
+        hello = {"protocol": "1", "name": "worker-0", "samples": 9, "tasks": ["init", "train"]}
+        clinic.rpc.register(hello | {"instance": "i", "token": clinic.token(1)})
+        watcher.poll()
+        assert watcher.answer[0][0].contested == 0
+        thief = hello | {"instance": "thief", "token": clinic.token(1)}
+        assert fault(clinic.rpc.register, thief) == FaultCode.NAME_IN_USE
+        watcher.poll()
+        assert watcher.answer[0][0].contested == 1
+        clinic.train()
+
+    serve(act, results_seconds=0)

@@ -66,7 +66,7 @@ def study_page(jobs: Sequence[StudyJob], title: str) -> Page:
         ),
         Section("Methods", paragraphs=[(job.name, describe_methods(job)) for job in ordered]),
         *(_results(job, f"{headings.get(job.kind, 'Results')}: {job.name}") for job in ordered),
-        Section("Protections", tables=[_protections(jobs), _provenance(jobs)]),
+        Section("Protections", tables=[_protections(jobs), _provenance(jobs), *_versions(done)]),
         Section("TRIPOD+AI checklist", paragraphs=[("", _TRIPOD)], tables=checklist(done)),
     ]
     notes = [
@@ -309,3 +309,13 @@ def _provenance(jobs: Sequence[StudyJob]) -> Table:
     return Table(
         "Provenance", ("job", "run", "start of the model's SHA-256"), rows, words=True
     ).without_empty_columns()
+
+
+def _versions(jobs: Sequence[StudyJob]) -> list[Table]:
+    rows = [
+        (job.name, site, versions["fedcore"], versions["data"])
+        for job in jobs
+        for site, versions in sorted(job.summary.site_versions.items())
+    ]
+    table = Table("Versions at the sites", ("job", "site", "FedCore", "data"), rows, words=True)
+    return [table.without_empty_columns()] if rows else []

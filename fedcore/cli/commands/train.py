@@ -292,8 +292,10 @@ def run(
     overrides = _assign(assignments, workers=workers, rounds=rounds, seed=seed)
 
     if not is_local:
-        from fedcore.jobs.follow import ViewOptions
-        from fedcore.jobs.interface import RunRequest
+        limit_threads(os.environ)
+        with importing():
+            from fedcore.jobs.follow import ViewOptions
+            from fedcore.jobs.interface import RunRequest
 
         request = RunRequest(
             job or Path(), overrides, split_names(sites), split_names(validation_sites)
@@ -351,7 +353,8 @@ def _submit(
     from fedcore.cli.job_output import print_detached, watch_job
 
     with open_backend(context, view_options.log_format) as backend:
-        job = backend.submit(request)
+        with importing():  # most of its time goes to imports
+            job = backend.submit(request)
         if detach:
             return print_detached(job)
         return watch_job(job, view_options, as_json=as_json)

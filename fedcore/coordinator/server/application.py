@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import NextReply, NextRequest, UploadReply
 
 
-SITE_CALLS = frozenset({"fedcore.jobs", "fedcore.project", "fedcore.results", "fedcore.model"})
+SITE_CALLS = frozenset({"fedcore.report", "fedcore.project", "fedcore.results", "fedcore.model"})
 """Calls of a site's agent. The application checks their credential."""
 
 Waiting: TypeAlias = Callable[[], AbstractContextManager[None]]

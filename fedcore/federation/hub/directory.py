@@ -6,6 +6,7 @@ Whoever can write to it is the organizer.
 from __future__ import annotations
 
 import os
+import signal
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address
@@ -36,6 +37,8 @@ hub's sites trust it, and they check the hub's key too.
 _CLOCK_ERROR = timedelta(days=2)
 """How far a site's clock may be behind."""
 _EDIT_SECONDS = 30.0
+EDITED_SIGNAL = signal.SIGURG
+"""Tells the server that its directory has changed. A process without a handler ignores it."""
 
 
 class HubSite(Model):
@@ -65,6 +68,11 @@ class Federation(Model):
             if site.state == "joined" and site.key
         }
 
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The sites that are invited or have joined."""
+        return tuple(name for name, site in self.sites.items() if site.state != "removed")
+
     def has_revoked(self, reply: Reply) -> bool:
         """Return whether a reply's site was removed, or has replaced that key."""
         return (
@@ -77,8 +85,10 @@ class ServerState(Model):
     """What a running hub tells the commands."""
 
     page: str = ""
-    """Address of the live page."""
+    """Address of the live page, which contains a secret."""
     connected: tuple[str, ...] = ()
+    versions: dict[str, str] = Field(default_factory=dict)
+    """The version of FedCore that each site has last reported."""
 
 
 class HubDirectory:
@@ -89,28 +99,21 @@ class HubDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.record, self.server_state = path / "hub.json", path / "server.json"
-        self.jobs, self.keys = path / HUB_JOBS, path / "keys"
-        self.token_key, self.tls_key = self.keys / "hub.key", self.keys / "tls.key"
-        self.authority, self.certificate = path / "ca.pem", path / "tls.pem"
+        self.record = path / "hub.json"
+        self.server_state = path / "server.json"
+        self.jobs = path / HUB_JOBS
+        self.keys = path / "keys"
+        self.token_key = self.keys / "hub.key"
+        self.tls_key = self.keys / "tls.key"
+        self.authority = path / "ca.pem"
+        self.certificate = path / "tls.pem"
 
     def create(self, address: str, sites: Sequence[str], file: Path) -> Invitation:
         """Create the hub, and write the invitation to ``file``.
 
         Nothing is written if an argument is invalid.
         """
-        parts = urlsplit(address := check_address(address))
-        if (
-            parts.port == 0
-            or parts.username
-            or parts.query
-            or parts.fragment
-            or parts.path
-            or not (parts.hostname or "").isascii()
-        ):
-            raise ValueError(
-                f'invalid address "{address}"; use https://HOST:PORT, with the host name in ASCII'
-            )
+        address = _check_hub_address(address)
         _check_names(sites)
         if self.record.exists():
             raise ValueError(
@@ -127,9 +130,29 @@ class HubDirectory:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         # Keeps the directory out of the archive of a project around it.
         (self.path / COORDINATOR_LOCK).touch()
-        self._create_keys(parts.hostname or "")
+        self._create_keys(address)
         self._write(federation)
         return self.invite(sites, file)
+
+    def renew(self, address: str | None, file: Path, *, new_key: bool) -> Invitation:
+        """Replace the certificate, and write the new invitation to ``file``.
+
+        The address stays unless one is given. After a crash, it is safe to repeat this.
+        """
+        if self.read_server() is not None:
+            raise ValueError(f"the hub in {self.path} is running; stop it first")
+        with self.locked():
+            federation = self.read()
+            address = _check_hub_address(address or federation.address)
+            self._check_replaceable(file, federation)
+            self.keys.mkdir(mode=0o700, exist_ok=True)
+            # Whoever has stolen the hub's key has those of its jobs too. The server makes new ones.
+            if new_key:
+                for key in self.keys.glob("*.key"):
+                    key.unlink()
+            self._create_keys(address)
+            self._write(federation.model_copy(update={"address": address}))
+        return self.invite(federation.members, file)
 
     def read(self) -> Federation:
         """Return the hub's address and sites."""
@@ -166,9 +189,7 @@ class HubDirectory:
                 address=federation.address,
                 hub_key=public_text(coordinator_key(read_key(self.token_key))),
                 certificate_authority=self.authority.read_text("ascii"),
-                sites=tuple(
-                    name for name, site in federation.sites.items() if site.state != "removed"
-                ),
+                sites=federation.members,
             )
             if invitation.fingerprint not in federation.invitations:
                 federation.invitations.append(invitation.fingerprint)
@@ -180,22 +201,23 @@ class HubDirectory:
 
         ``replace`` lets a site change its key.
         """
-        given: dict[str, str] = {}
+        replied_keys: dict[str, str] = {}
         with self._editing() as federation:
             for path in replies:
                 reply = Reply.read(path)
-                name, key = reply.site, reply.public_key
+                name = reply.site
+                key = reply.public_key
                 if reply.invitation not in federation.invitations:
                     raise ValueError(
                         f"{path} answers an invitation that is not from {self.path}; send {name} "
                         "yours again"
                     )
-                if name not in federation.sites or federation.sites[name].state == "removed":
+                if name not in federation.members:
                     raise ValueError(
                         f"{path} is from {name}, which is not a site of this hub; add it with "
                         f"fedcore invite {name}"
                     )
-                if given.setdefault(name, key) != key:
+                if replied_keys.setdefault(name, key) != key:
                     raise ValueError(
                         f"{path} and another reply have different keys for {name}; ask the site "
                         "which one is its own"
@@ -204,18 +226,13 @@ class HubDirectory:
                     raise ValueError(
                         f"{path} has a key that was replaced; ask {name} to join with a new key"
                     )
-                if twin := next(
-                    (
-                        other
-                        for other, known in federation.keys.items()
-                        if other != name and known == key
-                    ),
-                    None,
-                ):
+                owners = {site_key: site for site, site_key in federation.keys.items()}
+                if owners.get(key, name) != name:
                     raise ValueError(
-                        f"{name} and {twin} have the same key; each site needs its own"
+                        f"{name} and {owners[key]} have the same key; each site needs its own"
                     )
-                if (before := federation.sites[name].key) is not None and before != key:
+                before = federation.sites[name].key
+                if before is not None and before != key:
                     if not replace:
                         advice = (
                             "verify its fingerprint by phone, then run fedcore admit "
@@ -236,7 +253,7 @@ class HubDirectory:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Keep other commands from changing the directory."""
+        """Keep other commands from changing the directory, and wake the server afterwards."""
         self.read()
         if (lock := lock_file(self.path / ".edit.lock", _EDIT_SECONDS)) is None:
             raise ValueError(f"another command is changing {self.path}; try again when it finishes")
@@ -244,11 +261,16 @@ class HubDirectory:
             yield
         finally:
             os.close(lock)
+        server_pid = find_process(self.path)
+        if server_pid is not None:
+            with suppress(OSError):
+                os.kill(server_pid, EDITED_SIGNAL)
 
     @contextmanager
     def _editing(self) -> Iterator[Federation]:
         with self.locked():
-            yield (federation := self.read())
+            federation = self.read()
+            yield federation
             if federation != self.read():
                 self._write(federation)
 
@@ -264,15 +286,18 @@ class HubDirectory:
             "it is from"
         )
 
-    def _create_keys(self, host: str) -> None:
-        """Create the hub's key and certificate.
+    def _create_keys(self, address: str) -> None:
+        """Create a certificate, and the hub's key unless it exists.
 
         The key of the certificate authority is dropped, so it can never sign another.
         """
+        host = urlsplit(address).hostname or ""
+        names = []
+        addresses = []
         try:
-            names, addresses = [], [str(ip_address(host))]
+            addresses.append(str(ip_address(host)))
         except ValueError:
-            names, addresses = [host], []
+            names.append(host)
         since = datetime.now(UTC) - _CLOCK_ERROR
         signer = authority(f"FedCore hub at {host}", now=since, valid=_VALID)
         pair = issue(signer, host, dns_names=names, ip_addresses=addresses, now=since, valid=_VALID)
@@ -280,6 +305,17 @@ class HubDirectory:
         write_atomically(self.tls_key, pair.key, 0o600)
         write_atomically(self.certificate, pair.certificate)
         write_atomically(self.authority, signer.certificate)
+
+
+def _check_hub_address(address: str) -> str:
+    address = check_address(address)
+    parts = urlsplit(address)
+    has_other_parts = parts.username or parts.query or parts.fragment or parts.path
+    if parts.port == 0 or has_other_parts or not parts.netloc.isascii():
+        raise ValueError(
+            f'invalid address "{address}"; use https://HOST:PORT, with the host name in ASCII'
+        )
+    return address
 
 
 def _check_names(sites: Sequence[str]) -> None:

@@ -20,7 +20,7 @@ from fedcore._util.process.log import log_event, log_failure
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.offers import OfferedProject, SiteState  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.events import ModelDelivered
-from fedcore.protocol.run_files import EVENTS, HUB_REQUEST, SUMMARY, worker_name
+from fedcore.protocol.run_files import EVENTS, HUB_REQUEST, REPORT, SUMMARY, worker_name
 from fedcore.reporting.write_report import can_draw, read_summary, write_report
 from fedcore.runs.continuation import reopen_run
 from fedcore.runs.csv_files import rebuild_tables
@@ -78,7 +78,7 @@ class HubJobStatus(BaseModel):
     """What the hub knows about a job."""
 
     phase: Literal["Queued", "Running", "Succeeded", "Failed"] = "Queued"
-    """A job counts as ended once all its files are written."""
+    """A job counts as ended once all its files but the report are written."""
     continuations: int = 0
     """The `HubJobRequest.continuations` that this status belongs to."""
     answers: dict[str, SiteAnswer] = {}
@@ -96,6 +96,10 @@ class HubJobStatus(BaseModel):
         """Whether the job has succeeded or failed."""
         return self.phase in {"Succeeded", "Failed"}
 
+    def is_done(self, site: str) -> bool:
+        """Return whether a site has said that it needs nothing more."""
+        return site in self.answers and self.answers[site].state == "done"
+
 
 class HubJob:
     """The folder of one job.
@@ -107,7 +111,7 @@ class HubJob:
         self.path = path
         self.id = path.resolve().name
         self.request_file = path / HUB_REQUEST
-        self._status_file = path / "status.json"
+        self.status_file = path / "status.json"
         self.project = path / "project"
         self.archive = path / "project.tar.gz"
         self.site_results = path / "site-results.tar.gz"
@@ -136,7 +140,7 @@ class HubJob:
         If there is none, the hub rebuilds it from the event log and the sites' reports.
         """
         try:
-            return HubJobStatus.model_validate_json(self._status_file.read_bytes())
+            return HubJobStatus.model_validate_json(self.status_file.read_bytes())
         except (FileNotFoundError, ValidationError):
             return HubJobStatus()
 
@@ -145,13 +149,12 @@ class HubJob:
         resumed.
         """
         status = self.read_status()
-        return (
-            status if status.continuations == self.read_request().continuations else HubJobStatus()
-        )
+        is_resumed = status.continuations != self.read_request().continuations
+        return HubJobStatus() if is_resumed else status
 
     def write_status(self, status: HubJobStatus) -> None:
         """Replace the status."""
-        write_atomically(self._status_file, status.model_dump_json(indent=2))
+        write_atomically(self.status_file, status.model_dump_json(indent=2))
 
     def stop(self) -> None:
         """Ask the hub to end the job."""
@@ -166,7 +169,7 @@ class HubJob:
         with self._locked():
             reopen_run(self.path, continuations)
 
-    def conclude(self, name: str, end: End | None) -> RunState:
+    def conclude(self, name: str, end: End | None, notes: dict[str, str]) -> RunState:
         """Write the final files and the sites' results, and return the run's state.
 
         It is safe to repeat this after a crash.
@@ -185,18 +188,25 @@ class HubJob:
                 state.feed(last)
             summary = read_summary(self.path)
             summary.job = name
+            if notes:
+                summary.site_notes = notes
+            (self.path / REPORT).unlink(missing_ok=True)  # it would be from before the end
             rebuild_tables(self.path)
             publish_newest_version(self.path)
             publish_best_version(self.path, summary)
             write_json(self.path / SUMMARY, summary.to_json())
             if state.started is not None:
                 write_atomically(self.site_results, pack_results(self.path))
-            if state.started is not None and can_draw():
-                try:
-                    write_report(self.path, summary)
-                except Exception as error:  # noqa: BLE001 - the job has ended all the same, and `fedcore report` can try again
-                    log_failure("report_failed", error, job=self.id)
         return state
+
+    def draw_report(self) -> None:
+        """Write the report of a concluded job, if it has run and has none. Log any error."""
+        if not self.site_results.exists() or (self.path / REPORT).exists() or not can_draw():
+            return
+        try:
+            write_report(self.path, read_summary(self.path))
+        except Exception as error:  # noqa: BLE001 - `fedcore report` can try again
+            log_failure("report_failed", error, job=self.id)
 
     def record_delivery(self, name: str, site: Site) -> None:
         """Add to the event log and the summary that a site has confirmed the final model.

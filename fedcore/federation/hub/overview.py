@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import first_names
+from fedcore.federation.hub.jobs import SiteAnswer
 from fedcore.federation.hub.readiness import Readiness, Standing
 from fedcore.runs.event_reader import read_end
 
@@ -72,28 +73,11 @@ def read_overview(job: HubJob, federation: Federation, server: ServerState | Non
 
     ``server`` is None if the hub is not running. Raise ValueError if the job's request is damaged.
     """
-    request, status = job.read_request(), job.current_status()
-    readiness = Readiness.of(
-        request.parse().spec, status, federation.keys, () if server is None else server.connected
-    )
-    sites = []
-    for name, standing in readiness.sites.items():
-        answer, text = status.answers.get(name), str(standing)
-        if status.has_ended and standing is not Standing.REMOVED:
-            text = _describe_delivery(name, status)
-        elif (
-            answer is not None
-            and answer.reason
-            and standing in {Standing.READY, Standing.PAUSED, Standing.REFUSED}
-        ):
-            text += f": {answer.reason}"
-        sites.append(
-            SiteLine(
-                f"{name} (validation)" if name in readiness.validators else name,
-                text,
-                answer.note if answer else "",
-            )
-        )
+    request = job.read_request()
+    status = job.current_status()
+    connected = () if server is None else server.connected
+    readiness = Readiness.of(request.parse().spec, status, federation.keys, connected)
+    sites = [_describe_site(name, readiness, status) for name in readiness.sites]
     is_concluding = status.phase == "Running" and read_end(job.path) is not None
     if status.has_ended:
         wait = JobWait()
@@ -110,16 +94,24 @@ def read_overview(job: HubJob, federation: Federation, server: ServerState | Non
     )
 
 
+def _describe_site(name: str, readiness: Readiness, status: HubJobStatus) -> SiteLine:
+    standing = readiness.sites[name]
+    answer = status.answers.get(name, SiteAnswer(state="waiting"))
+    text = str(standing)
+    if status.has_ended and standing is not Standing.REMOVED:
+        text = _describe_delivery(name, status)
+    elif answer.reason and standing in {Standing.READY, Standing.PAUSED, Standing.REFUSED}:
+        text += f": {answer.reason}"
+    label = f"{name} (validation)" if name in readiness.validators else name
+    return SiteLine(label, text, answer.note)
+
+
 def _describe_delivery(name: str, status: HubJobStatus) -> str:
     if name not in status.participants:
         return "did not take part"
     if name in status.undelivered:
         return "gets the model and the results when it returns"
-    return (
-        "has the results"
-        if name in status.answers and status.answers[name].state == "done"
-        else "has yet to fetch the results"
-    )
+    return "has the results" if status.is_done(name) else "has yet to fetch the results"
 
 
 def _describe_wait(readiness: Readiness, status: HubJobStatus) -> JobWait:
@@ -129,11 +121,7 @@ def _describe_wait(readiness: Readiness, status: HubJobStatus) -> JobWait:
         )
         headline = f"The job cannot run without {first_names(readiness.out, _NAMED)}"
         return JobWait(headline, f"{readiness.obstacle}. {advice}")
-    if not (
-        readiness.can_continue
-        if status.phase == "Running" or status.yields
-        else readiness.can_start
-    ):
+    if not readiness.can_run(status):
         return JobWait(f"Waiting for {first_names(readiness.pending, _NAMED)}")
     if status.phase == "Running":
         return JobWait()

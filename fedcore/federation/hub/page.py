@@ -1,6 +1,7 @@
 """The hub's live page: its sites and jobs, with a link to each job's own live page or report.
 
-It is read-only, and for this machine.
+It is read-only, and for this machine. Stewards' notes can quote patients, so its address has a
+secret that other users of the machine do not know.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 
 from aiohttp import web
 from jinja2 import Environment, PackageLoader, StrictUndefined
@@ -41,7 +43,8 @@ class HubPage:
     """Serves the organizer's browser."""
 
     def __init__(self, runner: HubRunner, session: ClientSession) -> None:
-        self._runner, self._session = runner, session
+        self._runner = runner
+        self._session = session
         environment = Environment(
             loader=PackageLoader("fedcore.federation.hub"),
             autoescape=True,
@@ -52,7 +55,11 @@ class HubPage:
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes, which `only_local` has to guard."""
-        return [web.get("/", self._overview), web.get("/jobs/{job}/{rest:(?:news)?}", self._job)]
+        root = urlsplit(self._runner.page).path
+        return [
+            web.get(root, self._overview),
+            web.get(root + "jobs/{job}/{rest:(?:news)?}", self._job),
+        ]
 
     async def _overview(self, _request: web.Request) -> web.Response:
         jobs = sorted(
@@ -71,7 +78,8 @@ class HubPage:
         )
 
     def _render(self, jobs: list[HubJob], server: ServerState) -> str:
-        federation, shown = self._runner.federation, []
+        federation = self._runner.federation
+        shown = []
         for job in jobs[:_SHOWN_JOBS]:
             with suppress(ValueError):  # the runner logs it
                 shown.append((read_overview(job, federation, server), (job.path / REPORT).exists()))
@@ -83,12 +91,15 @@ class HubPage:
         )
 
     async def _job(self, request: web.Request) -> web.StreamResponse:
-        job, rest = self._runner.jobs.get(request.match_info["job"]), request.match_info["rest"]
+        job = self._runner.jobs.get(request.match_info["job"])
+        rest = request.match_info["rest"]
         if job is None:
             raise web.HTTPNotFound
         if job.status.has_ended and not rest:
+            if job.drawing is not None:
+                await asyncio.wait([asyncio.wrap_future(job.drawing)])
             return web.FileResponse(job.folder.path / REPORT, headers=_HEADERS)
-        listening = job.process and job.process.listening
+        listening = job.listening
         return await forward(
             self._session, request, f"{listening.metrics}/{rest}" if listening else None
         )
@@ -100,8 +111,8 @@ async def only_local(request: web.Request, handler: Handler) -> web.StreamRespon
     if not is_local(request):
         raise web.HTTPForbidden(
             text=(
-                "Open this page on the hub's machine, or through an SSH tunnel, as "
-                "http://127.0.0.1:PORT/.\n"
+                "Open this page on the hub's machine, or through an SSH tunnel, at the address "
+                "that the hub has printed.\n"
             )
         )
     connection_of(request).authenticate()

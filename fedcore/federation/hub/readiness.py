@@ -31,15 +31,17 @@ class Standing(StrEnum):
     PAUSED = "has paused the job"
     DECLINED = "has declined"
     REFUSED = "refuses the job"
+    FINISHED = "has already finished the job"
     REMOVED = "was removed from the federation"
 
 
-_OUT = (Standing.DECLINED, Standing.REFUSED, Standing.REMOVED)
+_OUT = (Standing.DECLINED, Standing.REFUSED, Standing.FINISHED, Standing.REMOVED)
 _IF_AWAY = {
     "ready": Standing.AWAY,
     "paused": Standing.AWAY,
     "declined": Standing.DECLINED,
     "refused": Standing.REFUSED,
+    "done": Standing.FINISHED,
 }
 _IF_CONNECTED = _IF_AWAY | {"ready": Standing.READY, "paused": Standing.PAUSED}
 
@@ -63,11 +65,9 @@ class Readiness:
             state = status.answers[name].state if name in status.answers else ""
             if name not in members:
                 return Standing.REMOVED
-            return (
-                _IF_CONNECTED.get(state, Standing.WAITING)
-                if name in connected
-                else _IF_AWAY.get(state, Standing.UNREACHED)
-            )
+            if name in connected:
+                return _IF_CONNECTED.get(state, Standing.WAITING)
+            return _IF_AWAY.get(state, Standing.UNREACHED)
 
         return cls(spec, {site.name: find_standing(site.name) for site in spec.workers.sites})
 
@@ -116,14 +116,19 @@ class Readiness:
         """Whether the sites that are ready can complete a round."""
         return self.are_enough(self.having(Standing.READY))
 
+    def can_run(self, status: HubJobStatus) -> bool:
+        """Return whether the job can start or, if it has had a turn, continue."""
+        has_started = status.phase == "Running" or status.yields
+        return self.can_continue if has_started else self.can_start
+
     def are_enough(self, present: Collection[str]) -> bool:
         """Return whether these sites can complete a round."""
-        return not self._find_shortage(present) and (self.validators - self.skipped).issubset(
-            present
-        )
+        needed_validators = self.validators - self.skipped
+        return not self._find_shortage(present) and needed_validators.issubset(present)
 
     def _find_shortage(self, present: Collection[str]) -> str:
-        spec, trainers = self.spec, self.sites.keys() - self.validators
+        spec = self.spec
+        trainers = self.sites.keys() - self.validators
         slots = {
             index
             for site in spec.workers.sites
@@ -137,7 +142,8 @@ class Readiness:
             and not trainers.issubset(present)
         ):
             return f"with up to {FEW_SITES} sites, secure aggregation needs all of them"
-        if len(slots) < (needed := required(spec.quorum, spec.workers.trainers)):
+        needed = required(spec.quorum, spec.workers.trainers)
+        if len(slots) < needed:
             return f"a round needs {needed} of {count(spec.workers.trainers, 'worker')}"
         if (
             spec.masking is not None

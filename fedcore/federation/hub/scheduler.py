@@ -7,10 +7,11 @@ difference. Whatever must survive a crash is on disk, so starting is the same as
 from __future__ import annotations
 
 import math
+import os
 import signal
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -18,13 +19,13 @@ from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.ports import LOOPBACK
-from fedcore._util.text import one_line
+from fedcore._util.text import first_names, one_line
 from fedcore.coordinator.main import EXIT_TERMINATED, EXIT_USAGE
-from fedcore.federation.code_reports import CodeReports
 from fedcore.federation.final_model import FinalModel
 from fedcore.federation.hub.directory import HubDirectory, HubSite, ServerState
 from fedcore.federation.hub.jobs import HubJobStatus, SiteAnswer, list_jobs
-from fedcore.federation.hub.readiness import Readiness
+from fedcore.federation.hub.readiness import Readiness, Standing
+from fedcore.federation.offering import LongPolls, make_offer
 from fedcore.federation.offers import DELIVERING, MAX_JOBS, Offer
 from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.auth.tokens import read_or_create_key
@@ -41,6 +42,7 @@ from fedcore.runs.summary import End
 from fedcore.supervision.fault_injection import COORDINATOR
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.restart_backoff import RestartPolicy
+from fedcore.tasks.job_disclosure_level import ANALYSES
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -66,6 +68,10 @@ _NOTES_SECONDS = 7 * 86_400.0
 """How long a failed job stays on offer, so that stewards can release their errors."""
 _RETRY_SECONDS = 5.0
 _KILL_SECONDS = 20.0
+_STARTING_SECONDS = 0.02
+"""How often to check whether a new coordinator is listening."""
+_RUNNING_SECONDS = 0.5
+_IDLE_SECONDS = 5.0
 _STOPPED = End(Phase.FAILED, EndReason.INTERRUPTED, "the organizer has stopped the job")
 
 
@@ -96,13 +102,25 @@ class ServedJob:
     is_over: bool
     """Whether its event log has an end."""
     written: HubJobStatus | None = None
-    code: CodeReports = field(default_factory=CodeReports)
+    done_since: dict[str, float] = field(default_factory=dict)
+    """When each site first reported ``done`` although the job has not ended."""
     process: CoordinatorProcess | None = None
     conclusion: Future[RunState] | None = None
+    drawing: Future[None] | None = None
     final_model: FinalModel | None = None
     crashes: int = 0
     failure: End | None = None
     not_before: float = -math.inf
+
+    @property
+    def sites(self) -> dict[str, Site]:
+        """Its sites by name."""
+        return {site.name: site for site in self.parsed.spec.workers.sites}
+
+    @property
+    def listening(self) -> Listening | None:
+        """The addresses of its coordinator, once that has any."""
+        return None if self.process is None else self.process.listening
 
     @property
     def is_open(self) -> bool:
@@ -135,16 +153,21 @@ class HubRunner:
     def __init__(
         self, directory: HubDirectory, clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self.directory, self._clock = HubDirectory(directory.path.absolute()), clock
+        self.directory = HubDirectory(directory.path.absolute())
+        self._clock = clock
         self.federation = directory.read()
         self.jobs: dict[str, ServedJob] = {}
         """By their ID, which is the name of their folder."""
         self.page = ""
+        self.polls = LongPolls()
+        self.wake: Callable[[], object] = lambda: None
+        """Asks for a `step`. Any thread may call it."""
+        self._versions: dict[str, str] = {}
         self._seen: dict[Path, Fingerprint] = {}
         self._heard: dict[str, float] = {}
         self._published = ServerState()
         self._problems: dict[str, str] = {}
-        self._monitor = ProcessMonitor()
+        self.monitor = ProcessMonitor()
         # One thread, because matplotlib is not thread-safe.
         self._writer = ThreadPoolExecutor(1, "results")
 
@@ -152,63 +175,70 @@ class HubRunner:
     def state(self) -> ServerState:
         """The address of the live page, and the sites that are connected."""
         since = self._clock() - AWAY_SECONDS
-        return ServerState(
-            page=self.page,
-            connected=tuple(
-                name for name in self.federation.keys if self._heard.get(name, since) > since
-            ),
+        connected = tuple(
+            name for name in self.federation.keys if self._heard.get(name, since) > since
         )
+        return ServerState(page=self.page, connected=connected, versions=dict(self._versions))
+
+    @property
+    def pause_seconds(self) -> float:
+        """How long the next `step` can wait if nothing happens."""
+        jobs = self.jobs.values()
+        if any(job.process and not job.listening for job in jobs):
+            return _STARTING_SECONDS
+        if any(job.status.phase == "Running" or job.is_resumed for job in jobs):
+            return _RUNNING_SECONDS
+        return _IDLE_SECONDS
 
     # -- sites -------------------------------------------------------------------------------------
 
-    def answer(self, site: str, report: SiteReport) -> list[Offer]:
-        """Take the report of an authenticated site, and return its offers."""
+    def take_report(self, site: str, report: SiteReport) -> None:
+        """Take the report of an authenticated site."""
         self._heard[site] = self._clock()
-        offers = []
+        self._versions[site] = one_line(report.version)
+        if self.state != self._published:
+            self.wake()
         for job in self.jobs.values():
-            if any(one.name == site for one in job.parsed.spec.workers.sites):
-                self._take_report(job, site, report)
-                status = job.status
-                is_done = (
-                    status.has_ended
-                    and site in status.answers
-                    and status.answers[site].state == "done"
-                )
-                if not is_done or (
-                    status.phase == "Failed"
-                    and site in status.participants
-                    and time.time() < status.since + _NOTES_SECONDS
-                ):
-                    offers.append(self._offer(job, site, report))
-        return offers[:MAX_JOBS]
+            if job.request.uid in report.states and site in job.sites:
+                self._take_answer(job, site, report)
 
-    def _take_report(self, job: ServedJob, site: str, report: SiteReport) -> None:
-        uid, status = job.request.uid, job.status
-        if (state := report.states.get(uid)) is None:
-            return
-        # It does not know yet that the job was resumed.
-        state = "waiting" if state == "done" and not status.has_ended else state
-        before, note = status.answers.get(site), one_line(report.notes.get(uid, ""))
+    def offers(self, site: str) -> list[Offer]:
+        """Return the offers for a site."""
+        jobs = [job for job in self.jobs.values() if self._is_offered(job, site)]
+        return [self._offer(job, site) for job in jobs[:MAX_JOBS]]
+
+    def _is_offered(self, job: ServedJob, site: str) -> bool:
+        status = job.status
+        if not (status.has_ended and status.is_done(site)):
+            return site in job.sites
+        is_recent = time.time() < status.since + _NOTES_SECONDS
+        return status.phase == "Failed" and site in status.participants and is_recent
+
+    def _take_answer(self, job: ServedJob, site: str, report: SiteReport) -> None:
+        uid = job.request.uid
+        status = job.status
+        state = report.states[uid]
+        # Give the site time to learn that the job was resumed.
+        if state == "done" and status.continuations and not status.has_ended:
+            done_since = job.done_since.setdefault(site, self._clock())
+            if self._clock() < done_since + AWAY_SECONDS:
+                state = "waiting"
+
+        before = status.answers.get(site)
+        note = one_line(report.notes.get(uid, ""))
         if status.has_ended and before is not None:
             note = note or before.note
-        answer = status.answers[site] = SiteAnswer(
-            state=state, reason=one_line(report.refused.get(uid, "")), note=note
-        )
+        answer = SiteAnswer(state=state, reason=one_line(report.refused.get(uid, "")), note=note)
         if answer != before:
-            log_event(
-                "site",
-                name=site,
-                job=job.folder.id,
-                state=state,
-                why=answer.reason or None,
-                note=note or None,
-            )
+            status.answers[site] = answer
+            # Without the note, because others may be able to read a service's log.
+            log_event("site", name=site, job=job.folder.id, state=state, why=answer.reason or None)
+            self.wake()
+
         if site in status.undelivered and state in {"done", "declined"}:
             status.undelivered.remove(site)
             if state == "done":
-                self._writer.submit(
-                    job.folder.record_delivery, job.parsed.name, self._find_site(job, site)
-                )
+                self._writer.submit(job.folder.record_delivery, job.parsed.name, job.sites[site])
 
     def sign_model(
         self, job: ServedJob, site: str, token: str, index: int, part: int
@@ -224,32 +254,23 @@ class HubRunner:
         except ValueError as error:
             raise OSError(str(error)) from None
         return job.final_model.sign_part(
-            job.challenger,
-            token,
-            self._spec(job),
-            self._find_site(job, site),
-            index=index,
-            part=part,
+            job.challenger, token, self._spec(job), job.sites[site], index=index, part=part
         )
 
-    def _find_site(self, job: ServedJob, name: str) -> Site:
-        return next(site for site in job.parsed.spec.workers.sites if site.name == name)
-
-    def _offer(self, job: ServedJob, site: str, report: SiteReport) -> Offer:
-        spec, request, status = self._spec(job), job.request, job.status
-        return Offer.of(
-            spec,
-            next(one for one in spec.workers.sites if one.name == site),
+    def _offer(self, job: ServedJob, site: str) -> Offer:
+        request = job.request
+        status = job.status
+        return make_offer(
+            self._spec(job),
+            site,
+            answered=job.sites.keys() - self._readiness(job).pending,
+            has_ended=status.has_ended,
             uid=request.uid,
             name=job.parsed.name,
             path=f"/jobs/{job.folder.id}",
             coordinator_key=job.challenger.public,
             project=request.project,
-            code=None
-            if request.project
-            else job.code.answer(spec, site, report.code.get(request.uid, "")),
             submitted=request.submitted,
-            pending=() if status.has_ended else tuple(self._readiness(job).pending),
             phase=DELIVERING if site in status.undelivered else status.phase,
             stopped=request.stopped and status.phase == "Failed",
             restarts=status.continuations,
@@ -257,20 +278,14 @@ class HubRunner:
 
     def _spec(self, job: ServedJob, skipped: Collection[str] = ()) -> Spec:
         """Return a job's spec with the sites' current keys."""
-        spec, sites = job.parsed.spec, []
+        spec = job.parsed.spec
+        sites = []
         for site in spec.workers.sites:
             member = self.federation.sites.get(site.name, HubSite())
-            sites.append(
-                site.model_copy(
-                    update={
-                        "public_key": member.key,
-                        "suspended": member.state != "joined" or site.name in skipped,
-                    }
-                )
-            )
-        return spec.model_copy(
-            update={"workers": spec.workers.model_copy(update={"sites": tuple(sites)})}
-        )
+            suspended = member.state != "joined" or site.name in skipped
+            sites.append(site.model_copy(update={"public_key": member.key, "suspended": suspended}))
+        workers = spec.workers.model_copy(update={"sites": tuple(sites)})
+        return spec.model_copy(update={"workers": workers})
 
     def _readiness(self, job: ServedJob) -> Readiness:
         return Readiness.of(job.parsed.spec, job.status, self.federation.keys, self.state.connected)
@@ -283,8 +298,9 @@ class HubRunner:
         A problem with one job is logged, and does not affect the others.
         """
         self._read_directory()
-        for name, exited in self._monitor.wait(0).exits:
-            if name in self.jobs:
+        for name, exited in self.monitor.wait(0).exits:
+            # A coordinator replaces the process of its strategy by itself.
+            if name in self.jobs and exited.name == COORDINATOR:
                 with self._surviving(name):
                     self._take_exit(self.jobs[name], exited)
         self._schedule()
@@ -296,11 +312,14 @@ class HubRunner:
                 with self._surviving(name):
                     job.folder.write_status(job.status)
                     job.written = job.status.model_copy(deep=True)
-        if (state := self.state) != self._published:
+                    self.wake()  # the next step may follow from this one
+        state = self.state
+        if state != self._published:
             with self._surviving(self.directory.server_state.name):
                 write_atomically(self.directory.server_state, state.model_dump_json())
                 log_event("sites_connected", names=",".join(state.connected) or "none")
                 self._published = state
+        self.polls.notify()
 
     def take_progress(self, job: ServedJob, progress: Progress) -> None:
         """Note whether a job's coordinator has the workers that it needs."""
@@ -319,12 +338,14 @@ class HubRunner:
     def close(self) -> None:
         """Stop the coordinators. Their jobs continue when the hub is started again."""
         running = {
-            name for name in self.jobs if self._monitor.send(COORDINATOR, signal.SIGTERM, name)
+            name for name in self.jobs if self.monitor.send(COORDINATOR, signal.SIGTERM, name)
         }
         deadline = time.monotonic() + _KILL_SECONDS
         while running and time.monotonic() < deadline:
-            running -= {name for name, _ in self._monitor.wait(0.05).exits}
-        self._monitor.close()
+            running -= {
+                name for name, exited in self.monitor.wait(0.05).exits if exited.name == COORDINATOR
+            }
+        self.monitor.close()
         self._writer.shutdown(cancel_futures=True)
 
     @contextmanager
@@ -347,36 +368,37 @@ class HubRunner:
     def _read_directory(self) -> None:
         record = self.directory.record
         with self._surviving(record.name):
-            if (now := fingerprint(record)) != self._seen.get(record):
-                self.federation, self._seen[record] = self.directory.read(), now
+            current = fingerprint(record)
+            if current != self._seen.get(record):
+                self.federation = self.directory.read()
+                self._seen[record] = current
         with self._surviving(self.directory.jobs.name):
             folders = list_jobs(self.directory.jobs)
             for name in self.jobs.keys() - {folder.id for folder in folders}:
-                self._monitor.send(COORDINATOR, signal.SIGKILL, name)
+                self.monitor.send(COORDINATOR, signal.SIGKILL, name)
                 del self.jobs[name]
             for folder in folders:
                 with self._surviving(folder.id):
-                    if (now := fingerprint(folder.request_file)) != self._seen.get(
-                        folder.path
-                    ) or folder.id not in self.jobs:
+                    current = fingerprint(folder.request_file)
+                    if current != self._seen.get(folder.path) or folder.id not in self.jobs:
                         self._read_job(folder)
-                        self._seen[folder.path] = now
+                        self._seen[folder.path] = current
 
     def _read_job(self, folder: HubJob) -> None:
         request = folder.read_request()
-        if (job := self.jobs.get(folder.id)) is not None:
-            job.request, job.parsed, job.not_before = request, request.parse(), -math.inf
+        parsed = request.parse()
+        if folder.id in self.jobs:
+            job = self.jobs[folder.id]
+            job.request = request
+            job.parsed = parsed
+            job.not_before = -math.inf
             return
-        status, challenger = (
-            folder.read_status(),
-            Challenger(read_or_create_key(self._key_file(request))),
-        )
-        written, is_over = (
-            status.model_copy(deep=True),
-            status.has_ended or read_end(folder.path) is not None,
-        )
+        status = folder.read_status()
+        challenger = Challenger(read_or_create_key(self._key_file(request)))
+        is_over = status.has_ended or read_end(folder.path) is not None
+        written = status.model_copy(deep=True)
         self.jobs[folder.id] = ServedJob(
-            folder, request, request.parse(), status, challenger, is_over, written
+            folder, request, parsed, status, challenger, is_over, written
         )
         if not status.has_ended:
             log_event("job_queued", job=folder.id)
@@ -385,28 +407,17 @@ class HubRunner:
         return self.directory.keys / f"{request.uid}.key"
 
     def _schedule(self) -> None:
-        """Give the turn to the oldest job that can run, and take it from one that is stuck while
-        another could run.
-        """
-        now, jobs = self._clock(), [job for job in self.jobs.values() if job.is_open]
-        ready = [
-            job
-            for job in jobs
-            if job.status.phase == "Queued" and now >= job.not_before and self._can_run(job)
-        ]
-        for job in [job for job in jobs if job.status.phase == "Running"]:
-            if (process := job.process) is None:
-                is_stuck = now < job.not_before
-            else:
-                process.ready_at = now if self._readiness(job).can_continue else process.ready_at
-                patience = STALLED_SECONDS * 2 ** min(job.status.yields, 8)
-                is_stuck = now > min(
-                    max(process.ready_at, process.working_at) + BLOCKED_SECONDS,
-                    process.working_at + patience,
-                )
-            if not (is_stuck and ready):
+        """Give the turn to the oldest job that can run, unless a running job is making progress."""
+        jobs = [job for job in self.jobs.values() if job.is_open]
+        running = [job for job in jobs if job.status.phase == "Running"]
+        ready = [job for job in jobs if job.status.phase == "Queued" and self._can_run(job)]
+        for job in running:
+            if job.process is not None and self._readiness(job).can_continue:
+                job.process.ready_at = self._clock()
+            if not (ready and self._is_stuck(job)):
                 return
-            job.status.phase, job.status.since = "Queued", time.time()
+            job.status.phase = "Queued"
+            job.status.since = time.time()
             job.status.yields += 1
             log_event(
                 "job_set_aside",
@@ -420,47 +431,82 @@ class HubRunner:
             log_event("job_started", job=first.folder.id)
 
     def _can_run(self, job: ServedJob) -> bool:
-        readiness = self._readiness(job)
-        return readiness.can_continue if job.status.yields else readiness.can_start
+        return self._clock() >= job.not_before and self._readiness(job).can_run(job.status)
+
+    def _is_stuck(self, job: ServedJob) -> bool:
+        process = job.process
+        if process is None:  # it is stuck if it waits for a restart
+            return self._clock() < job.not_before
+        blocked_at = max(process.ready_at, process.working_at) + BLOCKED_SECONDS
+        stalled_at = process.working_at + STALLED_SECONDS * 2.0 ** min(job.status.yields, 8)
+        return self._clock() > min(blocked_at, stalled_at)
 
     def _advance(self, job: ServedJob) -> None:
+        if job.is_open:
+            job.failure = self._find_lost_end(job)
         if job.process is not None:
             self._supervise(job, job.process)
         elif job.conclusion is not None:
-            if job.conclusion.done():
-                conclusion, job.conclusion = job.conclusion, None
+            conclusion = job.conclusion
+            if conclusion.done():
+                job.conclusion = None
                 self._end(job, conclusion.result())
         elif job.is_resumed:
-            if job.request.continuations > count_continuations(job.folder.path):
-                job.folder.reopen(job.request.continuations)
-            job.is_over, job.failure, job.crashes = read_end(job.folder.path) is not None, None, 0
-            job.final_model = None
-            job.status = HubJobStatus(continuations=job.request.continuations, since=time.time())
-        elif not job.is_open and not job.status.has_ended:
-            job.conclusion = self._writer.submit(
-                job.folder.conclude,
-                job.parsed.name,
-                _STOPPED if job.request.stopped else job.failure,
-            )
+            self._reopen(job)
+        elif job.status.has_ended:
+            # The report comes last, so that nobody waits for its plots.
+            job.drawing = job.drawing or self._writer.submit(job.folder.draw_report)
+        elif not job.is_open:
+            self._conclude(job)
         elif self._needs_coordinator(job):
             self._start(job)
 
+    def _find_lost_end(self, job: ServedJob) -> End | None:
+        """Return a failure if the job would wait for ever for sites that have finished it."""
+        readiness = self._readiness(job)
+        finished = readiness.having(Standing.FINISHED)
+        if not (finished and readiness.obstacle):
+            return None
+        message = (
+            f"the job has already ended at {first_names(finished, 8)}, so this hub was probably "
+            "restored from an older backup; ask a site for its copy of the results, or run a "
+            "new job"
+        )
+        return End(Phase.FAILED, EndReason.INTERRUPTED, message)
+
+    def _reopen(self, job: ServedJob) -> None:
+        if job.drawing is not None and not job.drawing.done():
+            return
+        continuations = job.request.continuations
+        if continuations > count_continuations(job.folder.path):
+            job.folder.reopen(continuations)
+        job.is_over = read_end(job.folder.path) is not None
+        job.failure = None
+        job.crashes = 0
+        job.final_model = None
+        job.drawing = None
+        job.done_since.clear()
+        job.status = HubJobStatus(continuations=continuations, since=time.time())
+
+    def _conclude(self, job: ServedJob) -> None:
+        end = _STOPPED if job.request.stopped else job.failure
+        notes = {site: answer.note for site, answer in job.status.answers.items() if answer.note}
+        job.conclusion = self._writer.submit(job.folder.conclude, job.parsed.name, end, notes)
+        job.conclusion.add_done_callback(lambda _: self.wake())
+
     def _end(self, job: ServedJob, run: RunState) -> None:
         assert run.finished is not None
-        status, sites = job.status, job.parsed.spec.workers.sites
+        status = job.status
         present = {
-            site.name
-            for site in sites
+            name
+            for name, site in job.sites.items()
             if any(worker_name(index) in run.attempts for index in site.slots)
         }
-        status.undelivered = sorted(
-            find_undelivered(job.folder.path) - (set(self._readiness(job).out) - present)
-        )
+        stayed_out = set(self._readiness(job).out) - present
+        status.undelivered = sorted(find_undelivered(job.folder.path) - stayed_out)
         status.participants = sorted({*present, *status.undelivered})
-        status.phase, status.since = (
-            "Succeeded" if run.finished.phase is Phase.SUCCEEDED else "Failed",
-            time.time(),
-        )
+        status.phase = "Succeeded" if run.finished.phase is Phase.SUCCEEDED else "Failed"
+        status.since = time.time()
         log_event(
             "job_ended",
             job=job.folder.id,
@@ -476,7 +522,8 @@ class HubRunner:
 
     def _job_input(self, job: ServedJob) -> dict[str, Any]:
         """Return the content of `fedcore.coordinator.job_file`."""
-        spec, project = self._spec(job, self._readiness(job).skipped), job.request.project
+        spec = self._spec(job, self._readiness(job).skipped)
+        project = job.request.project
         return {
             "name": job.parsed.name,
             "uid": job.request.uid,
@@ -486,7 +533,9 @@ class HubRunner:
         }
 
     def _start(self, job: ServedJob) -> None:
-        path, job_input, now = job.folder.path, self._job_input(job), self._clock()
+        path = job.folder.path
+        job_input = self._job_input(job)
+        now = self._clock()
         write_json(path / JOB_INPUT, job_input)
         (path / LOGS).mkdir(exist_ok=True)
         options = {
@@ -497,26 +546,40 @@ class HubRunner:
         }
         options |= {"port": 0, "metrics-port": 0, "results-seconds": 0, "delivery-seconds": 0}
         process = CoordinatorProcess(EventTail(path), job_input, now, now)
-        self._monitor.start(
-            COORDINATOR,
-            [COORDINATOR, *(f"--{name}={value}" for name, value in options.items())],
-            {"FEDCORE_JOB_DIR": str(job.folder.project)},
-            log=path / LOGS / f"{COORDINATOR}.log",
-            termination=path / f".{COORDINATOR}.end",
-            job=job.folder.id,
-        )
+        variables = {"FEDCORE_JOB_DIR": str(job.folder.project)}
+        log = path / LOGS / f"{COORDINATOR}.log"
+        strategy = job.parsed.spec.strategy
+        descriptors = {}
+        with ExitStack() as stack:
+            # The coordinator starts any other strategy itself, in a new interpreter.
+            if strategy is not None and strategy.entrypoint.startswith(ANALYSES):
+                socket = self.monitor.start_strategy(
+                    f"strategy-{now}", strategy.entrypoint, variables, log, job.folder.id
+                )
+                stack.callback(os.close, socket)
+                descriptors["FEDCORE_STRATEGY_FD"] = socket
+            self.monitor.start(
+                COORDINATOR,
+                [COORDINATOR, *(f"--{name}={value}" for name, value in options.items())],
+                variables,
+                log=log,
+                termination=path / f".{COORDINATOR}.end",
+                descriptors=descriptors,
+                job=job.folder.id,
+            )
         job.process = process
 
     def _supervise(self, job: ServedJob, process: CoordinatorProcess) -> None:
         if process.kill_at == math.inf and not self._needs_coordinator(job):
             process.kill_at = self._clock() + _KILL_SECONDS
-            self._monitor.send(COORDINATOR, signal.SIGTERM, job.folder.id)
+            self.monitor.send(COORDINATOR, signal.SIGTERM, job.folder.id)
         elif self._clock() > process.kill_at:
-            self._monitor.send(COORDINATOR, signal.SIGKILL, job.folder.id)
+            self.monitor.send(COORDINATOR, signal.SIGKILL, job.folder.id)
         for event in process.events.read():
             if isinstance(event, Listening):
                 process.listening = event
-        if process.kill_at == math.inf and (job_input := self._job_input(job)) != process.job_input:
+        job_input = self._job_input(job)
+        if process.kill_at == math.inf and job_input != process.job_input:
             write_json(job.folder.path / JOB_INPUT, job_input)
             process.job_input = job_input
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 import signal
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import TYPE_CHECKING
@@ -17,11 +18,12 @@ from fedcore._util.process.options import is_loopback
 from fedcore._util.process.ports import LOOPBACK, METRICS_PORT, PortInUseError, reserve
 from fedcore.coordinator.errors import ServerCertificateError
 from fedcore.coordinator.server.tls import ServerCertificate
-from fedcore.federation.hub.directory import HubDirectory
+from fedcore.federation.hub.directory import EDITED_SIGNAL, HubDirectory
 from fedcore.federation.hub.page import HubPage, only_local
 from fedcore.federation.hub.proxy import open_session
 from fedcore.federation.hub.scheduler import HubRunner
 from fedcore.federation.hub.site_api import SitePort
+from fedcore.federation.warm_start import HUB_MODULES, warm_launcher
 from fedcore.http_server.limits import raise_file_limit
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.progress_response import Progress
@@ -33,7 +35,6 @@ if TYPE_CHECKING:
 
     from aiohttp import ClientSession
 
-_STEP_SECONDS = 0.25
 _PROGRESS_SECONDS = 5.0
 
 
@@ -46,14 +47,30 @@ def serve(
     """
 
     async def run() -> None:
+        loop = asyncio.get_running_loop()
         stopped = asyncio.Event()
+        woken = asyncio.Event()
+
+        def stop() -> None:
+            stopped.set()
+            woken.set()
+
         for number in signal.SIGINT, signal.SIGTERM:
-            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+            loop.add_signal_handler(number, stop)
+        for number in EDITED_SIGNAL, signal.SIGCHLD:
+            loop.add_signal_handler(number, woken.set)
         async with open_hub(path, host, port, page_port) as runner:
             print(f"hub: {runner.federation.address}\nlive page: {runner.page}", flush=True)
+            runner.monitor.launcher = warm_launcher(HUB_MODULES)
+            runner.wake = lambda: loop.call_soon_threadsafe(woken.set)
+            loop.add_reader(runner.monitor.fileno(), woken.set)
             while not stopped.is_set():
+                woken.clear()
                 runner.step()
-                await asyncio.sleep(_STEP_SECONDS)
+                timer = loop.call_later(runner.pause_seconds, woken.set)
+                await woken.wait()
+                timer.cancel()
+            loop.remove_reader(runner.monitor.fileno())
         log_event("hub_stopped", message="its jobs continue when it is started again")
 
     raise_file_limit()
@@ -78,7 +95,10 @@ async def open_hub(
     """
     directory = HubDirectory(path)
     address = urlsplit(directory.read().address)
-    if host is None and is_loopback(name := address.hostname or ""):
+    # It has keys and stewards' notes, and restoring a backup may have opened it to other users.
+    directory.path.chmod(0o700)
+    name = address.hostname or ""
+    if host is None and is_loopback(name):
         host = LOOPBACK if name == "localhost" else name
     async with AsyncExitStack() as stack:
         try:
@@ -92,20 +112,14 @@ async def open_hub(
         stack.callback(page.release)
         runner = HubRunner(directory)
         stack.callback(runner.close)
-        runner.page = f"http://{LOOPBACK}:{page.port}/"
+        runner.page = f"http://{LOOPBACK}:{page.port}/{secrets.token_hex(16)}/"
         runner.step()  # first, because a site takes a job that is not offered as withdrawn
         session = await stack.enter_async_context(open_session())
         site_routes = SitePort(runner, session).routes()
-        await _start(
-            stack,
-            HttpServer(host or ALL_INTERFACES, port or address.port or 443, site_routes, tls=tls),
-        )
-        await _start(
-            stack,
-            HttpServer(
-                LOOPBACK, page.port, HubPage(runner, session).routes(), middlewares=[only_local]
-            ),
-        )
+        site_port = port or address.port or 443
+        await _start(stack, HttpServer(host or ALL_INTERFACES, site_port, site_routes, tls=tls))
+        page_routes = HubPage(runner, session).routes()
+        await _start(stack, HttpServer(LOOPBACK, page.port, page_routes, middlewares=[only_local]))
         stack.callback(asyncio.create_task(_read_progress(runner, session)).cancel)
         name_process(directory.path)
         yield runner
@@ -129,16 +143,11 @@ async def _read_progress(runner: HubRunner, session: ClientSession) -> None:
     while True:
         await asyncio.sleep(_PROGRESS_SECONDS)
         for job in list(runner.jobs.values()):
-            if (
-                job.is_open
-                and job.process is not None
-                and (listening := job.process.listening) is not None
-            ):
-                with suppress(ClientError, OSError, ValueError):
-                    async with session.get(
-                        f"{listening.metrics}/progress",
-                        timeout=ClientTimeout(4 * _PROGRESS_SECONDS),
-                    ) as response:
-                        runner.take_progress(
-                            job, Progress.model_validate_json(await response.read())
-                        )
+            if not job.is_open or job.listening is None:
+                continue
+            url = f"{job.listening.metrics}/progress"
+            with suppress(ClientError, OSError, ValueError):
+                async with session.get(
+                    url, timeout=ClientTimeout(4 * _PROGRESS_SECONDS)
+                ) as response:
+                    runner.take_progress(job, Progress.model_validate_json(await response.read()))

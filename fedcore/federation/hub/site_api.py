@@ -15,7 +15,7 @@ from pydantic import ValidationError
 from fedcore._util.process.log import log_repeated
 from fedcore.federation.hub.proxy import forward
 from fedcore.federation.hub_signatures import sign_offers, sign_results
-from fedcore.federation.offers import SiteReport
+from fedcore.federation.offers import Offer, SiteReport
 from fedcore.http_server.bodies import RequestBody, send_response
 from fedcore.http_server.connection import connection_of
 from fedcore.protocol.auth.keys import Challenger, claimed_site
@@ -39,7 +39,8 @@ class SitePort:
     """Answers the sites. Raises ValueError if the hub's key cannot be read."""
 
     def __init__(self, runner: HubRunner, session: ClientSession) -> None:
-        self._runner, self._session = runner, session
+        self._runner = runner
+        self._session = session
         self._challenger = Challenger(read_key(runner.directory.token_key))
 
     def routes(self) -> list[web.RouteDef]:
@@ -52,12 +53,13 @@ class SitePort:
 
     async def _forward(self, request: web.Request) -> web.StreamResponse:
         job = self._runner.jobs.get(request.match_info["job"])
-        listening = job and job.process and job.process.listening
-        return await forward(
-            self._session,
-            request,
-            f"{listening.url}/{request.match_info['rest']}" if listening else None,
-        )
+        url = None
+        if job is not None:
+            # A site hears of the start at once, and would wait for seconds after a failure.
+            await self._runner.polls.wait_until(lambda: job.listening or job.process is None)
+            if job.listening is not None:
+                url = f"{job.listening.url}/{request.match_info['rest']}"
+        return await forward(self._session, request, url)
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         job = self._runner.jobs.get(request.match_info.get("job", ""))
@@ -65,7 +67,8 @@ class SitePort:
             raise web.HTTPNotFound
         call_text = await RequestBody(request).read_all(_MAX_CALL_BYTES)
         try:
-            body = encode_response(self._call(parse_call(call_text), job, connection_of(request)))
+            result = await self._call(parse_call(call_text), job, connection_of(request))
+            body = encode_response(result)
         except RpcFaultError as fault:
             body = encode_fault(fault.code, fault.message)
         except (InvalidXmlError, ValidationError) as error:
@@ -75,20 +78,20 @@ class SitePort:
             body = encode_fault(FaultCode.BUSY, "the hub cannot answer at the moment")
         return await send_response(request, body, "text/xml")
 
-    def _call(self, call: MethodCall, job: ServedJob | None, connection: ClientConnection) -> Any:
+    async def _call(
+        self, call: MethodCall, job: ServedJob | None, connection: ClientConnection
+    ) -> Any:
         challenger = self._challenger if job is None else job.challenger
         match call.method, call.params:
             case "fedcore.challenge", [str(question)]:
                 return asdict(challenger.challenge(question))
-            case "fedcore.jobs", [str(token), dict(report)] if job is None:
+            case "fedcore.jobs", [str(token), dict(report), str(seen)] if job is None:
                 site = self._identify(challenger, token, connection)
-                return sign_offers(
-                    challenger, token, self._runner.answer(site, SiteReport.model_validate(report))
-                )
+                with connection.watched():
+                    offers = await self._poll(site, SiteReport.model_validate(report), seen)
+                return sign_offers(challenger, token, offers)
             case "fedcore.project", [str(token)] if job is not None:
-                if self._identify(challenger, token, connection) not in {
-                    site.name for site in job.parsed.spec.workers.sites
-                }:
+                if self._identify(challenger, token, connection) not in job.sites:
                     raise RpcFaultError(FaultCode.UNAUTHORIZED, "the job does not name this site")
                 if job.request.project is None:
                     raise RpcFaultError(
@@ -113,6 +116,16 @@ class SitePort:
                     FaultCode.BAD_REQUEST,
                     "this is a hub: a site can only fetch its offers, their code and their results",
                 )
+
+    async def _poll(self, site: str, report: SiteReport, seen: str) -> list[Offer]:
+        runner = self._runner
+        key = runner.federation.keys[site]
+        runner.take_report(site, report)
+        offers = await runner.polls.next_offers(lambda: runner.offers(site), seen)
+        # The organizer may have locked the site out while it waited.
+        if runner.federation.keys.get(site) != key:
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "this key has been revoked")
+        return offers
 
     def _identify(self, challenger: Challenger, token: str, connection: ClientConnection) -> str:
         name = claimed_site(token)

@@ -1,29 +1,44 @@
-"""Start a site's workers and trials: from a fresh copy of the approved archive, and through the
-policy's launcher.
+"""Start a site's workers and trials.
+
+Shipped code runs from a fresh copy of the approved archive, and all code through the policy's
+launcher. Without a launcher, built-in code starts from a warm process.
 """
 
 from __future__ import annotations
 
 import os
 import sys
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore.federation.warm_start import SITE_MODULES, warm_launcher
+from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.processes import COMMAND
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from fedcore._util.files.guarded_path import GuardedPath
+    from fedcore._util.process.launcher import Launcher
     from fedcore.federation.site.records import JobRecord, SiteStore
-    from fedcore.supervision.monitor import ProcessMonitor
 
 
 class SiteProcesses:
     """Starts the processes of a site's jobs. They get no path in the site's private folder."""
 
-    def __init__(self, monitor: ProcessMonitor, store: SiteStore) -> None:
-        self.monitor, self._store = monitor, store
+    def __init__(self, store: SiteStore) -> None:
+        self.monitor = ProcessMonitor()
+        self._store = store
+
+    @cached_property
+    def _warm_launcher(self) -> Launcher:
+        # Only on demand: a site with a launcher must have no server that forks outside of it.
+        return warm_launcher(SITE_MODULES)
+
+    def close(self) -> None:
+        """Kill the remaining processes. The fork server ends with this process."""
+        self.monitor.close()
 
     def start(
         self,
@@ -58,6 +73,7 @@ class SiteProcesses:
                 "--",
                 *arguments,
             ]
+        is_warm = job.source == "built-in" and not launcher
         if launcher:  # it may drop the environment, and its Python may be another than this one
             settings = [
                 f"{key}={value}"
@@ -67,6 +83,8 @@ class SiteProcesses:
             variables["PATH"] = (
                 f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
             )
+        elif tether and is_warm:
+            variables["FEDCORE_TETHER"] = "1"
         elif tether:
             arguments = ["site", "tether", "--", *COMMAND, *arguments]
         self.monitor.start(
@@ -76,4 +94,5 @@ class SiteProcesses:
             log=folder / f"{name}.log",
             termination=termination,
             job=job.id,
+            launcher=self._warm_launcher if is_warm else None,
         )

@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import os
 import sys
 import time
 from collections import deque
@@ -66,7 +67,6 @@ from fedcore.federation.site.pauses import PauseReason
 from fedcore.federation.site.pending_releases import release_approved
 from fedcore.federation.site.policy import read_policy
 from fedcore.federation.site.records import Decisions, JobRecord, SiteRecord, SiteStore
-from fedcore.federation.site.same_code import find_difference, read_code
 from fedcore.federation.site.steward import MAX_MESSAGE_CHARS
 from fedcore.federation.site.steward_warnings import describe_withheld, find_repeats
 from fedcore.federation.site.terms import describe_terms
@@ -76,7 +76,6 @@ from fedcore.protocol.auth.keys import public_text, read_site_key
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT, STATE
 from fedcore.shipping.errors import ProjectError
-from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.restart_backoff import RestartPolicy
 from fedcore.supervision.supervisor import (
     Exited,
@@ -343,11 +342,11 @@ class SiteRunner:
         self._audit_failure: PauseReason | None = None
         self._problems: dict[str, str] = {}
         """The last error of each kind that was logged."""
-        self._monitor = ProcessMonitor()
-        self._code, self._processes = (
-            JobCode(self._store),
-            SiteProcesses(self._monitor, self._store),
-        )
+        self._code = JobCode(self._store)
+        self._processes = SiteProcesses(self._store)
+        self._monitor = self._processes.monitor
+        woken, self._waking = os.pipe()
+        self._monitor.watch(woken, lambda: os.read(woken, 4096) and None)
         self._trials = Trials(self._processes, self._shared / "trials")
         for record in known.jobs:
             self._trials.cancel(record)
@@ -429,7 +428,12 @@ class SiteRunner:
             else ()
         )
         for hub in [hub for hub in hubs if hub not in self._watchers]:
-            self._watchers[hub] = HubWatcher(hub, self._settings.key, self._settings.ca_file)
+            self._watchers[hub] = HubWatcher(
+                hub,
+                self._settings.key,
+                self._settings.ca_file,
+                lambda: os.write(self._waking, b".") and None,
+            )
             self._watchers[hub].start()
         for watcher in self._watchers.values():
             if watcher.answer is not self._answers.get(watcher.hub):
@@ -706,7 +710,7 @@ class SiteRunner:
         Raise ValueError if the job is refused.
         """
         policy, record, offer = self._policy, job.record, job.offer
-        reported, job.code, job.compared = job.code, "", False
+        job.compared = False
         if policy is None or self._decisions is None:
             raise _RefusedError(
                 f"the {'policy' if policy is None else 'record of approvals'} cannot be used",
@@ -735,23 +739,7 @@ class SiteRunner:
             )
         if record.source == "hub" and not record.files and job.bad_archive[0] == record.code_sha256:
             raise _RefusedError(*[f"its code is refused: {job.bad_archive[1]}"] * 2)
-        if record.source == "hub" or offer.code is None:
-            job.compared = True
-            return grant
-        code = read_code(offer.entrypoint, may_differ=offer.code.may_differ)
-        # The grant rests on an old scan, and a person would approve the wrong checksum.
-        if reported not in {"", json.dumps(code)}:
-            self._code.expire(force=True)
-            return self._admit(job)
-        if (
-            (difference := find_difference(offer.code, code)) is None
-            and record.state == "refused"
-            and record.code_differs
-        ):
-            difference = record.why
-        job.code, job.compared = json.dumps(code), difference == ""
-        if difference:
-            raise _CodeDiffersError(difference, difference)
+        job.compared = True
         return grant
 
     def _try(self, job: _Job, policy: SitePolicy, decision: SiteDecision) -> SiteDecision:
@@ -1198,7 +1186,6 @@ def _report(jobs: list[_Job]) -> SiteReport:
         refused={
             job.offer.uid: printable(job.public)[:MAX_REASON_CHARS] for job in jobs if job.public
         },
-        code={job.offer.uid: job.code for job in jobs if job.code},
     )
 
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.sync import copy_atomically, sync_directory, write_atomically
 from fedcore.coordinator.errors import StartupError
-from fedcore.coordinator.input_files import open_initial
 from fedcore.coordinator.storage.spool import SpoolFile
 from fedcore.federation.hub.jobs import HubJob, HubJobRequest
 from fedcore.federation.offers import OfferedProject
@@ -28,7 +27,7 @@ from fedcore.jobs.preparation import (
 from fedcore.protocol.run_files import EVENTS, JOB, SPOOL
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import dump_job
-from fedcore.strategy.check import check_strategy
+from fedcore.strategy.check import check_strategy, find_strategy_problem
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -52,8 +51,7 @@ def add_job(hub: HubDirectory, request: RunRequest, messenger: Messenger) -> Hub
         There is no such hub.
     """
     federation = hub.read()
-    members = [name for name, site in federation.sites.items() if site.state != "removed"]
-    project = prepare_project(request, lambda _: members, for_cluster=False)
+    project = prepare_project(request, lambda _: federation.members, for_cluster=False)
     with (
         refusing_project(project.file),
         TemporaryDirectory(prefix=".new-", dir=hub.jobs) as staging,
@@ -122,7 +120,9 @@ def _copy_strategy(project: PreparedProject, job: HubJob) -> None:
             copy.parent.mkdir(parents=True, exist_ok=True)
             copy_atomically(path, copy)
             shutil.copymode(path, copy)
-    mistake = check_strategy(spec.step_order, job.project, None)
+        mistake = check_strategy(spec.step_order, job.project, None)
+    else:
+        mistake = find_strategy_problem(spec.step_order, None)
     if mistake is not None:
         raise_problems(project.draft, [("strategy", mistake.describe(within="strategy"))])
 
@@ -132,6 +132,8 @@ def _copy_start_weights(project: PreparedProject, job: HubJob) -> None:
     task = project.spec.task
     if not task.initial_weights:
         return
+    from fedcore.coordinator.input_files import open_initial  # slow to import
+
     source = project.file.parent / task.initial_weights
     try:
         opened = open_initial(source, job.path / SPOOL, task.initial_weights_sha256).file

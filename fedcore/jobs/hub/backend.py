@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import copy
+import time
 from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from fedcore._util.files.fingerprint import fingerprint
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.hub.jobs import HubJob, list_jobs
 from fedcore.federation.hub.overview import read_overview
@@ -36,6 +38,9 @@ if TYPE_CHECKING:
     from fedcore.protocol.events import Event
     from fedcore.runs.summary import RunSummary
     from fedcore.spec import FederatedJob
+
+_GLANCES = 10
+_GLANCE_SECONDS = 0.025
 
 
 class HubBackend:
@@ -76,7 +81,9 @@ class HubBackend:
                 state = "no reply yet"
             elif state == "joined" and server is not None:
                 state = "connected" if name in server.connected else "not connected"
-            sites.append(SiteState(name, state, show_fingerprint(site.key) if site.key else ""))
+            key = show_fingerprint(site.key) if site.key else ""
+            version = server and server.versions.get(name)
+            sites.append(SiteState(name, state, key, f"version {version}" if version else ""))
         return sites
 
     @as_job_error()
@@ -104,6 +111,7 @@ class HubJobHandle(DirectoryJob):
         super().__init__(run_dir, messenger)
         self._job = HubJob(self._run_dir)
         self._hub = self._job.hub
+        self._status_seen: object = None
 
     @property
     def name(self) -> str:
@@ -124,7 +132,7 @@ class HubJobHandle(DirectoryJob):
             summary.phase = overview.status.phase
             summary.reason = overview.wait.headline or summary.phase
             summary.message = ""
-        # The event log lacks the notes that never reached a coordinator.
+        # The event log has no notes, and the stored summary lacks those from after the end.
         for site in overview.sites:
             if site.note and site.note not in summary.site_notes.values():
                 summary.site_notes = summary.site_notes | {site.name: site.note}
@@ -218,7 +226,15 @@ class HubJobHandle(DirectoryJob):
         return read_overview(self._job, self._hub.read(), self._hub.read_server())
 
     def _is_active(self) -> bool:
+        self._status_seen = fingerprint(self._job.status_file)
         return not self._job.current_status().has_ended
+
+    def _pause(self) -> None:
+        """Sleep briefly, but no longer than the status stays as `_is_active` has seen it."""
+        for _ in range(_GLANCES):
+            if fingerprint(self._job.status_file) != self._status_seen:
+                return
+            time.sleep(_GLANCE_SECONDS)
 
     def _wait_for_hub(self) -> None:
         """Wait until the hub has written the job's last files, unless the hub is not running."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import time
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -58,7 +57,7 @@ from fedcore.supervision.supervisor import (
 from fedcore.tasks.code_digest import hash_code
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from pathlib import Path
 
     from fedcore._util.process.launcher import Launcher
@@ -311,8 +310,9 @@ class _Runner:
             arguments = plan.coordinator_arguments
             strategy = plan.job.spec.strategy
             if strategy is not None:
-                descriptors["FEDCORE_STRATEGY_FD"] = self._start_strategy(
-                    strategy.entrypoint, start.attempt, variables
+                self._strategy = f"{_STRATEGY}-{start.attempt}"
+                descriptors["FEDCORE_STRATEGY_FD"] = self.monitor.start_strategy(
+                    self._strategy, strategy.entrypoint, variables, logs / f"{COORDINATOR}.log"
                 )
             descriptors["FEDCORE_EVENTS_FD"] = self._open_event_pipe()
         else:
@@ -334,25 +334,6 @@ class _Runner:
         # The child has its copies now.
         for descriptor in descriptors.values():
             os.close(descriptor)
-
-    def _start_strategy(self, entrypoint: str, attempt: int, variables: Mapping[str, str]) -> int:
-        """Start the strategy's process, and return the coordinator's socket to it.
-
-        It starts faster from the fork server than from the coordinator.
-        """
-        directory = self._plan.directory
-        self._strategy = f"{_STRATEGY}-{attempt}"
-        coordinator_end, strategy_end = socket.socketpair()
-        with strategy_end:
-            self.monitor.start(
-                self._strategy,
-                [_STRATEGY, entrypoint],
-                variables,
-                log=directory.logs / f"{COORDINATOR}.log",
-                termination=directory.private / f"{_STRATEGY}.end",
-                descriptors={"FEDCORE_STRATEGY_FD": strategy_end.fileno()},
-            )
-        return coordinator_end.detach()
 
     def _open_event_pipe(self) -> int:
         """Create the pipe that wakes the loop after each event, and return its writing end.

@@ -23,8 +23,8 @@ from pydantic import ValidationError
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.process.log import log_event, log_repeated
 from fedcore._util.process.options import InvalidOptionsError
-from fedcore.federation.code_reports import CodeReports
 from fedcore.federation.hub_signatures import sign_offers
+from fedcore.federation.offering import LongPolls, make_offer
 from fedcore.federation.offers import DELIVERING, QUEUED, Offer, OfferedProject, SiteReport
 from fedcore.protocol.auth.keys import Challenger, claimed_site
 from fedcore.protocol.auth.tokens import read_key
@@ -121,8 +121,10 @@ class Mirror(dict[JobKey, _T]):
         kind: str,
         parse: Callable[[Mapping[str, Any]], _T | None],
         namespaces: Iterable[str | None],
+        on_change: Callable[[], None],
     ) -> None:
         super().__init__()
+        self._on_change = on_change
         self._kube = kube
         self._kind = kind
         self._parse = parse
@@ -161,6 +163,7 @@ class Mirror(dict[JobKey, _T]):
             self.pop(object_key(raw), None)
         else:
             self[object_key(raw)] = parsed
+        self._on_change()
 
 
 class Hub:
@@ -172,11 +175,10 @@ class Hub:
         self._kube = kube
         self._challenger = challenger
         self.key = challenger.public
-        self.jobs = Mirror(kube, KIND, _open_job, namespaces)
-        self.sites = Mirror(kube, SITE_KIND, parse_site, namespaces)
+        self._polls = LongPolls()
+        self.jobs = Mirror(kube, KIND, _open_job, namespaces, self._polls.notify)
+        self.sites = Mirror(kube, SITE_KIND, parse_site, namespaces, self._polls.notify)
         self._written: dict[JobKey, SiteStatus] = {}
-        self._code: dict[str, CodeReports] = {}
-        """By the UID of the job."""
         self._ready: dict[str, dict[str, tuple[bool, datetime]]] = {}
         """Whether a site is ready and when it said so, by the UID of the job and the name of the
         site."""
@@ -202,16 +204,16 @@ class Hub:
         match call.method, call.params:
             case "fedcore.challenge", [str(question)]:
                 return asdict(self._challenger.challenge(question))
-            case "fedcore.jobs", [str(token), dict(report)]:
-                return await self._answer(token, SiteReport.model_validate(report))
+            case "fedcore.jobs", [str(token), dict(report), str(seen)]:
+                return await self._answer(token, SiteReport.model_validate(report), seen)
             case _:
                 raise RpcFaultError(
                     FaultCode.BAD_REQUEST,
                     "this is a hub: it answers fedcore.challenge and fedcore.jobs",
                 )
 
-    async def _answer(self, token: str, report: SiteReport) -> dict[str, str]:
-        """Return the jobs of the site that created this token."""
+    async def _answer(self, token: str, report: SiteReport, seen: str) -> dict[str, str]:
+        """Return the jobs of this token's site, once they are not those ``seen``."""
         if self.jobs.unlisted or self.sites.unlisted:
             raise RpcFaultError(FaultCode.BUSY, "the hub is starting")
         name = claimed_site(token)
@@ -226,7 +228,11 @@ class Hub:
             for key, site in self.sites.items()
             if key.name == name and is_proven(site.public_key)
         ]
-        offers = tuple(self._offers(name, is_proven, report))
+
+        def list_offers() -> list[Offer]:
+            return list(self._offers(name, is_proven, report))
+
+        offers = list_offers()
         if not (site_keys or offers):
             log_repeated("site_refused", name)
             raise RpcFaultError(
@@ -234,22 +240,30 @@ class Hub:
                 "no site with this name and key is known here; ask the organizer",
             )
         self._challenger.accept(token)
+        self._record_readiness(name, offers, report)
         for key in site_keys:  # the site need not wait for this
             task = asyncio.create_task(self._write_status(key, offers, report))
             self._status_writes.add(task)
             task.add_done_callback(self._status_writes.discard)
+        offers = await self._polls.next_offers(list_offers, seen)
         return sign_offers(self._challenger, token, offers)
+
+    def _record_readiness(self, name: str, offers: Iterable[Offer], report: SiteReport) -> None:
+        now = datetime.now(UTC)
+        # Keep the reports about existing jobs only.
+        self._ready = {job.uid: self._ready.get(job.uid, {}) for job in self.jobs.values()}
+        for offer in offers:
+            is_ready = report.states.get(offer.uid) == "ready"
+            was_ready, _ = self._ready[offer.uid].get(name, (False, now))
+            self._ready[offer.uid][name] = is_ready, now
+            if is_ready != was_ready:
+                self._polls.notify()
 
     def _offers(
         self, name: str, is_proven: Callable[[str | None], bool], report: SiteReport
     ) -> Iterable[Offer]:
-        """Yield an offer for each job that admits the site, and record whether it is ready."""
+        """Yield an offer for each job that admits the site."""
         now = datetime.now(UTC)
-        # Keep the reports about existing jobs only.
-        uids = [job.uid for job in self.jobs.values()]
-        self._code = {uid: self._code.get(uid) or CodeReports() for uid in uids}
-        self._ready = {uid: self._ready.get(uid, {}) for uid in uids}
-
         for job in self.jobs.values():
             members = {member.name: member for member in job.spec.workers.sites}
             if name not in members:
@@ -265,42 +279,35 @@ class Hub:
             if site.suspended or not is_proven(site.public_key):
                 continue
 
-            # Record the site's report first: the offer lists the sites that are not ready yet.
-            is_ready = report.states.get(job.uid) == "ready"
-            self._ready[job.uid][name] = is_ready, now
             status = job.status
             spec = with_sites(job, registered, status.coordinator.public_key, now).spec
-            yield Offer.of(
+            yield make_offer(
                 spec,
-                site,
+                name,
+                answered=self._ready_sites(job, now),
+                has_ended=is_finished(status),
                 uid=job.uid,
                 name=job.name,
                 namespace=job.namespace,
                 path=f"/jobs/{job.namespace}/{job.name}",
                 coordinator_key=status.coordinator.public_key,
                 project=_offered_project(job.spec),
-                code=self._code[job.uid].answer(spec, name, report.code.get(job.uid, "")),
                 submitted=job.created_at.timestamp(),
-                pending=self._pending(job, spec, now),
                 phase=phase,
                 restarts=status.continuation.count if status.continuation else 0,
             )
 
-    def _pending(self, job: Job, spec: Spec, now: datetime) -> tuple[str, ...]:
-        """Return the names of the sites that a job is still waiting for."""
-        if is_finished(job.status):
-            return ()
+    def _ready_sites(self, job: Job, now: datetime) -> list[str]:
+        """Return the names of the sites that are ready for a job."""
         # Start from what the sites have told the coordinator.
         ready = {}
         if progress := job.status.progress:
             ready = {report.site: not report.reason for report in progress.site_reports}
         # A fresh report to this replica is more recent than that.
-        for name, (is_ready, reported_at) in self._ready[job.uid].items():
+        for name, (is_ready, reported_at) in self._ready.get(job.uid, {}).items():
             if now - reported_at < _FRESH:
                 ready[name] = is_ready
-        return tuple(
-            site.name for site in spec.workers.sites if not (site.suspended or ready.get(site.name))
-        )
+        return [name for name, is_ready in ready.items() if is_ready]
 
     async def _write_status(self, key: JobKey, offers: Iterable[Offer], report: SiteReport) -> None:
         """Write a site's report to its FederatedSite, unless that would change nothing."""

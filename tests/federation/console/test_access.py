@@ -14,7 +14,7 @@ from fedcore.federation.console import server
 from fedcore.federation.console.pages import Pages
 from fedcore.federation.console.receipt import receipt_text, write_receipt
 from fedcore.federation.console.server import start_console
-from fedcore.federation.offers import ExpectedCode, Offer
+from fedcore.federation.offers import Offer
 from fedcore.federation.site.records import Finding, TrialOutcome
 from fedcore.federation.site.terms import describe_terms
 from fedcore.protocol.messages import MetricBounds, PrivacyPlan
@@ -154,7 +154,7 @@ def test_markup_in_every_field_of_an_offer_and_in_file_names_is_shown_as_text(si
         metrics=[MetricBounds(name="loss", min=0, max=1)],
     )
     offer = site.ask_with_code({name: MARKUP.encode()}).offer
-    offer = with_markup(Offer(**dict(offer) | {"privacy": plan, "code": ExpectedCode()}), refused)
+    offer = with_markup(Offer(**dict(offer) | {"privacy": plan}), refused)
     assert refused == {"uid", "name", "namespace", "path", "methods", "sha256"}
     site.receive({name: "<xss>,b\n<xss>,1\n"})
     site.log("joined", dataset="stays", disclosure="aggregate", columns=[MARKUP])

@@ -6,7 +6,12 @@ import pytest
 
 from bench.federation.processes import write_project
 from fedcore.federation.hub.jobs import HubJobStatus
-from fedcore.federation.hub.scheduler import BLOCKED_SECONDS, STALLED_SECONDS, HubRunner
+from fedcore.federation.hub.scheduler import (
+    AWAY_SECONDS,
+    BLOCKED_SECONDS,
+    STALLED_SECONDS,
+    HubRunner,
+)
 from fedcore.federation.offers import SiteReport
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.event_tail import EventTail
@@ -34,14 +39,12 @@ class Hub:
     def poll(self, sites="abc", **states):
         """Report states by the names of the jobs, and return the last site's offers."""
         uids = {job.parsed.name: job.request.uid for job in self.runner.jobs.values()}
-        offers = [
-            self.runner.answer(
-                site, SiteReport(states={uids[name]: state for name, state in states.items()})
-            )
-            for site in sites
-        ]
+        report = SiteReport(states={uids[name]: state for name, state in states.items()})
+        for site in sites:
+            self.runner.take_report(site, report)
+        offers = self.runner.offers(sites[-1])
         self.runner.step()
-        return {offer.name: offer for offer in offers[-1]}
+        return {offer.name: offer for offer in offers}
 
     def wait_for(self, job, phase):
         until(lambda: self.runner.step() or job.current_status().phase == phase)
@@ -145,3 +148,20 @@ def test_a_coordinator_that_cannot_start_fails_its_job(hub, fedcore):
     hub.poll(one="ready")
     hub.wait_for(job, "Failed")
     assert "CoordinatorFailed" in fedcore("watch", code=1)
+
+
+def test_a_restored_hub_ends_a_job_that_its_sites_have_finished(hub, fedcore):
+    """study-restored-hub-waits-for-ever."""
+    job = hub.submit("one")
+    hub.poll("a", one="done")
+    hub.wait_for(job, "Failed")
+    assert "already ended at a, so this hub was probably restored" in fedcore("why", "one")
+
+    # Right after a resume, the same report may just be out of date.
+    fedcore("resume", "one", "--detach")
+    until(lambda: hub.runner.step() or job.read_status().continuations)
+    hub.poll("a", one="done")
+    assert hub.runner.jobs[job.id].is_open
+    hub.now += AWAY_SECONDS
+    hub.poll("a", one="done")
+    hub.wait_for(job, "Failed")

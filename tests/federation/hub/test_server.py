@@ -13,14 +13,22 @@ import pytest
 from bench.federation.processes import write_project
 from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
+from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.hub import scheduler as runner_module
 from fedcore.federation.hub.server import open_hub
 from fedcore.federation.hub_signatures import read_offers
+from fedcore.federation.offers import SiteReport
+from fedcore.federation.site.gate.hub_watcher import HubWatcher
 from fedcore.federation.site.identity import prove_identity
 from fedcore.federation.site.joining import join_federation
+from fedcore.federation.site.policy import read_policy
 from fedcore.http_server import limits
+from fedcore.jobs.hub.backend import HubJobHandle
+from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.protocol.errors import RpcFaultError
+from fedcore.version import build_version
 from support.coordinator import until
+from support.limits import HANG_SECONDS
 
 
 class Hub:
@@ -56,14 +64,18 @@ class Hub:
         self.step()
         uid = self.job.read_request().uid
         answer = self.call(
-            site, "fedcore.jobs", {name: {uid: value} for name, value in report.items()}, home=home
+            site,
+            "fedcore.jobs",
+            {name: {uid: value} for name, value in report.items()},
+            "",
+            home=home,
         )
         self.step()
         return read_offers(self.federation.invitation.hub_key, *answer)
 
-    def page(self, **headers):
+    def page(self, path=None, **headers):
         with closing(HTTPConnection(urlsplit(self.runner.page).netloc)) as connection:
-            connection.request("GET", "/", headers=headers)
+            connection.request("GET", path or urlsplit(self.runner.page).path, headers=headers)
             return connection.getresponse().read().decode()
 
 
@@ -71,6 +83,7 @@ class Hub:
 def hub(federation, monkeypatch):
     monkeypatch.setattr(runner_module, "AWAY_SECONDS", 3600)  # these sites poll only once
     hub, stack = Hub(federation), AsyncExitStack()
+    federation.hub.path.chmod(0o755)  # as after a careless restore
     (thread := threading.Thread(target=hub.loop.run_forever, daemon=True)).start()
     hub.runner = hub.run(stack.enter_async_context(open_hub(federation.hub.path, page_port=0)))
     yield hub
@@ -164,6 +177,7 @@ def test_the_organizer_sees_who_has_yet_to_approve(hub, fedcore):
     assert "<b>b</b> has yet to approve" in page
     assert "&lt;script&gt;Not now" in page
     assert "study" not in hub.page(Host="rebound.example.org")
+    assert "Not now" not in hub.page("/"), "other users of the machine lack the secret"
 
 
 @pytest.fixture
@@ -189,3 +203,82 @@ def test_a_port_in_use_is_named(fedcore):
         assert "cannot listen on 127.0.0.1" in fedcore(
             "hub", "serve", "--port", taken.getsockname()[1], "--page-port", 0, code=2
         )
+
+
+def test_only_the_organizer_can_read_the_directory(hub):
+    assert hub.federation.hub.path.stat().st_mode & 0o077 == 0
+
+
+def test_a_waiting_organizer_hears_why_a_site_refuses(hub, capsys):
+    events = HubJobHandle(hub.job.path, TerminalMessenger()).events(follow=True)
+    next(events)
+    hub.poll("b", states="refused", refused="a category of cp has too few people")
+    next(events)
+    assert "b refuses the job: a category of cp has too few people" in capsys.readouterr().err
+
+
+@pytest.fixture
+def watcher(hub):
+    """Site a's watcher, with the answers at which it has woken its site in ``answers``."""
+    home = hub.federation.folder / "a"
+    (address,) = read_policy(home / "site.yaml").hubs
+    watcher = HubWatcher(
+        address, home / "a.key", None, lambda: watcher.answers.append(watcher.answer)
+    )
+    watcher.answers = []
+    watcher.update(SiteReport(), ())
+    yield watcher
+    watcher.stop()
+
+
+def test_news_gets_through_a_long_poll_in_both_directions(hub, watcher, fedcore, monkeypatch):
+    monkeypatch.setattr("fedcore.federation.offering._HOLD_SECONDS", 3600)
+    monkeypatch.setattr("fedcore.federation.site.gate.hub_watcher.POLL_SECONDS", 3600)
+
+    def is_held():
+        return hub.runner.polls._changed._waiters
+
+    watcher.start()
+    until(is_held)
+    (offer,), _ = watcher.answers[-1]
+    assert offer.analysis_version == analysis_version()
+    watcher.update(SiteReport(states={offer.uid: "ready"}), ())
+    until(lambda: watcher.answers[-1][0][0].pending == ("b", "c"))
+    until(is_held)
+    hub.poll("b", states="ready")
+    until(lambda: watcher.answers[-1][0][0].pending == ("c",))
+    assert [error for _, error in watcher.answers] == [""] * 3
+    assert f"a: version {build_version()}" in fedcore("sites")
+    watcher.stop()
+    watcher.join(HANG_SECONDS)
+    assert not watcher.is_alive()
+
+
+def test_a_hub_that_always_has_news_cannot_make_a_site_spin(hub, watcher, monkeypatch):
+    monkeypatch.setattr("fedcore.federation.site.gate.hub_watcher._POLLS_PER_SECOND", 1 / 3600)
+    monkeypatch.setattr("fedcore.federation.site.gate.hub_watcher._BURST_SECONDS", 0)
+    (offer,) = hub.poll("a")
+    hub.runner.offers = lambda _: [offer.model_copy(update={"restarts": len(watcher.answers)})]
+    watcher._stopped.wait = lambda seconds: seconds > 0  # end at the first pause
+    watcher.run()
+    assert len(watcher.answers) == 1
+
+
+@pytest.mark.parametrize("new_key", [False, True])
+def test_a_hub_keeps_its_sites_and_jobs_with_a_new_address_or_key(federation, fedcore, new_key):
+    hub = Hub(federation)
+    before = federation.invitation
+    address = before.address.replace("127.0.0.1", "localhost")
+    fedcore("hub", "renew", "--address", address, *["--new-key"] * new_key)
+    federation.invitation = before.read(Path("federation.invitation"))
+    assert federation.invitation.address == address
+    assert (federation.invitation.hub_key != before.hub_key) == new_key
+
+    async def ask():
+        async with open_hub(federation.hub.path, page_port=0):
+            assert "stop it first" in fedcore("hub", "renew", code=2)
+            return await asyncio.to_thread(hub.call, "a", "fedcore.jobs", {}, "")
+
+    with closing(hub.loop):
+        (offer,) = read_offers(federation.invitation.hub_key, *asyncio.run(ask()))
+    assert offer.name == "study"

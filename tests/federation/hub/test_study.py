@@ -95,10 +95,9 @@ def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, s
     until(lambda: all(map(fedcore("why", "network").__contains__, told)))
     approve(federation, job, "c")
     said = fedcore("watch", "network")
-    assert all(
-        words in said
-        for words in ("Succeeded", "test_accuracy 0.750", f"{job.id}/report.html", "will not share")
-    ), said
+    assert all(words in said for words in ("Succeeded", "test_accuracy 0.750", "will not share")), (
+        said
+    )
     assert json.loads((job.path / "summary.json").read_text())["validation_sites"] == ["c"]
     assert [
         model(folder)

@@ -52,7 +52,9 @@ class SteppedSite:
             ),
             write_receipt,
         )
-        self.hub = self.runner._watchers[HUB] = HubWatcher(HUB, self.folder / "clinic.key", None)
+        self.hub = self.runner._watchers[HUB] = HubWatcher(
+            HUB, self.folder / "clinic.key", None, lambda: None
+        )
         monitor = self.runner._monitor
         self._start_process, monitor.start, send = monitor.start, self._start, monitor.send
         monitor.send = lambda name, number, job: send(name, number, job) or self.signals.append(job)

@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 
 from fedcore.client.transport.http import HttpClient
-from fedcore.federation.hub_signatures import read_offers
+from fedcore.federation.hub_signatures import digest_offers, encode_offers, read_offers
 from fedcore.protocol.auth.keys import (
     Challenger,
     check_challenge,
@@ -105,21 +105,21 @@ async def serving(cluster):
     url = f"http://127.0.0.1:{runner.addresses[0][1]}/site"
     following = [asyncio.create_task(mirror.follow(None)) for mirror in (hub.jobs, hub.sites)]
 
-    def ask(name, key, report):
+    def ask(name, key, report, seen):
         client = HttpClient(url)
         challenge = client.call("fedcore.challenge", ("why",))
         assert check_challenge(hub.key, "why", challenge["nonce"], challenge["signature"])
         token = prove(key, name, 0, 0, challenge["nonce"], hub.key)
         try:
-            return read_offers(hub.key, token, client.call("fedcore.jobs", (token, report)))
+            return read_offers(hub.key, token, client.call("fedcore.jobs", (token, report, seen)))
         finally:
             client.close()
 
-    async def jobs(name, key, report=None, **more):
+    async def jobs(name, key, report=None, seen="", **more):
         while hub.jobs.unlisted or hub.sites.unlisted:  # noqa: ASYNC110 - a few turns of the loop
             await asyncio.sleep(0)
         return await asyncio.to_thread(
-            ask, name, key, {"version": "1.2", "refused": report or {}, **more}
+            ask, name, key, {"version": "1.2", "refused": report or {}, **more}, seen
         )
 
     try:
@@ -391,5 +391,24 @@ def test_a_site_learns_how_a_job_that_it_knows_has_ended(keys):
                 assert [
                     one.phase for one in await jobs("hospital", keys[0], states=states)
                 ] == phases
+
+    asyncio.run(scenario())
+
+
+def test_a_poll_is_held_until_the_offers_change(keys, monkeypatch):
+    monkeypatch.setattr("fedcore.federation.offering._HOLD_SECONDS", 3600)
+    hospital, _ = keys
+
+    async def scenario():
+        cluster = Cluster()
+        cluster.objects["FederatedSite"] = [site("team", "hospital", hospital)]
+        async with serving(cluster) as jobs:
+            seen = digest_offers(encode_offers([]))
+            poll = asyncio.create_task(jobs("hospital", hospital, seen=seen))
+            while not cluster.statuses:  # noqa: ASYNC110 - until the report has arrived
+                await asyncio.sleep(0)
+            added = {"type": "ADDED", "object": job("team", "new", "hospital")}
+            cluster.changes["FederatedJob"].put_nowait(added)
+            assert [offer.name for offer in await poll] == ["new"]
 
     asyncio.run(scenario())

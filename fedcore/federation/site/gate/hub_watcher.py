@@ -6,6 +6,7 @@ This is all that ``fedcore site run`` itself sends.
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter, deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
@@ -13,22 +14,26 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from fedcore._util.process.log import log_repeated
 from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
-from fedcore.federation.hub_signatures import read_offers, read_results
+from fedcore.federation.hub_signatures import digest_offers, read_offers, read_results
 from fedcore.federation.offers import DELIVERING, MAX_RESULTS_BYTES, QUEUED, Offer, SiteReport
 from fedcore.federation.site.identity import prove_identity
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, FaultCode
+from fedcore.protocol.reasons import Phase
 from fedcore.version import build_version
 from fedcore.worker.allowlist import SITE_REPORT
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from pathlib import Path
 
     from fedcore.federation.site.policy import HubAddress
 
 POLL_SECONDS = 5.0
-"""Interval between polls of a hub."""
+"""Interval between polls while nothing changes. The hub holds each poll for that long."""
+_POLLS_PER_SECOND = 4
+_BURST_SECONDS = 10.0
+"""Whatever a hub answers, a site polls only at that rate, plus what it has saved in this time."""
 _URGENT_SECONDS = 1.0
 _REFUSALS = 3
 """A download is given up after this many refusals in a row. A single one may come from a server
@@ -47,9 +52,14 @@ class WantedFile(NamedTuple):
 
 
 class HubWatcher(threading.Thread):
-    """Polls a hub for the jobs of the site whose private key is in the file ``key``."""
+    """Polls a hub for the jobs of the site whose private key is in the file ``key``.
 
-    def __init__(self, hub: HubAddress, key: Path, ca_file: Path | None) -> None:
+    It calls ``wake`` from its thread when `answer`, `downloaded` or `has_reached` has changed.
+    """
+
+    def __init__(
+        self, hub: HubAddress, key: Path, ca_file: Path | None, wake: Callable[[], None]
+    ) -> None:
         super().__init__(name="hub", daemon=True)
         self.hub = hub
         self.answer: tuple[tuple[Offer, ...] | None, str] = (None, "")
@@ -60,70 +70,137 @@ class HubWatcher(threading.Thread):
         """Archives that nobody has checked yet. None stands for one that the server refuses to
         give."""
         self._refusals: Counter[tuple[str, str]] = Counter()
-        self._reached: set[str] = set()
-        self._news, self._has_report = threading.Event(), threading.Event()
-        self._key, self._ca_file = key, ca_file or hub.ca_file
+        self._contested: dict[str, int] = {}
+        """`Offer.contested` by the UID of each job whose coordinator has had a report."""
+        self._seen = ""
+        """The digest of the last offers; empty after a failed poll."""
+        self._news = threading.Event()
+        self._stopped = threading.Event()
+        self._wake = wake
+        self._key = key
+        self._ca_file = ca_file or hub.ca_file
+        self._lock = threading.Lock()
+        """Keeps `update` and `stop` from missing a client that is just being replaced."""
         self._client = HttpClient(hub.url + HUB_PATH, self._ca_file)
+        self._job_client = self._client
+        self._has_report = False
 
     def update(self, report: SiteReport, wanted: Sequence[WantedFile]) -> None:
         """Set what to report and to download, and poll at once if there is anything new."""
-        is_new = report != self.report or {one[:2] for one in wanted} - {
-            one[:2] for one in self.wanted
-        }
-        self.report, self.wanted = report, wanted
-        self._has_report.set()
+        old_files = {(file.job_id, file.kind) for file in self.wanted}
+        wants_more = any((file.job_id, file.kind) not in old_files for file in wanted)
+        is_new = report != self.report or wants_more or not self._has_report
+        self.report = report
+        self.wanted = wanted
+        self._has_report = True
         if is_new:
+            with self._lock:
+                self._news.set()
+                self._client.interrupt()
+
+    def stop(self) -> None:
+        """Break off any request, and make no more."""
+        with self._lock:
+            self._stopped.set()
             self._news.set()
+            self._client.close()
+            self._job_client.close()
 
     def has_reached(self, offer: Offer) -> bool:
         """Return whether a job's coordinator has had a report.
 
         Only then will it keep the results for this site.
         """
-        return offer.phase == DELIVERING or not offer.path or offer.uid in self._reached
+        return offer.phase == DELIVERING or not offer.path or offer.uid in self._contested
 
     def run(self) -> None:
-        """Poll until the process ends, starting with the first `update`."""
-        self._has_report.wait()
-        while True:
-            self.poll()
-            self._news.wait(
-                _URGENT_SECONDS if any(one.urgent for one in self.wanted) else POLL_SECONDS
-            )
-            self._news.clear()
+        """Poll from the first `update` until `stop`."""
+        self._news.wait()
+        due = 0.0
+        while not self._stopped.wait(due - time.monotonic()):
+            began = time.monotonic()
+            due = max(due, began - _BURST_SECONDS) + 1 / _POLLS_PER_SECOND
+            has_news = self._take_news()
+            is_urgent = any(file.urgent for file in self.wanted)
+            seen_before = self._seen
+            # A long poll would delay the downloads, and the reports to the coordinators.
+            self.poll(is_long=not (has_news or is_urgent))
+            has_changed = has_news or self._seen != seen_before
+            if is_urgent:
+                self._news.wait(_URGENT_SECONDS)
+            elif not (self._seen and has_changed):
+                # The hub may have failed, or not have held the poll.
+                self._news.wait(began + POLL_SECONDS - time.monotonic())
+        self._client.close()
 
-    def poll(self) -> None:
-        """Exchange the report for the offers, and try each download once."""
+    def _take_news(self) -> bool:
+        """Return whether `update` has had news, and replace the client that it has interrupted."""
+        with self._lock:
+            if self._stopped.is_set() or not self._news.is_set():
+                return False
+            self._news.clear()
+            self._client.close()
+            self._client = HttpClient(self.hub.url + HUB_PATH, self._ca_file)
+            return True
+
+    def poll(self, *, is_long: bool = False) -> None:
+        """Exchange the report for the offers, try each download, and report to the coordinators."""
+        offers: tuple[Offer, ...] = ()
         try:
-            token = prove_identity(self._client, self._key, self._key.stem, 0, 0, self.hub.key)
-            answer = self._client.call(
-                "fedcore.jobs", (token, self._dump()), max_bytes=MAX_RESULTS_BYTES
-            )
-            self.answer = (
-                read_offers(self.hub.key, token, answer if isinstance(answer, dict) else {}),
-                "",
-            )
+            offers = self._fetch_offers(is_long=is_long)
         except _ERRORS as error:
-            self.answer = (None, str(error))
-        for download in () if self.downloaded else self.wanted:
-            self._download(download)
-        for offer in self.answer[0] or ():
-            # It may have a coordinator that is not the hub.
-            if offer.path and offer.phase != QUEUED:
+            is_interrupted = is_long and self._news.is_set()
+            if is_interrupted or self._stopped.is_set():
+                return
+            self._seen = ""
+            self._publish(None, str(error))
+        else:
+            self._publish(offers)
+        # Fetch no more until the last files have been checked.
+        if not self.downloaded:
+            for download in self.wanted:
+                self._download(download)
+        for offer in offers:
+            if offer.phase not in {QUEUED, Phase.FAILED}:
                 with suppress(*_ERRORS):
-                    self._call(offer, "", "fedcore.jobs", self._dump(offer.uid))
-                    self._reached.add(offer.uid)
+                    self._report_to_coordinator(offer)
+
+    def _fetch_offers(self, *, is_long: bool) -> tuple[Offer, ...]:
+        token = prove_identity(self._client, self._key, self._key.stem, 0, 0, self.hub.key)
+        params = (token, self._dump(), self._seen if is_long else "")
+        answer = self._client.call(
+            "fedcore.jobs", params, interruptible=is_long, max_bytes=MAX_RESULTS_BYTES
+        )
+        offers = read_offers(self.hub.key, token, answer if isinstance(answer, dict) else {})
+        self._seen = digest_offers(str(answer["jobs"]))
+        return offers
+
+    def _publish(self, offers: tuple[Offer, ...] | None, error: str = "") -> None:
+        if offers is not None:
+            offers = tuple(
+                offer.model_copy(update={"contested": self._contested.get(offer.uid, 0)})
+                for offer in offers
+            )
+        before = self.answer
+        self.answer = (offers, error)
+        if self.answer != before:
+            self._wake()
+
+    def _report_to_coordinator(self, offer: Offer) -> None:
+        """Send the report, and learn whether another process has used the site's key."""
+        _, contested = self._call(offer, "", "fedcore.report", self._dump(offer.uid))
+        if isinstance(contested, int) and contested != self._contested.get(offer.uid):
+            self._contested[offer.uid] = contested
+            self._publish(*self.answer)
+            self._wake()
 
     def _download(self, download: WantedFile) -> None:
         key = download.job_id, download.kind
         refusals = self._refusals.pop(key, 0)
         try:
-            token, answer = self._call(download.offer, HUB_PATH, f"fedcore.{download.kind}")
-            data = (
-                read_results(download.offer.coordinator_key, token, answer)
-                if download.kind == "results"
-                else answer
-            )
+            token, data = self._call(download.offer, HUB_PATH, f"fedcore.{download.kind}")
+            if download.kind == "results":
+                data = read_results(download.offer.coordinator_key, token, data)
             self.downloaded.append((download, data if isinstance(data, bytes) else None))
         except _ERRORS as error:
             if isinstance(error, RpcFaultError) and error.code != FaultCode.BUSY:
@@ -134,10 +211,16 @@ class HubWatcher(threading.Thread):
                 log_repeated(
                     "download_failed", download.job_id, file=download.kind, error=str(error)[:200]
                 )
+        if self.downloaded:
+            self._wake()
 
     def _call(self, offer: Offer, path: str, method: str, *params: Any) -> tuple[str, Any]:
         """Call a method under a job's path. Return the token and the answer."""
         client = HttpClient(self.hub.url + offer.path + path, self._ca_file)
+        with self._lock:
+            if self._stopped.is_set():
+                raise TransientError("stopped")
+            self._job_client = client
         try:
             token = prove_identity(client, self._key, self._key.stem, 0, 0, offer.coordinator_key)
             # base64 adds a third

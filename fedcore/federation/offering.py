@@ -1,0 +1,64 @@
+"""Make offers, and hold a site's poll until they change. Hub and gateway share this."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from fedcore.federation.analysis_version import analysis_version
+from fedcore.federation.hub_signatures import digest_offers, encode_offers
+from fedcore.federation.offers import Offer
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from fedcore.spec import Spec
+
+_HOLD_SECONDS = 5.0
+_ANALYSIS_VERSION = analysis_version()
+"""Read at the start, because an upgrade may replace the files while the server runs."""
+
+
+def make_offer(
+    spec: Spec, site_name: str, *, answered: Collection[str], has_ended: bool, **fields: Any
+) -> Offer:
+    """Return the offer of a job to one of its sites.
+
+    The job does not wait for the sites that have ``answered``. ``fields`` are those of `Offer`
+    that locate the job and give its phase.
+    """
+    sites = {site.name: site for site in spec.workers.sites}
+    pending = [name for name, site in sites.items() if not site.suspended and name not in answered]
+    return Offer.of(
+        spec,
+        sites[site_name],
+        pending=() if has_ended else pending,
+        analysis_version=_ANALYSIS_VERSION,
+        **fields,
+    )
+
+
+class LongPolls:
+    """The requests that wait for a change of a server's jobs."""
+
+    def __init__(self) -> None:
+        self._changed = asyncio.Event()
+
+    def notify(self) -> None:
+        """Make all requests check their conditions again."""
+        self._changed.set()
+        self._changed.clear()
+
+    async def wait_until(self, condition: Callable[[], object]) -> None:
+        """Wait until a condition holds, but only for a few seconds."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_HOLD_SECONDS):
+                while not condition():
+                    await self._changed.wait()
+
+    async def next_offers(self, list_offers: Callable[[], list[Offer]], seen: str) -> list[Offer]:
+        """Return a site's offers once their digest is not ``seen``, or the time is up."""
+        if seen:
+            await self.wait_until(lambda: digest_offers(encode_offers(list_offers())) != seen)
+        return list_offers()

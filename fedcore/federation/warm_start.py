@@ -1,0 +1,40 @@
+"""Start the processes of hubs and sites from a fork server, which saves seconds for each job.
+
+The server is a new interpreter that only imports libraries. It reads no key, data or project, and
+each of its forks serves one job.
+"""
+
+import os
+
+from fedcore._util.process.launcher import Launcher, limit_threads
+
+_COMMON_MODULES = (
+    "fedcore.cli.main",
+    "fedcore.cli.process_command",
+    "fedcore.cli.warm_up",
+    "fedcore.analyses.boosting",
+    "fedcore.analyses.regression",
+    "fedcore.analyses.statistics.task",
+)
+HUB_MODULES = (
+    "fedcore.coordinator.config",
+    "fedcore.coordinator.main",
+    "fedcore.federation.coordinator_api",
+    "fedcore.reporting.views.live_page",
+    "fedcore.strategy.server",
+)
+SITE_MODULES = (
+    "fedcore.analyses.tables.columns",
+    "fedcore.analyses.tables.delimited",
+    "fedcore.federation.site.gate.worker_parts",
+    "fedcore.federation.site.trial_process",
+    "fedcore.reporting.baseline_comparison",
+    "fedcore.worker.main",
+    "fedcore.worker.worker",
+)
+
+
+def warm_launcher(modules: tuple[str, ...]) -> Launcher:
+    """Start the fork server. If it lacks the extra ``tables``, processes start cold."""
+    limit_threads(os.environ)
+    return Launcher(_COMMON_MODULES + modules)
