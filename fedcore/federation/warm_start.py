@@ -15,6 +15,9 @@ _COMMON_MODULES = (
     "fedcore.analyses.boosting",
     "fedcore.analyses.regression",
     "fedcore.analyses.statistics.task",
+    "fedcore.spec.loading",
+    "numpy.ma",
+    "numpy.random",
 )
 HUB_MODULES = (
     "fedcore.coordinator.config",
@@ -22,6 +25,7 @@ HUB_MODULES = (
     "fedcore.federation.coordinator_api",
     "fedcore.reporting.views.live_page",
     "fedcore.strategy.server",
+    "fedcore.federation.warm_up",
 )
 SITE_MODULES = (
     "fedcore.analyses.tables.columns",
@@ -31,6 +35,7 @@ SITE_MODULES = (
     "fedcore.reporting.baseline_comparison",
     "fedcore.worker.main",
     "fedcore.worker.worker",
+    "pathspec",
 )
 
 

@@ -1,0 +1,9 @@
+"""Work that the fork server of `warm_start` does once, by importing this module last."""
+
+from fedcore.protocol.events import Event, parse_event
+from fedcore.runs.summary import RunSummary
+
+# These build their validators on first use.
+for _model in (RunSummary, *Event.__subclasses__()):
+    _model.model_rebuild()
+parse_event(b"{}")
