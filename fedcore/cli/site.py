@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeVar
 
 import typer
 
-from fedcore._util.text import count, printable, validation_message
+from fedcore._util.text import count, printable
 from fedcore.cli.error_output import fail
 from fedcore.cli.help import CliGroup
 from fedcore.cli.hints import HintingCommand
@@ -21,11 +21,9 @@ from fedcore.cli.hints import HintingCommand
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from fedcore.federation.site.policy import HubAddress
     from fedcore.federation.site.records import JobRecord
-    from fedcore.federation.site.runner import SiteSettings
+    from fedcore.federation.site.settings import SiteSettings
     from fedcore.federation.site.steward import Steward
-    from fedcore.spec import Site, Spec
 
 _POLL_SECONDS = 0.25
 _Command = TypeVar("_Command", bound="Callable[..., None]")
@@ -44,7 +42,7 @@ class _SiteGroup(CliGroup):
             "receipt",
             "report",
         ),
-        "Advanced": ("check", "init", "coordinator", "unit"),
+        "Advanced": ("unit",),
     }
 
 
@@ -76,82 +74,13 @@ def _reporting() -> Iterator[None]:
         raise typer.Exit(fail(error)) from None
 
 
-@_command("init hospital-a")
-def init(name: Annotated[str, typer.Argument(help="Name of the site in the job.")]) -> None:
-    """Create a site's key without an invitation.
-
-    Prints the lines that the organizer adds to the job.
-
-    NAME.key is the private key. It never leaves the site, and nobody can participate under the
-    site's name without it. An existing key is kept.
-    """
-    from pydantic import ValidationError
-
-    from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
-    from fedcore.spec import Site
-
-    file = Path(f"{name}.key")
-    with _reporting():
-        # Check the name by the rules of a job, before it becomes that of a file.
-        try:
-            Site.model_validate({"name": name, "indexes": "0", "publicKey": f"ed25519:{'A' * 43}="})
-        except ValidationError as error:
-            raise ValueError(validation_message(error.errors()[0])) from None
-        verb = "created" if create_site_key(file) else "found"
-        public = public_text(read_site_key(file))
-    print(
-        f"{verb} {file}; send these lines to the organizer of the job, who chooses the indexes:",
-        file=sys.stderr,
-    )
-    print(f'- name: {name}\n  indexes: "0"\n  publicKey: {public}')
-
-
-@_command("coordinator token.key")
-def coordinator(
-    key: Annotated[
-        Path,
-        typer.Argument(
-            metavar="KEY", help="Key file, as passed to fedcore coordinator --token-key."
-        ),
-    ],
-) -> None:
-    """Print a coordinator's public key.
-
-    Each site adds this key to its policy. The key file is created if it does not exist.
-    """
-    from fedcore.protocol.auth.keys import coordinator_key, public_text
-    from fedcore.protocol.auth.tokens import create_key, read_key
-
-    with _reporting():
-        create_key(key)
-        print(public_text(coordinator_key(read_key(key))))
-
-
-_Hub = Annotated[
-    str | None,
-    typer.Option(
-        "--hub",
-        envvar="FEDCORE_HUB",
-        metavar="URL",
-        help="URL of the organizer's hub. Default: all hubs in the policy.",
-    ),
-]
-_HubKey = Annotated[
-    str | None,
-    typer.Option(
-        "--hub-key",
-        envvar="FEDCORE_HUB_KEY",
-        metavar="ed25519:...",
-        help="Public key of that hub, if it is not in the policy.",
-    ),
-]
 _Key = Annotated[
     Path,
     typer.Option(
         "--key",
         envvar="FEDCORE_SITE_KEY",
         help=(
-            "Private key from fedcore site init, in a file named after the site, or a folder that "
+            "Private key from fedcore site join, in a file named after the site, or a folder that "
             "contains only that key."
         ),
     ),
@@ -170,14 +99,6 @@ _StateDir = Annotated[
         "--state-dir",
         envvar="FEDCORE_STATE_DIR",
         help="Directory for approvals, the audit log, models and reports.",
-    ),
-]
-_CaFile = Annotated[
-    Path | None,
-    typer.Option(
-        "--ca-file",
-        envvar="FEDCORE_CA_FILE",
-        help="CA certificates to trust for https instead of the system's.",
     ),
 ]
 _Insecure = Annotated[
@@ -392,11 +313,8 @@ def allow_code(
 def run(
     *,
     key: _Key = _HERE,
-    hub: _Hub = None,
-    hub_key: _HubKey = None,
     policy: _Policy = _POLICY,
     state_dir: _StateDir = _STATE,
-    ca_file: _CaFile = None,
     insecure: _Insecure = False,
     console_port: Annotated[
         int | None,
@@ -418,7 +336,7 @@ def run(
     from fedcore.federation.site.runner import SiteRunner
 
     with _reporting():
-        settings = _settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure)
+        settings = _settings(key, policy, state_dir, insecure=insecure)
         runner = SiteRunner(settings, write_receipt)
         with closing(start_console(state_dir, policy, console_port)) as console:
             print(f"console: {console.url}", flush=True)
@@ -434,15 +352,11 @@ def trial(
     job_dir: Annotated[
         Path | None, typer.Option(envvar="FEDCORE_JOB_DIR", help="Folder with the job's code.")
     ] = None,
-    data: Annotated[
-        Path | None,
-        typer.Option(envvar="FEDCORE_DATA", help="Data, unless the dataset has a path."),
-    ] = None,
 ) -> None:
     """Carry out a trial for fedcore site run."""
     from fedcore.federation.site.trial_process import try_offer
 
-    try_offer(folder, site_dir, job_dir, data)
+    try_offer(folder, site_dir, job_dir)
     os._exit(0)  # the task may have left threads behind
 
 
@@ -460,11 +374,8 @@ def tether(
 def unit(
     *,
     key: _Key = _HERE,
-    hub: _Hub = None,
-    hub_key: _HubKey = None,
     policy: _Policy = _POLICY,
     state_dir: _StateDir = _STATE,
-    ca_file: _CaFile = None,
     insecure: _Insecure = False,
 ) -> None:
     """Print a systemd unit for fedcore site run.
@@ -478,13 +389,9 @@ def unit(
     from fedcore.supervision.processes import COMMAND
 
     with _reporting():
-        settings = _settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure)
+        settings = _settings(key, policy, state_dir, insecure=insecure)
         arguments = [*COMMAND, "site", "run", "--key", str(settings.key.absolute())]
         arguments += ["--policy", str(policy.absolute()), "--state-dir", str(state_dir.absolute())]
-        if settings.hub is not None:
-            arguments += ["--hub", settings.hub.url, "--hub-key", settings.hub.key]
-        if ca_file is not None:
-            arguments += ["--ca-file", str(ca_file.absolute())]
         if insecure:
             arguments.append("--insecure")
         text, secrets = make_unit(settings.site, arguments, os.environ, state_dir.absolute())
@@ -493,43 +400,17 @@ def unit(
     print(text)
 
 
-def _settings(
-    key: Path,
-    hub: str | None,
-    hub_key: str | None,
-    policy: Path,
-    state_dir: Path,
-    ca_file: Path | None,
-    *,
-    insecure: bool,
-) -> SiteSettings:
+def _settings(key: Path, policy: Path, state_dir: Path, *, insecure: bool) -> SiteSettings:
     """Check the options of ``fedcore site run``; raise ValueError if they cannot be used."""
-    from fedcore.client.options import check_encrypted
-    from fedcore.federation.site.policy import read_policy
-    from fedcore.federation.site.runner import SiteSettings
+    from fedcore.federation.site.settings import SiteSettings
     from fedcore.protocol.auth.keys import read_site_key
 
     if key.is_dir():
         key = _find_only_key(key)
     read_site_key(key)  # refuses an unusable key
-
-    # --hub chooses one hub. Without it, the site connects to all hubs in the policy.
-    listed_hubs = {address.url: address for address in read_policy(policy).hubs}
-    if hub is not None:
-        chosen = _choose_hub(hub, hub_key, listed_hubs, policy)
-        urls = [chosen.url]
-    elif hub_key:
-        raise ValueError("--hub-key needs --hub; without it, the keys in the policy apply")
-    elif listed_hubs:
-        chosen = None
-        urls = list(listed_hubs)
-    else:
-        raise ValueError(f"pass --hub and --hub-key, or list hubs in {policy}")
-
-    if not insecure:
-        for url in urls:
-            check_encrypted("--hub", url)
-    return SiteSettings(key, policy, state_dir, chosen, ca_file, insecure)
+    settings = SiteSettings(key.absolute(), policy.absolute(), state_dir.absolute(), insecure)
+    settings.read_policy()
+    return settings
 
 
 def _find_only_key(folder: Path) -> Path:
@@ -541,30 +422,6 @@ def _find_only_key(folder: Path) -> Path:
             "NAME.key files"
         )
     return keys[0]
-
-
-def _choose_hub(
-    url: str, key: str | None, listed_hubs: dict[str, HubAddress], policy: Path
-) -> HubAddress:
-    """Return the hub that ``--hub`` and ``--hub-key`` name; the policy may supply the key."""
-    from pydantic import ValidationError
-
-    from fedcore.federation.site.policy import HubAddress
-
-    if not key:
-        listed = listed_hubs.get(url.rstrip("/"))
-        if listed is None:
-            raise ValueError(f"pass --hub-key, or list {url} and its key under hubs in {policy}")
-        return listed
-    try:
-        address = HubAddress(url=url, key=key)
-    except ValidationError as error:
-        raise ValueError(validation_message(error.errors()[0])) from None
-    # Prefer the policy's entry for the same hub, which may have further settings.
-    listed = listed_hubs.get(address.url)
-    if listed is not None and listed.key == address.key:
-        return listed
-    return address
 
 
 @_command("jobs")
@@ -808,98 +665,20 @@ def report(state_dir: _StateDir = _STATE) -> None:
                 print(fill(table.note, 100))
 
 
-@_command("check job.yaml --policy site.yaml")
-def check(
-    *,
-    job: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The organizer's job file.")],
-    policy: _Policy = _POLICY,
-    site: Annotated[
-        str | None,
-        typer.Option(
-            "--site",
-            metavar="NAME",
-            help="Name of the site in the job. Default: taken from NAME.key in this folder.",
-        ),
-    ] = None,
-    files: _Files = False,
-) -> None:
-    """Check whether the site's policy allows a job.
-
-    This is for built-in analyses and installed code. Nothing is sent. The file is checked as
-    written, without the sites and the default of secure aggregation that a hub adds.
-
-    Exit codes: 0 allowed, 1 refused, 2 one of the files cannot be used.
-    """
-    from fedcore.federation.offers import Offer
-    from fedcore.federation.site.decision import SiteDecision, admit, decide
-    from fedcore.federation.site.job_code import JobCode
-    from fedcore.federation.site.policy import HubAddress, read_policy
-    from fedcore.federation.site.records import Decisions, JobRecord, SiteStore
-    from fedcore.federation.site.terms import describe_terms
-    from fedcore.spec.loading import InvalidJobError, load_job
-
-    with _reporting():
-        rules = read_policy(policy)
-        try:
-            loaded = load_job(job)
-        except InvalidJobError as error:
-            raise ValueError(str(error)) from None
-        this_site = _find_site(loaded.spec, site)
-    offer = Offer.of(loaded.spec, this_site, uid="0", name=loaded.name, coordinator_key="")
-    # No hub has offered the job, so assume the one that its rule is for.
-    hub = HubAddress.model_construct(url=rules.rule_for(offer).hub or "", key="")
-    record = JobRecord(id="", hub=hub, offer=offer)
-    with _reporting():
-        JobCode(SiteStore(_STATE)).identify(record, rules)
-    try:
-        decision = decide(admit(rules, record), record, Decisions())
-    except ValueError as error:
-        decision = SiteDecision("refused", str(error))
-    record.state = decision.state
-    record.why = decision.why
-    record.terms = tuple(describe_terms(offer, rules, decision.grant))
-    print(_describe(record, files=files))
-    raise typer.Exit(int(decision.state == "refused"))
-
-
-def _find_site(spec: Spec, name: str | None) -> Site | None:
-    """Return the site with this name, or else the one whose key is in this folder.
-
-    Return None if the site is unknown but that does not matter, because all sites train.
-    """
-    sites = spec.workers.sites
-    if name is None:
-        matches = [site for site in sites if Path(f"{site.name}.key").exists()]
-    else:
-        matches = [site for site in sites if site.name == name]
-    if len(matches) == 1:
-        return matches[0]
-    names = ", ".join(site.name for site in sites) or "none"
-    if name is not None:
-        raise ValueError(f"--site: the job has no site {name}; its sites: {names}")
-    evaluators = range(spec.workers.trainers, spec.workers.replicas)
-    if any(min(site.slots) in evaluators for site in sites):
-        raise ValueError(
-            "the terms differ for sites that only evaluate (workers.evaluators); pass --site "
-            f"with one of: {names}"
-        )
-    return None
-
-
 def _describe(job: JobRecord, *, files: bool = False) -> str:
     """Describe a job's state and, until it has ended, the terms that the site would agree to."""
     offer = job.offer
-    lines = [("id", job.id), ("title", offer.title)]
+    lines = [("id", job.id), ("title", offer.study.title)]
     if job.state != "ended":
         lines += [
-            ("purpose", offer.purpose),
-            ("contact", offer.contact),
-            ("ethics", offer.ethics_reference),
+            ("purpose", offer.study.purpose),
+            ("contact", offer.study.contact),
+            ("ethics", offer.study.ethics_reference),
             ("entrypoint", offer.entrypoint),
-            ("codeSha256", job.code_sha256 or "not installed"),
+            ("codeSha256", offer.code_sha256),
         ]
         if job.files:
-            origin = f"in {job.folder}" if job.folder else "from the hub"
+            origin = "from the hub"
             lines.append(("files", f"{len(job.files)} {origin}"))
         if job.source == "hub" and offer.project:
             lines.append(("packages", ", ".join(offer.project.requirements)))

@@ -306,7 +306,7 @@ class Offer(_Message):
 
     @property
     def partner_keys(self) -> dict[str, str]:
-        """With secure aggregation, the public key of each site that trains; empty if it has none."""
+        """With secure aggregation, the key of each site that trains; empty if it has none."""
         partners = () if self.cohort is None else self.cohort.sites
         return {partner.name: partner.public_key or "" for partner in partners}
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from fedcore._util.files.secret import lasting_secret
-from fedcore.federation.site.policy import read_policy
+from fedcore.federation.site.policy import SitePolicy
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -76,7 +76,7 @@ class ConsoleAccess:
     def __init__(self, secret: str, policy_file: Path) -> None:
         self._secret = secret
         self._policy_file = policy_file
-        self._user_header = read_policy(policy_file).user_header
+        self._user_header = SitePolicy.read(policy_file).user_header
 
     def admit(self, request: web.Request) -> None:
         """Raise `HTTPForbidden` unless the request may be answered."""
@@ -92,7 +92,7 @@ class ConsoleAccess:
 
         # A mistake in the policy must neither open the console nor keep anyone from withdrawing.
         with suppress(ValueError):
-            self._user_header = read_policy(self._policy_file).user_header
+            self._user_header = SitePolicy.read(self._policy_file).user_header
 
         # Against DNS rebinding. A proxy has a host name of its own, and must name the user instead.
         host = request.headers.get("Host", "")

@@ -23,7 +23,7 @@ from fedcore.federation.console.receipt import ACTIONS, make_receipt, used_offer
 from fedcore.federation.console.rendering import render
 from fedcore.federation.console.request import JobRequest
 from fedcore.federation.console.results import read_results
-from fedcore.federation.site.policy import read_policy
+from fedcore.federation.site.policy import SitePolicy
 from fedcore.federation.site.records import Decisions, SiteRecord
 from fedcore.federation.site.steward import MAX_MESSAGE_CHARS
 from fedcore.protocol.run_files import RESULTS
@@ -192,7 +192,7 @@ class Pages:
     # -- datasets and history ----------------------------------------------------------------------
 
     def _datasets_page(self, _: Fields) -> web.Response:
-        datasets, requests = read_policy(self._policy_file).datasets, self._requests()
+        datasets, requests = SitePolicy.read(self._policy_file).datasets, self._requests()
         return self._page(
             "datasets",
             usages=[

@@ -25,7 +25,7 @@ class JobCode:
     def __init__(self, store: SiteStore) -> None:
         self._store = store
         self._verified: dict[object, dict[str, str]] = {}
-        """By the digest and the fingerprint of an archive's file: the digests of the files in it."""
+        """By digest and fingerprint of an archive's file: the digests of the files in it."""
 
     def keep(self, data: bytes | None, sha256: str) -> None:
         """Store an archive. Raise `ProjectError` without writing anything if it is invalid."""

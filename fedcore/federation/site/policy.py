@@ -107,7 +107,7 @@ class SitePolicy(Model):
     refused."""
     separate_reviewer: bool = False
     """Require that code is reviewed by someone other than the person who approves its study."""
-    user_header: str | None = Field(None, min_length=1)
+    user_header: str | None = Field(None, pattern=r"^[A-Za-z0-9-]+$")
     """HTTP header in which an authenticating proxy names the console's user."""
     notify: _Command = ()
     """Command that is run when a steward is needed. It gets the message on standard input."""

@@ -61,7 +61,7 @@ class Finding(_Record):
 
 
 class TrialOutcome(_Record):
-    """The outcome of trying a job on the site's data. It stays at the site."""
+    """The outcome of trying a job on the site's data. Only ``cause`` may leave the site."""
 
     state: Literal["running", "passed", "failed"]
     errors: tuple[Finding, ...] = ()

@@ -352,7 +352,7 @@ class SiteRunner:
             watcher.update(plan.reports[hub.key], due)
 
     def _sync_files(self, plan: SitePlan) -> None:
-        """Delete the code and the data that nothing needs any more, and copy data that is needed."""
+        """Delete the code and the data that nothing needs any more, and prepare new data."""
         if self._decisions is None or self._is_preparing or self._storage_problem is not None:
             return
         reviews = [review for entry in self._decisions.values() for review in entry.reviews]

@@ -95,8 +95,8 @@ def _describe_repeat(name: str, before: frozenset[str], now: frozenset[str]) -> 
     )
     return Finding(
         problem=(
-            f"This study uses the same data as the earlier study {name}, but {changes}. By comparing "
-            "the two results, the organizer may work out the figures of "
+            f"This study uses the same data as the earlier study {name}, but {changes}. By "
+            "comparing the two results, the organizer may work out the figures of "
             f"{', '.join(sorted(before ^ now))}."
         ),
         remedy=(

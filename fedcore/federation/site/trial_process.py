@@ -24,12 +24,14 @@ from fedcore.analyses.tables import read_table
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import CREATING_TASK
 from fedcore.client.options import WorkerOptions
+from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.offers import Offer
-from fedcore.federation.site.approved_files import read_approved_files, record_outputs
-from fedcore.federation.site.policy import read_policy
+from fedcore.federation.site.admission import admit_offer
+from fedcore.federation.site.job_folder import POLICY
 from fedcore.federation.site.records import Finding, TrialOutcome
 from fedcore.federation.site.rows_per_person import has_one_row_per_person
-from fedcore.federation.site.trials import OFFER, OUTCOME, POLICY
+from fedcore.federation.site.trials import OFFER, OUTCOME
+from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol.messages import TaskKind, TaskOrder, Welcome
 from fedcore.protocol.seeds import init_seed
@@ -54,24 +56,22 @@ _ASK_ORGANIZER = (
 )
 
 
-def try_offer(folder: Path, site_dir: Path, job_dir: Path | None, data_dir: Path | None) -> None:
+def try_offer(folder: Path, site_dir: Path, job_dir: Path | None) -> None:
     """Carry out the trial that is prepared in a folder, and write its outcome there."""
-    outcome = _SiteTrial(folder, site_dir, job_dir, data_dir).run()
+    outcome = _SiteTrial(folder, site_dir, job_dir).run()
     (folder / OUTCOME).write_text(outcome.model_dump_json(), "utf-8")
 
 
 class _SiteTrial:
-    def __init__(
-        self, folder: Path, site_dir: Path, job_dir: Path | None, data_dir: Path | None
-    ) -> None:
+    def __init__(self, folder: Path, site_dir: Path, job_dir: Path | None) -> None:
         self._folder = folder
         self._offer = offer = Offer.model_validate_json((folder / OFFER).read_bytes())
-        self._policy = read_policy(folder / POLICY)
-        self._grant = grant = self._policy.admit_offer(self._policy.jobs[0], offer)
-        # The secret is the worker's, so that the same people are held out. Unlike `Grant.apply`,
+        self._policy = WorkerPolicy.read(folder / POLICY)
+        self._grant = grant = admit_offer(self._policy, None, offer)
+        # The secret is the worker's, so that the same people are held out. Unlike a worker,
         # this keeps the privacy ledger in the trial's folder.
         self._rules = replace(grant.dataset.rules, secret_file=site_dir / "secrets" / grant.name)
-        self._path = grant.dataset.path or data_dir
+        self._path = grant.dataset.path
         self._options = WorkerOptions(
             coordinator="http://localhost",
             entrypoint=offer.entrypoint,
@@ -93,7 +93,6 @@ class _SiteTrial:
         return self._outcome
 
     def _check_setup(self) -> Iterator[Finding]:
-        rule = self._grant.rule
         path = self._path
         project = self._offer.project
         if path is None and self._grant.disclosure.is_built_in:
@@ -112,20 +111,19 @@ class _SiteTrial:
                     f"{self._change} PATH"
                 ),
             )
-        if rule.approved is not None and rule.approved.from_hub:
-            if missing := missing_requirements(() if project is None else project.requirements):
+        is_built_in = self._grant.disclosure.is_built_in
+        if project is not None and not is_built_in:
+            missing = missing_requirements(project.requirements)
+            if missing:
                 yield _lacks_packages(missing)
-            return
-        files = read_approved_files(self._offer.entrypoint, None, self._policy.own_files)
-        record_outputs(files, self._policy.own_files)
-        if files.sha256 != rule.code_sha256:
+        if is_built_in and self._offer.analysis_version != analysis_version():
             yield Finding(
                 problem=(
                     "The code that a worker finds is not the code that this site has installed."
                 ),
                 remedy=(
-                    "Ask your administrator to install the same version of FedCore and of the "
-                    "task wherever the launcher runs."
+                    "Ask your administrator to install the same version of FedCore "
+                    "wherever the launcher runs."
                 ),
             )
 
@@ -155,7 +153,10 @@ class _SiteTrial:
         state_dir = self._folder / "state" / "task"
         state_dir.mkdir(parents=True)
         runner = runner_class(welcome)(
-            import_entrypoint(self._options), grant.rule.pin(welcome), self._options, state_dir
+            import_entrypoint(self._options),
+            self._policy.pin(self._offer.entrypoint, welcome),
+            self._options,
+            state_dir,
         )
         task: object = runner.task
         if isinstance(task, Statistics):

@@ -30,7 +30,7 @@ TRIAL = "trial"
 OFFER = "offer.json"
 OUTCOME = "outcome.json"
 _MAX_TRIALS = 2
-"""How many run at once without ``maxJobs``. Each loads the data, and a study may queue many jobs."""
+"""How many run at once without ``maxJobs``. Each loads the data, and many jobs may be queued."""
 _SLOW_SECONDS = 600.0
 """A trial that has run for this long no longer counts toward `_MAX_TRIALS`, so that it cannot block
 all others."""

@@ -157,7 +157,8 @@ class WorkerPolicy(SitePolicy):
                 "ceiling_delta": budget.delta,
                 "ceiling_unit": budget.unit,
             }
-        rules = replace(dataset.rules, disclosure=grant.disclosure.level)
+        secret_file = options.site_dir and options.site_dir / "secrets" / grant.name
+        rules = replace(dataset.rules, disclosure=grant.disclosure.level, secret_file=secret_file)
         return options.model_copy(update=safeguards).with_dataset(rules, has_one_row_per_person)
 
 

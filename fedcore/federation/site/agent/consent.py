@@ -168,7 +168,7 @@ def runs_same_code(reviewed: Offer, offer: Offer) -> bool:
 
 
 def find_accepted_keys(histories: Iterable[Sequence[Entry]]) -> dict[str, str]:
-    """Return the key that counts as checked for each partner, given the histories of a hub's studies.
+    """Return the key that is accepted for each partner, given the histories of a hub's studies.
 
     An approval replaces a partner's earlier key. A withdrawal rejects every key that was accepted
     for its study, even if the approval of another study has it too: the reason may be a fingerprint

@@ -33,11 +33,13 @@ if TYPE_CHECKING:
     from fedcore.federation.site.agent.verdict import JobVerdict
     from fedcore.federation.site.records import JobRecord, SiteRecord
 
+_RESULTS_SECONDS = 30.0
+"""For this long after a job's end, its coordinator may be waiting to hand over the results."""
 _BUSY = "it is waiting for the site's other jobs to end"
 
 
 def reconcile(state: SiteRecord, observed: SiteObservation, now: float) -> SitePlan:
-    """Decide what a site has to do. ``now`` is in seconds since 1970, and no argument is changed."""
+    """Decide what a site has to do. ``now`` is in seconds since 1970. No argument is changed."""
     # The steps assign to the fields of these copies, but never change a field's value in place.
     jobs = [job.model_copy() for job in state.jobs]
     studies = {name: study.model_copy() for name, study in state.studies.items()}
@@ -258,7 +260,8 @@ def _report(plan: SitePlan, observed: SiteObservation) -> None:
             if hub_key not in observed.offers:
                 continue
             if _lacks_results(job, observed):
-                downloads.append(WantedFile(job.id, "results", plan.offers[job.id]))
+                is_urgent = plan.now < (job.ended_at or 0.0) + _RESULTS_SECONDS
+                downloads.append(WantedFile(job.id, "results", plan.offers[job.id], is_urgent))
             elif "archive" in job.needs:
                 downloads.append(WantedFile(job.id, "project", job.offer))
 
