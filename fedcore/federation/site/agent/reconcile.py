@@ -119,7 +119,7 @@ def _plan_workers(
     """Plan the workers of the approved jobs, and return those that ``maxJobs`` keeps waiting."""
     limit = (observed.policy and observed.policy.max_jobs) or sys.maxsize
     active = set(observed.running)
-    busy = set()
+    busy: set[str] = set()
     for job in sorted(plan.state.jobs, key=_rank):
         offer = job.offer
         policy = verdicts[job.id].policy if job.id in verdicts else None
