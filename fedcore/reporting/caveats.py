@@ -29,7 +29,7 @@ _SCRIPT_ADVICE = {
     ),
     ModelWarning.LOCAL_AVERAGE: (
         "it differs between sites; to federate it, pass nn.ModuleDict({'model': model, 'ema': "
-        "ema}) as the model"
+        "ema}) wherever you pass the model"
     ),
     ModelWarning.UNCHANGED: "the worker's log names them",
 }

@@ -147,7 +147,9 @@ class Loop:
         assert _process.job is not None
         assert _process.connection is not None
         if _process.loop is not None:
-            raise TaskRefusedError("a script can have only one federated training loop")
+            raise TaskRefusedError(
+                "a script can have only one federated training loop; run a job for each training"
+            )
         self.job = _process.job
         self.model = wrap_model(model, share, objects)
         self.objects = objects

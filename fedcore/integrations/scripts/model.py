@@ -34,7 +34,8 @@ class ScriptModel:
         """Accept the model of a later call of `fedcore.sync`, or raise `TaskRefusedError`."""
         if _identity(model) != _identity(self.value):
             raise TaskRefusedError(
-                "fedcore.sync got a different model than before; change it with load_state_dict"
+                "fedcore.sync got a different model than before; pass the same one to every call, "
+                "and to fedcore.epochs, and change it only in place"
             )
         self.value = model
 
