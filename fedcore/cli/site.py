@@ -111,10 +111,6 @@ _Insecure = Annotated[
         ),
     ),
 ]
-_Files = Annotated[
-    bool,
-    typer.Option("--files", help="List the files that an approval covers, with their checksums."),
-]
 _HERE = Path()
 _POLICY = Path("site.yaml")
 _STATE = Path("site")
@@ -425,7 +421,7 @@ def _find_only_key(folder: Path) -> Path:
 
 
 @_command("jobs")
-def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
+def jobs(*, state_dir: _StateDir = _STATE) -> None:
     """List the jobs that are offered to this site, and their states."""
     with _steward(state_dir) as steward:
         site = steward.site()
@@ -442,7 +438,7 @@ def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
             if problem and job.state in {"approved", "paused"}:
                 job.state = "paused"
                 job.why = problem
-            print(_describe(job, files=files))
+            print(_describe(job))
 
 
 @contextmanager
@@ -565,9 +561,7 @@ def approve(
             metrics=not no_metrics,
             comparison=share_comparison,
         )
-        review = steward.decisions(chosen.id).review
-    is_reviewed = review is not None and review.covers(chosen)
-    if chosen.source == "hub" and not is_reviewed:
+    if "review" in chosen.needs:
         print(f"approved; its code still needs fedcore site review {chosen.id}")
     else:
         print("approved")
@@ -586,7 +580,7 @@ def decline(
     Its workers stop. What has already left the site cannot be recalled.
     """
     with _steward(state_dir) as steward:
-        steward.decline(job, _signer(by), note)
+        steward.decline(steward.job(job).id, _signer(by), note)
     print("declined")
 
 
@@ -665,7 +659,7 @@ def report(state_dir: _StateDir = _STATE) -> None:
                 print(fill(table.note, 100))
 
 
-def _describe(job: JobRecord, *, files: bool = False) -> str:
+def _describe(job: JobRecord) -> str:
     """Describe a job's state and, until it has ended, the terms that the site would agree to."""
     offer = job.offer
     lines = [("id", job.id), ("title", offer.study.title)]
@@ -686,10 +680,6 @@ def _describe(job: JobRecord, *, files: bool = False) -> str:
         lines += _list_findings(job)
     if job.state != "waiting":
         lines.append(("last error", job.error))
-    if files:
-        lines += [(digest[:12], name) for name, digest in job.files.items()]
-        for name, reason in sorted(job.left_out.items()):
-            lines.append(("not covered", f"{name} ({reason})"))
     return _format(f"{job.qualified_name}: {_state_and_reason(job)}", lines)
 
 

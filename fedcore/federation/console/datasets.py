@@ -51,8 +51,4 @@ def read_usage(
 
 
 def _datasets_of(request: JobRequest) -> set[str | None]:
-    job, approval = request.job, request.decisions.approval
-    if job.contributions:
-        return {one.dataset for one in job.contributions}
-    # A validation site adds nothing to a sum.
-    return {approval.dataset if approval else job.use.name if job.use else None}
+    return {request.job.use.name if request.job.use else None}

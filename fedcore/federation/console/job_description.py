@@ -15,6 +15,7 @@ from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase
 
 if TYPE_CHECKING:
     from fedcore.federation.offers import Offer
+    from fedcore.federation.site.records import JobEnd
     from fedcore.protocol.disclosure import Level
 
 LEVELS: dict[Level, str] = {
@@ -36,27 +37,18 @@ class Tag(NamedTuple):
     detail: str = ""
 
 
-def describe_end(reason: str, why: str) -> Tag:
-    """Return how a job has ended, given its `JobRecord.end_reason` and `JobRecord.why`."""
+def describe_end(end: JobEnd | None) -> Tag:
+    """Return how a job has ended."""
+    assert end is not None
+    reason = end.reason
     if reason == EndReason.INTERRUPTED:
         return Tag("Stopped", "plain", "The organizer stopped the job.")
-    if reason in {
-        Phase.SUCCEEDED,
-        DELIVERING,
-        *(one for one, code in EXIT_CODE.items() if code == 0),
-    }:
+    if reason in {Phase.SUCCEEDED, DELIVERING} or (reason, 0) in EXIT_CODE.items():
         return Tag("Completed", "good", "The job was completed.")
     if reason in {Phase.FAILED, *EndReason}:
-        return Tag(
-            "Failed",
-            "bad",
-            (
-                f"The job failed{'' if reason == Phase.FAILED else f' ({reason})'}. The organizer "
-                "can tell you why."
-            ),
-        )
-    text = reason or why
-    return Tag("Ended", "plain", text and f"{sentence(text).rstrip('.')}.")
+        cause = "" if reason == Phase.FAILED else f" ({reason})"
+        return Tag("Failed", "bad", f"The job failed{cause}. The organizer can tell you why.")
+    return Tag("Ended", "plain", f"{sentence(reason or end.message).rstrip('.')}.")
 
 
 class _Work(NamedTuple):

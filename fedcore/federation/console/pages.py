@@ -183,7 +183,7 @@ class Pages:
         files = {one.name: one.content for one in self._steward.code(fields["job"])}
         if (content := files.get(fields["name"])) is None or self._request(
             fields
-        ).job.code_sha256 != fields["digest"]:
+        ).job.offer.code_sha256 != fields["digest"]:
             raise ValueError(
                 "the code has changed since it was shown to you; read the request again"
             )

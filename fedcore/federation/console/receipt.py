@@ -86,9 +86,9 @@ def make_receipt(steward: Steward, job_id: str) -> Receipt:
     reference = f"Job {job.id}, terms {_names(checksum[:12] for checksum in terms)}"
     warnings = ""
     if approval is not None:
-        reference += f", code {approval.code_sha256[:12]}"
+        reference += f", code {approval.offer.code_sha256[:12]}"
         warnings = "; ".join(warning.problem for warning in approval.warnings)
-    contacts = "; ".join(_distinct((offer.contact for offer in offers), 120))
+    contacts = "; ".join(_distinct((offer.study.contact for offer in offers), 120))
     sites = {name for offer in offers for name in (*offer.partners, *offer.validation_sites)}
     changes = (
         f"The job ran here under {len(terms)} versions of the request. This receipt covers them "
@@ -97,8 +97,8 @@ def make_receipt(steward: Steward, job_id: str) -> Receipt:
     rows = {
         "Changes": [changes] if len(terms) > 1 else [],
         "Who asked": [f"{contacts or 'No contact was given'}, through {job.hub.url}"],
-        "Stated purpose": _distinct((offer.purpose for offer in offers), 300),
-        "Stated ethics reference": _distinct((offer.ethics_reference for offer in offers), 80),
+        "Stated purpose": _distinct((offer.study.purpose for offer in offers), 300),
+        "Stated ethics reference": _distinct((offer.study.ethics_reference for offer in offers), 80),
         "Other sites asked": [", ".join(map(one_line, sorted(sites - {site.site})))],
         "Decisions": _describe_decisions(job, decisions),
         "Outcome": [_describe_outcome(job)],
@@ -110,7 +110,7 @@ def make_receipt(steward: Steward, job_id: str) -> Receipt:
         "Reference": [reference],
         "Audit log": [log_state],
     }
-    title = _short(offers[0].title, 120) or offers[0].name
+    title = _short(offers[0].study.title, 120) or offers[0].name
     return Receipt(site.site, title, {label: texts for label, texts in rows.items() if any(texts)})
 
 
@@ -184,10 +184,6 @@ def _describe_decisions(job: JobRecord, decisions: Decisions) -> list[str]:
         for entry in decisions.history
         if entry.action != "told"
     ]
-    if job.approved_at is not None and not any(
-        entry.action == "approved" and entry.at <= job.approved_at for entry in decisions.history
-    ):
-        lines.insert(0, f"Approved automatically by the site's rules on {when(job.approved_at)}.")
     if len(lines) > _MAX_ENTRIES + 1:
         lines[2:-2] = [f"({len(lines) - _MAX_ENTRIES} more are listed in the console.)"]
     return lines or ["Nobody has approved it."]
@@ -201,7 +197,7 @@ def _describe_outcome(job: JobRecord) -> str:
         return "The job has not ended, so this receipt is provisional." + (
             why and f" {sentence(why).rstrip('.')}."
         )
-    ending = describe_end(job.end_reason, why).detail
+    ending = _short(describe_end(job.end).detail, 160)
     if job.ended_at is not None:
         ending += f" It ended on {when(job.ended_at)}."
     return ending.strip()

@@ -31,7 +31,7 @@ class JobRequest:
     @property
     def title(self) -> str:
         """The title of the study, or else the job's name."""
-        return self.job.offer.title.strip() or self.job.offer.name
+        return self.job.offer.study.title.strip() or self.job.offer.name
 
     @property
     def plain(self) -> PlainTerms | None:
@@ -46,7 +46,7 @@ class JobRequest:
         """Whether a steward has yet to approve the job, or may reconsider it."""
         job = self.job
         return job.use is not None and (
-            job.state == "declined" or (job.state == "waiting" and "approval" in job.needs)
+            job.state == "declined" or (job.state == "waiting" and bool({"study", "approval"} & set(job.needs)))
         )
 
     @property
@@ -73,7 +73,7 @@ class JobRequest:
         """Whether declining would be a withdrawal."""
         return (
             not self.decisions.declined
-            and (self.decisions.approval or self.job.approved_at) is not None
+            and (self.decisions.approval or self.job.approval) is not None
         )
 
     @property
@@ -115,9 +115,7 @@ class JobRequest:
             else ""
         )
         is_running = job.state not in {"declined", "refused"}
-        is_unread = (
-            self.can_review and (review := self.decisions.review) is not None and review.covers(job)
-        )
+        is_unread = False
         is_behind = {
             "approved": self.needs_consent,
             "reviewed": is_unread,
@@ -144,7 +142,7 @@ class JobRequest:
         """The state for lists and headings."""
         job = self.job
         if job.state == "ended":
-            return describe_end(job.end_reason, job.why)
+            return describe_end(job.end)
         if self._is_behind:
             return Tag("Decision recorded", "plain")
         match job.state:
