@@ -1,7 +1,6 @@
 """A site whose loop runs step by step in the test's process, which plays the hub."""
 
 import json
-import os
 import time
 from pathlib import Path
 
@@ -10,9 +9,12 @@ import pytest
 from fedcore.federation.console.receipt import write_receipt
 from fedcore.federation.site.gate.hub_watcher import HubWatcher
 from fedcore.federation.site.policy import HubAddress
-from fedcore.federation.site.runner import SiteRunner, SiteSettings
+from fedcore.federation.site.runner import SiteRunner
+from fedcore.federation.site.settings import SiteSettings
 from fedcore.federation.site.steward import Steward
 from fedcore.federation.site.trial_process import try_offer
+from fedcore.protocol.auth.keys import create_site_key
+from fedcore.supervision.monitor import Happened, ProcessMonitor
 from fedcore.supervision.supervisor import Exited
 from support.limits import HANG_SECONDS
 
@@ -28,90 +30,103 @@ class SteppedSite:
     """
 
     def __init__(self, folder):
-        self.folder, self.state_dir, self.steward = (
-            folder,
-            folder / "state",
-            Steward(folder / "state"),
-        )
-        self.offers, self.files, self.started, self.commands, self.reports, self.signals = (
-            (),
-            {},
-            [],
-            [],
-            [],
-            [],
-        )
-        self._exits = []
+        self.folder = folder
+        self.state_dir = folder / "state"
+        self.steward = Steward(self.state_dir)
+        self.offers = ()
+        self.files = {}
+        """What the hub provides, by kind."""
+        self.reports = []
+        self.started = []
+        """Names of the workers that were started. ``commands`` has their arguments."""
+        self.commands = []
+        self.signals = []
+        """For each signal to a worker, the ID of its job."""
+        create_site_key(folder / "clinic.key")
         self.set_policy()
-        self._open()
+        self.open()
 
-    def _open(self):
-        self.runner = SiteRunner(
-            SiteSettings(
-                self.folder / "clinic.key", self.folder / "site.yaml", self.state_dir, HUB
-            ),
-            write_receipt,
-        )
-        self.hub = self.runner._watchers[HUB] = HubWatcher(
-            HUB, self.folder / "clinic.key", None, lambda: None
-        )
-        monitor = self.runner._monitor
-        self._start_process, monitor.start, send = monitor.start, self._start, monitor.send
-        monitor.send = lambda name, number, job: send(name, number, job) or self.signals.append(job)
+    def open(self):
+        key = self.folder / "clinic.key"
+        settings = SiteSettings(key, self.folder / "site.yaml", self.state_dir)
+        self.runner = SiteRunner(settings, write_receipt)
+        self.running = set()
+        """The job's ID and the name of each worker that has not been ended."""
+        self._exits = []
+
+        # This watcher is never started, so it sends nothing.
+        self.hub = self.runner._watchers[HUB] = HubWatcher(HUB, key, lambda: None)
+        self.runner._processes._warm_launcher = None
+        self._monitor = self.runner._processes.monitor
+        self._monitor.start = self._start
+        self._monitor.send = self._send
+        self._monitor.wait = self._wait
 
     def _start(self, name, words, *more, job, **options):
         if name != "trial":
             self.started.append(name)
             self.commands.append(words)
+            self.running.add((job, name))
         elif "unpack" in words or "env" in words:
-            self._start_process(name, words, *more, job=job, **options)
+            ProcessMonitor.start(self._monitor, name, words, *more, job=job, **options)
         else:
-            try_offer(Path(words[-1]), self.state_dir, None, None)
+            try_offer(Path(words[-1]), self.state_dir, None)
             self._exits.append((job, Exited(name, 0)))
 
+    def _send(self, name, number, job):
+        if not ProcessMonitor.send(self._monitor, name, number, job):
+            self.signals.append(job)
+
+    def _wait(self, seconds):
+        if self._exits:
+            return Happened(0, [self._exits.pop(0)])
+        return ProcessMonitor.wait(self._monitor, seconds)
+
     def close(self):
-        self.runner._monitor.close()
-        os.close(self.runner._lock)
+        self.runner.close()
 
     def restart(self):
         self.close()
-        self._open()
+        self.open()
         self.offer(*self.offers)
 
     def set_policy(self, **policy):
+        policy.setdefault("hubs", [{"url": HUB.url, "key": HUB.key}])
         (self.folder / "new.yaml").write_text(json.dumps(policy, default=str))
         (self.folder / "new.yaml").replace(self.folder / "site.yaml")
 
     def offer(self, *offers):
         """Answer a poll, and return the record of the last job."""
-        self.runner._code.expire(force=True)  # after a slow scan, the site would skip the next ones
-        self.offers, self.hub.answer = offers, (offers, "")
+        self.offers = offers
+        self.hub.answer = (offers, "")
         return self.look()
 
     def look(self):
-        """Let the site download its files and finish its trials, and return the record of the last
-        job.
-        """
+        """Let the site finish its downloads, copies and trials. Return its last job's record."""
+        runner = self.runner
         deadline = time.monotonic() + HANG_SECONDS
-        for _ in range(3):
-            self.runner._look()
+        while time.monotonic() < deadline:
+            before = runner._plan.state
+            runner.step()
             self.reports.append(self.hub._dump())
-            self.hub.downloaded += [
-                (one, self.files[one.kind]) for one in self.hub.wanted if one.kind in self.files
-            ]
-            while self.runner._trials.running:
-                assert time.monotonic() < deadline
-                exits, self._exits = self._exits or self.runner._monitor.wait(0.05).exits, []
-                for job, exited in exits:
-                    self.runner._take_exit(self.runner._jobs[job], exited)
-        return next(reversed(self.steward.site().jobs), None)
+            available = [file for file in self.hub.wanted if file.kind in self.files]
+            self.hub.downloaded += [(file, self.files[file.kind]) for file in available]
+            if runner._trials.running or runner._is_preparing:
+                runner.wait(0.05)
+            elif runner._plan.state == before and not available and not runner._events:
+                return next(reversed(self.steward.site().jobs), None)
+        raise TimeoutError("the site does not come to rest")
 
     def approve(self, name="study", **choices):
         self.steward.approve(name, self.steward.job(name).version, "Data Steward", **choices)
         return self.look()
 
     def end(self, exited, name="study"):
-        self.runner._take_exit(self.runner._jobs[self.steward.job(name).id], exited)
+        """Let a running worker exit."""
+        job_id = self.steward.job(name).id
+        self.running.remove((job_id, exited.name))
+        self._exits.append((job_id, exited))
+        self.runner.wait(0)
 
 
 @pytest.fixture
