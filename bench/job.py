@@ -7,7 +7,6 @@ import fcntl
 import os
 import re
 import select
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -264,9 +263,6 @@ def start_workers(
                     "--site-dir",
                     site,
                 ]
-                options += ["--job-dir", site / "code"]
-                (site / "code/bench").mkdir(parents=True)  # a policy hashes the whole project
-                shutil.copy(ROOT / "bench/echo.py", site / "code/bench")
             if coordinator.certificate is not None:
                 options += ["--ca-file", coordinator.certificate.authority]
             with (coordinator.run_dir / f"worker-{index}.log").open("wb") as log:

@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 from bench.control import PIECE
 from bench.figures import machine, spread, tell
-from bench.job import ECHO, ROOT, echo_job, start_coordinator, start_workers
+from bench.job import ROOT, echo_job, start_coordinator, start_workers
 from bench.round import WARM_UP
 from bench.wire import Relay
 
@@ -29,10 +29,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 _SECURE = "  security: {secureAggregation: {mode: required}}\n"
-_POLICY = f"""\
-jobs: [{{name: bench, entrypoint: "{ECHO}", parameters: {{megabytes: any}}, limits: {{epochs: 1, rounds: 100000}}}}]
+_POLICY = """\
+limits: {{epochs: 1, rounds: 100000}}
+approved: {{parameters: {{megabytes: "{megabytes}"}}}}
 audit: audit.jsonl
-"""  # noqa: E501
+"""
 
 
 class DelayingLink(Relay):
@@ -88,7 +89,7 @@ def measure_latency(
                     workers,
                     rounds,
                     round_trip_ms / 1000,
-                    _POLICY if policy else "",
+                    _POLICY.format(megabytes=megabytes) if policy else "",
                 )
             )
         tell(

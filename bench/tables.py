@@ -166,18 +166,16 @@ def _time(folder: Path, arguments: list[str], peaks: list[int] | None = None) ->
 def _time_workers(folder: Path, *, has_policies: bool) -> float:
     """Return the seconds from starting a coordinator and its workers until the job has ended."""
     task = load_job(folder / "job.yaml").spec.task
-    limits = {"epochs": 1, "rounds": 1000}
-    rule = {
-        "name": "bench",
-        "entrypoint": task.worker_entrypoint,
-        "parameters": dict(task.parameters),
-        "limits": limits,
-    }
     dataset = {
         "path": str(folder),
         "allow": "detailed" if task.analysis == "boosting" else "aggregate",
     }
-    policy = json.dumps({"datasets": {"rows": dataset}, "jobs": [rule]}) if has_policies else ""
+    rules = {
+        "datasets": {"rows": dataset},
+        "limits": {"epochs": 1, "rounds": 1000},
+        "approved": {"parameters": task.worker_parameters},
+    }
+    policy = json.dumps(rules) if has_policies else ""
     began = time.monotonic()
     with (
         patch.dict(

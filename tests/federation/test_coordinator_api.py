@@ -214,8 +214,7 @@ def finish_late(site, folder):
     Return its exit status.
     """
     (folder / "late_task.py").write_text(LATE_TASK)
-    rule = {"name": "study", "entrypoint": "late_task:task", "limits": {"epochs": 9, "rounds": 1}}
-    (folder / "site.yaml").write_text(json.dumps({"jobs": [rule]}))
+    (folder / "site.yaml").write_text("limits: {epochs: 9, rounds: 1}")
     identity = {
         "site": site.name,
         "site_key": folder / "site.key",

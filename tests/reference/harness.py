@@ -44,7 +44,6 @@ from fedcore.coordinator.start_or_resume import RunOpener, make_storage
 from fedcore.coordinator.status_endpoint import OptionalView
 from fedcore.engine.inputs_and_effects import EndJob
 from fedcore.engine.state import FINAL_STAGES, Stage
-from fedcore.federation.site.approved_files import ApprovedFiles
 from fedcore.privacy import metrics
 from fedcore.privacy.client_level import curator
 from fedcore.privacy.ledger import read_ledger
@@ -666,12 +665,6 @@ def run_job(scenario, folder: Path) -> Record:
         stack.enter_context(
             patch("fedcore.runs.object_storage.bucket.open_store", return_value=MemoryStore())
         )
-        stack.enter_context(
-            patch(
-                "fedcore.federation.site.gate.gate.read_approved_files",
-                return_value=ApprovedFiles(),
-            )
-        )  # the whole repository
         stack.enter_context(patch.object(time, "monotonic", loop.time))
         for name in ("fsync", "fdatasync"):
             stack.enter_context(patch.object(os, name, lambda _descriptor: None, create=True))

@@ -270,14 +270,10 @@ def site_policy(scenario):
     }
     if any(obstacles.values()):
         return None
-    rule = {
-        "name": "random",
-        "entrypoint": spec["task.entrypoint"],
-        "parameters": spec["task.parameters"],
-    }
     return {
         "datasets": {"all": {"minCount": 1, "allow": spec.get("task.disclosure", "aggregate")}},
-        "jobs": [rule | {"limits": {"epochs": 1000, "rounds": job.rounds}}],
+        "limits": {"rounds": job.rounds},
+        "approved": {"parameters": spec["task.parameters"]},
         "reveal": {"metrics": ["loss", "auc", "sharpness", "roc_auc", "f1", "rmse", "unknown"]},
     }
 

@@ -41,16 +41,17 @@ def data(tmp_path):
 def run(data, monkeypatch):
     """Run a template's job, and return its record and result files.
 
-    Worker 1 has a policy if the template's folder has one.
+    Worker 1 has a policy if there are rules for its ``dataset``.
     """
     original = Cluster._worker_options
 
-    def run(template, options=(), faults=None, **parameters):
+    def run(template, options=(), faults=None, dataset=None, **parameters):
+        policy = data / "site.yaml"
+
         def worker_options(cluster, index, attempt):
-            policy = data / template / "site.yaml"
             own = (
                 {"policy": policy, "job": "study", "site_dir": data / "site"}
-                if index == 1 and policy.exists()
+                if index == 1 and dataset
                 else {}
             )
             return original(cluster, index, attempt).model_copy(
@@ -66,6 +67,12 @@ def run(data, monkeypatch):
             if name != "analysis"
         }
         spec["task.parameters"] |= parameters
+        rules = {
+            "datasets": {"stays": dataset},
+            "limits": {"rounds": 50},
+            "approved": {"parameters": spec["task.parameters"]},
+        }
+        policy.write_text(yaml.safe_dump(rules))
         folder = data / f"run-{len(list(data.iterdir()))}"
         folder.mkdir()
         record = run_job(Scenario(0, spec | dict(options), faults or Faults()), folder)
@@ -147,39 +154,19 @@ def test_a_site_that_is_too_small_is_named(run, data, options):
     assert not files
 
 
-def test_diagnostics_pass_the_gate_of_a_site(run, data):
+def test_diagnostics_pass_the_gate_of_a_site(run):
     asked = {
         "standardErrors": "robust",
         "heterogeneity": "true",
         "formula": 'Surv(days, status == "died") ~ arm + age',
     }
-    parameters = dict.fromkeys(("model", "table", "curves", "binWidth", "maxTime", *asked), "any")
-    rule = {
-        "name": "study",
-        "entrypoint": LONG_FORM["task.entrypoint"],
-        "parameters": parameters,
-        "limits": {"epochs": 100, "rounds": 50},
-    }
-    (data / "cox/site.yaml").write_text(
-        yaml.safe_dump({"jobs": [rule], "datasets": {"stays": {"allow": "detailed"}}})
-    )
-    record, files = run("cox", **asked)
+    record, files = run("cox", dataset={"allow": "detailed"}, **asked)
     assert {"heterogeneity.csv", "proportional_hazards.csv"} < set(files), ending(record)
     assert "Warning" not in ending(record)
 
 
-def test_a_job_cannot_lower_the_thresholds_of_a_policy(run, data):
-    parameters = dict.fromkeys(("model", "formula", "table", "minCategoryCount"), "any")
-    rule = {
-        "name": "study",
-        "entrypoint": "fedcore.analyses.regression:task",
-        "parameters": parameters,
-        "limits": {"epochs": 100, "rounds": 50},
-    }
-    (data / "glm/site.yaml").write_text(
-        yaml.safe_dump({"jobs": [rule], "datasets": {"stays": {"minCategoryCount": 40}}})
-    )
-    record, _ = run("glm", minCategoryCount="1")
+def test_a_job_cannot_lower_the_thresholds_of_a_policy(run):
+    record, _ = run("glm", dataset={"minCategoryCount": 40}, minCategoryCount="1")
     assert "worker-1" in ending(record)
     assert "declined" in ending(record)
     assert "fewer than" not in str(record.events), "the reason stays at the site"

@@ -101,11 +101,8 @@ class Organizer:
             "parameters": {},
         }
         self.progress = []
-        self.rule = {
-            "name": "study",
-            "entrypoint": ENTRYPOINT,
-            "limits": {"epochs": 5, "rounds": 9},
-        }
+        self.limits = {"epochs": 5, "rounds": 9}
+        self.approved = {}
         self.dataset, self.reveal = {}, {"metrics": ["loss", "accuracy", "roc_auc"]}
         monkeypatch.setattr(worker, "import_entrypoint", lambda _options: self._create_task)
 
@@ -145,11 +142,13 @@ class Organizer:
         ``status`` is then None if the worker has taken all orders, or else why it has left.
         """
         policy = self.folder / "site.json"
-        policy.write_text(
-            json.dumps(
-                {"datasets": {"stays": self.dataset}, "jobs": [self.rule], "reveal": self.reveal}
-            )
-        )
+        fields = {
+            "datasets": {"stays": self.dataset},
+            "limits": self.limits,
+            "approved": self.approved,
+            "reveal": self.reveal,
+        }
+        policy.write_text(json.dumps(fields))
         given = {
             "index": 0,
             "job": "study",

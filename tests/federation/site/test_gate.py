@@ -42,7 +42,8 @@ def refusal(lead, *orders, **options):
 
 
 def allow_method(lead, **limits):
-    lead.rule["methods"] = {"count": limits}
+    lead.approved["methods"] = ["count"]
+    lead.limits |= limits
     lead.welcome |= {"methods": ["train", "count"], "disclosure": "aggregate"}
 
 
@@ -67,7 +68,7 @@ def test_a_repeated_request_gets_the_stored_answer_whatever_its_epochs(lead):
 
 @masked_or_not
 def test_a_new_run_does_not_renew_an_approval(lead, terms):
-    allow_method(lead, calls=1)
+    allow_method(lead, rounds=1)
     lead.welcome |= terms
     assert len(lead.ask(lead.order("train", 1, 1, method="count"))) == 1
     lead.welcome["run_id"] = "another"
@@ -77,8 +78,7 @@ def test_a_new_run_does_not_renew_an_approval(lead, terms):
         PublicCause.ROLLBACK,
     )
     assert (
-        refusal(lead, lead.order("train", 2, 2, method="count"))
-        == "another call of count(), at most 1 is allowed"
+        refusal(lead, lead.order("train", 2, 2, method="count")) == "round 2, at most 1 is allowed"
     )
 
 
@@ -86,7 +86,7 @@ def test_a_new_run_does_not_renew_an_approval(lead, terms):
 def test_a_validation_site_evaluates_one_model_for_each_version(lead, has_policy):
     """Two thresholds on either side of a patient show that patient's label."""
     lead.welcome |= {"index": 3, "evaluator": 0}
-    lead.rule["limits"]["rounds"] = 1
+    lead.limits["rounds"] = 1
     orders = [lead.order("evaluate", min(age, 1), age - 0.5) for age in range(21)]
     reports = lead.ask(*orders, index=3, **{} if has_policy else {"policy": None})
     read = np.diff([report["metrics"]["accuracy"] for report in reports]) < 0
@@ -139,7 +139,7 @@ def test_an_approval_of_repeated_rounds_covers_one_repetition(lead):
 
 def test_a_continued_run_adds_only_the_difference(lead):
     lead.ask(lead.order("train", 9), lead.order("evaluate", 9, 1))
-    lead.rule["limits"]["rounds"] = 10
+    lead.limits["rounds"] = 10
     assert [
         bool(one["metrics"])
         for one in lead.ask(lead.order("train", 10, 1, evaluate=True), lead.order("evaluate", 10))
@@ -178,12 +178,13 @@ def test_a_metric_that_comes_and_goes_under_masks_counts_as_a_failure(lead):
 
 @pytest.mark.parametrize("changes", ["parameters", "replicas", "samples"])
 def test_registering_again_and_again_is_no_way_to_ask_for_counts(lead, changes):
-    lead.rule["parameters"], counts = {"from": "any"}, []
+    counts = []
     for age in range(1, 7):
         lead.welcome |= {
             "run_id": str(age),
             changes: {"from": str(age)} if changes == "parameters" else age,
         }
+        lead.approved["parameters"] = lead.welcome["parameters"]
         lead.task = type(
             "Subset",
             (Clinic,),
@@ -235,10 +236,7 @@ def test_canceled_baselines_are_no_source_of_questions(lead):
 )
 def test_the_schedule_of_a_script_follows_the_approval(lead, announced):
     """A partner whose learning rate is near zero would hide nothing in the sum."""
-    lead.rule |= {
-        "entrypoint": "train.py",
-        "approved": {"slots": 1, "replicas": 3, "settings": {"seed": "0"}},
-    }
+    lead.approved = {"replicas": 3, "settings": {"seed": "0"}}
     lead.welcome |= announced
     lead.ask(entrypoint="train.py")
     assert lead.context.planned_epochs == 9 * 5
@@ -251,7 +249,7 @@ def test_the_coordinator_cannot_choose_the_index_of_a_task(lead, terms):
 
 
 def test_the_share_and_the_role_of_a_task_follow_the_approval(lead):
-    lead.rule["approved"] = {"slots": 1, "replicas": 2, "settings": {"seed": "0"}}
+    lead.approved = {"slots": 1, "replicas": 2, "settings": {"seed": "0"}}
     lead.welcome |= {"index": 1, "replicas": 247}
     lead.ask(index=1)
     assert lead.context.replicas == 2
@@ -472,14 +470,31 @@ def test_the_size_of_a_reply_is_limited(lead):
     assert "weights" in lead.ask(lead.order("train", 1, method="count"))[0]
 
 
-def test_a_job_or_code_that_the_policy_does_not_name_is_refused(lead):
-    assert "does not name the job other" in refusal(lead, job="other")
-    lead.rule["codeSha256"] = "0" * 64
-    assert "has the checksum" in refusal(lead)
-    lead.rule["entrypoint"] = "a:b"
-    assert "but the policy requires a:b" in refusal(lead)
-    lead.rule["unknown"] = 1
-    assert (lead.ask(), lead.status.message[:10]) == ([], "--policy: ")
+def test_a_policy_must_bound_the_rounds(lead):
+    del lead.limits["rounds"]
+    assert "needs limits.rounds" in refusal(lead)
+
+
+def test_a_worker_does_not_join_with_an_invalid_policy(lead):
+    lead.limits["unknown"] = 1
+    assert lead.ask() == []
+    assert lead.status.message.startswith("--policy: ")
+    assert not hasattr(lead, "hello")
+
+
+def test_a_method_that_was_not_announced_is_not_called(lead):
+    lead.welcome |= {"methods": ["train"], "disclosure": "aggregate"}
+    reports = lead.ask(lead.order("train", 1, method="count"))
+    assert not any("weights" in report for report in reports)
+
+
+@pytest.mark.parametrize(
+    "rule", [{"secureAggregation": "required"}, {"members": "all"}, {"minimumCohort": 4}], ids=str
+)
+def test_a_dataset_that_needs_masks_gives_no_update_without(lead, rule):
+    lead.dataset = rule
+    assert lead.ask(lead.order("train", 1)) == []
+    assert "clear_upload" in lead.status.message
 
 
 def test_the_audit_log_says_what_was_asked_and_what_left(lead):

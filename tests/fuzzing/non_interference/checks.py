@@ -204,9 +204,9 @@ def _reports(history, sent):
 
 
 def _check_counts(history, sent):
-    answers, calls = defaultdict(set), set()
+    answers = defaultdict(set)
     for move, report in _reports(history, sent):
-        method, reductions = read_call(history.models[move.model])
+        _, reductions = read_call(history.models[move.model])
         if move.kind == "init":
             answers["initialization", 0].add((move.fields["seed"], report["body"]))
         if move.kind == "train":
@@ -214,7 +214,6 @@ def _check_counts(history, sent):
             answers["update of round", move.round] |= (
                 {report["body"]} if "body" in report else set()
             )
-            calls |= {move.round} if method == "count" else set()
             if reductions - {"sum", "mean"} and (
                 history.job.masked or history.job.level != "detailed"
             ):
@@ -229,8 +228,6 @@ def _check_counts(history, sent):
             yield f"the {what} {number} exceeds the approved rounds"
         if len(distinct) > 1:
             yield f"a second {what} {number} has left"
-    if len(calls) > history.calls:
-        yield "a method has answered more calls than were approved"
 
 
 def _check_failures(history, sent):

@@ -72,7 +72,8 @@ class History:
         self._probes = choice([[], [Probe.NOTHING]]) + self._random.sample(
             list(Probe), choice([1, 1, 2])
         )
-        self.rounds, self.calls = choice([1, 1, 2, 2, 2, 3, 5]), choice([1, 5])
+        self.rounds = choice([1, 1, 2, 2, 2, 3, 5])
+        self._slots = choice([1, 5])
         self.sites, self.members = choice([3, 4, 4, 5]), choice([None, "all", "quorum"])
         self.metrics = choice(
             [[], ["loss"], ["loss", "error"], ["loss", "error", "accuracy"], ["error", "roc_auc"]]
@@ -89,17 +90,22 @@ class History:
 
     def _draw_policy(self):
         job = self.job
-        rule = {
-            "name": "*",
-            "entrypoint": job.entrypoint,
-            "parameters": job.parameters,
-            "limits": {"epochs": 2, "rounds": self.rounds},
+        dataset = {
+            "path": "stays.csv",
+            "person": "id",
+            "allow": job.level,
+            "evaluateOnly": not job.trains,
         }
-        rule |= {"methods": {"count": {"calls": self.calls}}, "evaluateOnly": not job.trains}
-        rule |= {"secureAggregation": "required", "members": self.members} if job.masked else {}
+        if job.masked:
+            dataset |= {
+                "secureAggregation": "required",
+                "members": self.members,
+                "roster": "roster.json",
+            }
         return {
-            "datasets": {"stays": {"path": "stays.csv", "person": "id", "allow": job.level}},
-            "jobs": [rule],
+            "datasets": {"stays": dataset},
+            "limits": {"epochs": 2, "rounds": self.rounds},
+            "approved": {"parameters": job.parameters, "methods": ["count"], "slots": self._slots},
             "reveal": {
                 "metrics": self.metrics,
                 "comparison": self.comparison,

@@ -13,8 +13,6 @@ from fedcore.aggregation.tensors.request import RequestFile
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.analyses.tables import reading
 from fedcore.client.transport.errors import HttpStatusError, TransientError
-from fedcore.federation.site.approved_files import ApprovedFiles
-from fedcore.federation.site.gate import gate
 from fedcore.integrations.scripts import loop
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat
 from fedcore.privacy.secure_aggregation.member import Member, MemberState
@@ -224,7 +222,6 @@ def _read_file(path, *arguments, read=reading._read_file, **options):
 
 
 _SHORTCUTS = [
-    (gate, "read_approved_files", lambda *_: ApprovedFiles()),
     (
         loading,
         "load_settings",
@@ -234,8 +231,7 @@ _SHORTCUTS = [
     (SiteComparison, "write", lambda *_: None),
     (loop, "_MALLOC_TRIM", None),
 ]
-"""Hashing the code, parsing files and rendering the site's own report would take most of the
-time."""
+"""Parsing files and rendering the site's own report would take most of the time."""
 
 
 def play(history, records):

@@ -72,14 +72,10 @@ def run(folder, monkeypatch, *, baselines):
     Worker 1 has a policy that reveals its comparison, and worker 2 one that does not.
     """
     project, args = create_project(folder), ["{index}", "../elsewhere"]
-    rule = {
-        "name": "study",
-        "entrypoint": "train.py",
-        "parameters": {"args": "'{index}' ../elsewhere"},
-    }
     for index in (1, 2):
         policy = {
-            "jobs": [rule | {"limits": {"epochs": 2, "rounds": 2}}],
+            "limits": {"epochs": 2, "rounds": 2},
+            "approved": {"parameters": {"args": "'{index}' ../elsewhere"}},
             "reveal": {"metrics": ["loss"], "comparison": index == 1},
         }
         (folder / f"site-{index}.yaml").write_text(yaml.safe_dump(policy))

@@ -14,7 +14,8 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
-from fedcore.federation.site.policy_job_rules import JobRule
+from fedcore.engine.welcome import make_welcome
+from fedcore.federation.site.worker_policy import ApprovedJob, WorkerPolicy
 from fedcore.integrations.scripts.task import load_script
 from fedcore.spec import Spec
 from fedcore.tasks import Context, Work
@@ -275,10 +276,11 @@ def test_what_a_script_cannot_do_is_refused(task, more, message):
 )
 def test_an_approval_covers_the_arguments(change):
     script = {"path": "train.py", "args": ["--lr", "1"]}
-    approved = spec_of({"script": script}).task.worker_parameters
-    rule = JobRule.model_construct(parameters=approved)
-    assert not rule.check_parameters(approved)
-    assert rule.check_parameters(spec_of({"script": script | change}).task.worker_parameters)
+    spec = spec_of({"script": script})
+    policy = WorkerPolicy(approved=ApprovedJob(parameters=spec.task.worker_parameters))
+    policy.admit("train.py", make_welcome(spec, ""))
+    with pytest.raises(ValueError, match="is not the approved one"):
+        policy.admit("train.py", make_welcome(spec_of({"script": script | change}), ""))
 
 
 @pytest.mark.parametrize("name", ["pytorch", "transformers", "lightning", "keras"])
