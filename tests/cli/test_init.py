@@ -10,7 +10,6 @@ import pytest
 import yaml
 
 from fedcore.cli.init import _missing, init, templates
-from fedcore.federation.site.same_code import read_code
 from fedcore.spec.loading import load_job
 from fedcore.tasks.entrypoint_check import check_entrypoint
 
@@ -168,8 +167,8 @@ def test_pip_installs_the_code_of_a_project_and_none_of_its_data(tmp_path, templ
     )
     assert {path.name for path in target.iterdir() if path.suffix != ".dist-info"} == modules
     assert set(folder.iterdir()) == before
-    entrypoint = load_job(folder / "job.yaml").spec.task.worker_entrypoint
-    assert read_code(entrypoint, target) == read_code(entrypoint, folder) != {}
+    for file in target.rglob("*.py"):
+        assert file.read_bytes() == (folder / file.relative_to(target)).read_bytes()
 
 
 @pytest.mark.parametrize("name", ["a", "a1", "a" * 45])

@@ -364,7 +364,7 @@ def test_a_site_learns_that_another_process_uses_its_key(serve, tmp_path, monkey
 
     def act(clinic, _bank):
         hub = HubAddress(url=clinic.url, key=HUB)
-        watcher = HubWatcher(hub, tmp_path / "clinic.key", None, lambda: None)
+        watcher = HubWatcher(hub, tmp_path / "clinic.key", lambda: None)
         offer = Offer.model_construct(uid="uid", coordinator_key=HUB)
         watcher._fetch_offers = lambda **_: (offer,)
         hello = {"protocol": "1", "name": "worker-0", "samples": 9, "tasks": ["init", "train"]}

@@ -14,18 +14,15 @@ from bench.federation.processes import write_project
 from fedcore.cli.main import app
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.offers import Offer
-from fedcore.federation.site.policy import read_policy
+from fedcore.federation.site.policy import SitePolicy
 from fedcore.protocol.auth.keys import Challenger, public_text, read_site_key, show_fingerprint
+from fedcore.protocol.auth.tokens import read_or_create_key
 from fedcore.spec.loading import load_job
 from fedcore.version import build_version
 
 INIT = ("hub", "init", "--address", "https://fl.example.org:8470", "--sites", "a,b,c")
 JOIN = ("site", "join", "../federation.invitation")
 ADMIT = ("admit",)
-AUTOMATIC_RULE = (
-    "jobs: [{name: monthly, approval: none, entrypoint: 'task:task', limits: {epochs: 1, rounds: "
-    "9}}]\n"
-)
 OTHER_KEY = Challenger("a key for this test, and for no other").public
 
 
@@ -88,9 +85,9 @@ def test_public_keys_reach_the_hub_and_private_ones_stay(replies):
     for secret in secrets:
         line = max(secret.read_bytes().splitlines(), key=len)
         assert [path for path, content in files().items() if line in content] == [secret]
-    (hub,) = read_policy(Path("a/site.yaml")).hubs
+    (hub,) = SitePolicy.read(Path("a/site.yaml")).hubs
     assert (hub.key, hub.ca_file.read_text()) == (
-        fedcore("site", "coordinator", "hub/keys/hub.key").strip(),
+        Challenger(read_or_create_key(Path("hub/keys/hub.key"))).public,
         Path("hub/ca.pem").read_text(),
     )
 
@@ -110,7 +107,7 @@ def test_a_false_key_changes_the_fingerprint_or_is_noticed_by_its_owner(replies)
     ]
     honest, key = offers[2], admitted()["c"]
     assert honest.lists("c", key)
-    assert {offer.cohort.fingerprint for offer in offers} == {honest.cohort.fingerprint}
+    assert {offer.fingerprint for offer in offers} == {honest.fingerprint}
     a, b, c = honest.cohort.sites
     false = c.model_copy(update={"public_key": OTHER_KEY})
     for sites in (
@@ -120,8 +117,9 @@ def test_a_false_key_changes_the_fingerprint_or_is_noticed_by_its_owner(replies)
         (a, b),
     ):
         cohort = honest.cohort.model_copy(update={"sites": sites})
-        assert cohort.fingerprint != honest.cohort.fingerprint
-        assert not honest.model_copy(update={"cohort": cohort}).lists("c", key)
+        forged = honest.model_copy(update={"cohort": cohort})
+        assert forged.fingerprint != honest.fingerprint
+        assert not forged.lists("c", key)
 
 
 @pytest.mark.slow
@@ -136,19 +134,20 @@ def test_joining_and_admitting_again_change_nothing(replies):
 
 
 @pytest.mark.slow
-def test_an_automatic_approval_stays_with_its_hub(replies):
-    policy = Path("a/site.yaml")
-    policy.write_text(policy.read_text() + AUTOMATIC_RULE)
+def test_a_dataset_stays_with_its_hub(replies):
+    def offered():
+        policy = SitePolicy.read(Path("a/site.yaml"))
+        return {hub.url: list(policy.offered_to(hub)) for hub in policy.hubs}
+
+    Path("a/images").mkdir()
+    fedcore("site", "add-dataset", "scans", "images", folder="a")
     fedcore("hub", "init", "--address", "https://other.example.org", "--sites", "a", folder="other")
     fedcore("site", "join", "../other/federation.invitation", "a", folder="a")
-    assert [rule.hub for rule in read_policy(policy).jobs] == ["https://fl.example.org:8470"]
+    assert offered() == {"https://fl.example.org:8470": ["scans"], "https://other.example.org": []}
 
     edit("federation.invitation", address="https://moved.example.org")
     fedcore(*JOIN, "a", "--replace", folder="a")
-    assert [rule.hub for rule in read_policy(policy).jobs] == ["https://moved.example.org"]
-
-    policy.write_text(AUTOMATIC_RULE)
-    assert "does not say for which hub" in refused(*JOIN, "a", folder="a")
+    assert offered() == {"https://moved.example.org": ["scans"], "https://other.example.org": []}
 
 
 @pytest.mark.slow

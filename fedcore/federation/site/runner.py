@@ -8,6 +8,7 @@ elsewhere.
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import threading
 import time
@@ -112,9 +113,10 @@ class SiteRunner:
 
         # What carries out its plan.
         self._processes = SiteProcesses(self._store)
-        self._wake_reader, self._wake_writer = os.pipe()
-        os.set_blocking(self._wake_writer, False)
-        self._processes.monitor.watch(self._wake_reader, partial(os.read, self._wake_reader, 4096))
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._wake_writer.settimeout(0)
+        drain = partial(self._wake_reader.recv, 4096)
+        self._processes.monitor.watch(self._wake_reader.fileno(), drain)
         self._workers: dict[str, JobWorkers] = {}
         self._trials = Trials(
             self._processes, self._shared / "trials", settings.state_dir, self._emit
@@ -138,6 +140,8 @@ class SiteRunner:
         for watcher in self._watchers.values():
             watcher.stop()
         self._processes.close()
+        self._wake_writer.close()
+        self._wake_reader.close()
         os.close(self._lock)
 
     def wait(self, seconds: float) -> int:
@@ -169,8 +173,8 @@ class SiteRunner:
             self._log_problem("site_stuck", "")
 
     def _wake(self) -> None:
-        with suppress(BlockingIOError):  # the loop is about to wake up anyway
-            os.write(self._wake_writer, b"\0")
+        with suppress(OSError):  # the loop is about to wake up anyway, or has ended
+            self._wake_writer.send(b"\0")
 
     def _emit(self, event: SiteEvent) -> None:
         self._events.append(event)

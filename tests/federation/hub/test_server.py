@@ -14,6 +14,7 @@ from bench.federation.processes import write_project
 from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
 from fedcore.federation.analysis_version import analysis_version
+from fedcore.federation.console.receipt import write_receipt
 from fedcore.federation.hub import scheduler as runner_module
 from fedcore.federation.hub.server import open_hub
 from fedcore.federation.hub_signatures import read_offers
@@ -21,7 +22,9 @@ from fedcore.federation.offers import SiteReport
 from fedcore.federation.site.gate.hub_watcher import HubWatcher
 from fedcore.federation.site.identity import prove_identity
 from fedcore.federation.site.joining import join_federation
-from fedcore.federation.site.policy import read_policy
+from fedcore.federation.site.policy import SitePolicy
+from fedcore.federation.site.runner import SiteRunner
+from fedcore.federation.site.settings import SiteSettings
 from fedcore.http_server import limits
 from fedcore.jobs.hub.backend import HubJobHandle
 from fedcore.jobs.messenger import TerminalMessenger
@@ -221,10 +224,8 @@ def test_a_waiting_organizer_hears_why_a_site_refuses(hub, capsys):
 def watcher(hub):
     """Site a's watcher, with the answers at which it has woken its site in ``answers``."""
     home = hub.federation.folder / "a"
-    (address,) = read_policy(home / "site.yaml").hubs
-    watcher = HubWatcher(
-        address, home / "a.key", None, lambda: watcher.answers.append(watcher.answer)
-    )
+    (address,) = SitePolicy.read(home / "site.yaml").hubs
+    watcher = HubWatcher(address, home / "a.key", lambda: watcher.answers.append(watcher.answer))
     watcher.answers = []
     watcher.update(SiteReport(), ())
     yield watcher
@@ -252,6 +253,22 @@ def test_news_gets_through_a_long_poll_in_both_directions(hub, watcher, fedcore,
     watcher.stop()
     watcher.join(HANG_SECONDS)
     assert not watcher.is_alive()
+
+
+def test_a_hub_that_a_site_has_removed_is_not_contacted(hub, federation):
+    """security-removed-hub-is-still-contacted."""
+    home = federation.folder / "a"
+    settings = SiteSettings(home / "a.key", home / "site.yaml", home / "site")
+    hub.step()
+    with closing(SiteRunner(settings, write_receipt)) as site:
+        until(lambda: site.step() or federation.record("a", hub.job))
+        (watcher,) = site._watchers.values()
+        settings.policy.write_text("hubs: []")
+        site.step()
+        watcher.join(HANG_SECONDS)
+        assert not watcher.is_alive()
+        assert not site._watchers
+        assert federation.record("a", hub.job) is None
 
 
 def test_a_hub_that_always_has_news_cannot_make_a_site_spin(hub, watcher, monkeypatch):

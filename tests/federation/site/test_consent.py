@@ -13,19 +13,18 @@ import tarfile
 
 import pytest
 
+from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.offers import CohortTerms, Offer, OfferedProject, Partner
+from fedcore.federation.site.admission import admit_offer
 from fedcore.federation.site.gate.audit import read_audit
-from fedcore.federation.site.policy import Reveal, read_policy
+from fedcore.federation.site.policy import Reveal
 from fedcore.federation.site.steward_warnings import describe_withheld
-from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
+from fedcore.federation.site.worker_policy import WorkerPolicy
+from fedcore.protocol.auth.keys import public_text, read_site_key
 from fedcore.shipping.archive import MAX_BYTES, MAX_UNPACKED_BYTES, pack_files
+from fedcore.spec import Study
 from fedcore.supervision.supervisor import Exited
-from tests.federation.site.conftest import HUB
 
-OTHER_HUB = {
-    "url": "https://other.example.org",
-    "key": "ed25519:11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=",
-}
 BASE = Offer(
     uid="u",
     name="study",
@@ -35,6 +34,7 @@ BASE = Offer(
     rounds=3,
     epochs=1,
     algorithm="x",
+    analysis_version=analysis_version(),
 )
 REVIEWER = "Head of Research IT"
 ENDED = Exited("worker-0", 0, "stopped", "the job has ended: Completed", end_reason="Completed")
@@ -111,7 +111,7 @@ def site(stepped_site, tmp_path):
 # -- trials ----------------------------------------------------------------------------------------
 
 
-def test_a_job_that_no_rule_names_is_tried_and_starts_after_one_approval(site):
+def test_a_job_is_tried_and_starts_after_one_approval(site):
     job = site.offer(regression())
     assert (job.state, job.trial, job.use.columns) == ("waiting", None, ("ill", "age"))
     site.steward.request_trial("study")
@@ -173,8 +173,13 @@ def test_a_mistake_is_shown_with_its_remedy_and_reaches_the_hub_only_through_the
     (error,) = site.look().trial.errors
     assert problem in error.problem
     assert remedy in error.remedy
-    assert (site.approve().why, site.started) == ("its trial has failed", [])
     assert all(report == site.reports[0] for report in site.reports)
+
+    # After the approval, the hub learns at most a cause in fixed wording.
+    job = site.approve()
+    assert (job.why, site.started) == (job.trial.cause or "its trial has failed", [])
+    refusal = {"states": {"u": "refused"}, "refused": {"u": job.trial.cause}}
+    assert all(report in (site.reports[0], site.reports[0] | refusal) for report in site.reports)
     site.steward.tell("study", "Data Steward", site.look().error)
     site.look()
     assert site.hub.report.notes == {"u": error.problem}
@@ -217,7 +222,7 @@ def test_a_corrected_path_needs_no_second_approval(site):
     assert site.look().state == "approved"
 
 
-def test_statistics_need_no_rule_and_the_trial_says_what_they_leave_out(site):
+def test_the_trial_says_what_statistics_leave_out(site):
     """The case study-join-refuses-its-own-statistics."""
     terms = {
         "entrypoint": "fedcore.analyses.statistics.task:task",
@@ -268,24 +273,17 @@ def test_code_from_the_hub_is_off_by_default_and_is_not_even_downloaded(site, tm
 @pytest.mark.slow
 def test_code_runs_only_with_both_approvals_and_only_as_it_was_approved(site, tmp_path):
     marker, other = tmp_path / "marker", tmp_path / "other marker"
-    rule = {
-        "name": "*",
-        "approval": "none",
-        "entrypoint": "task:task",
-        "limits": {"epochs": 1, "rounds": 9},
-    }
-    site.set_policy(**site.rules, jobs=[rule])
     first = site.offer(with_archive(site, marking_archive(marker)))
     site.steward.request_trial("study")
-    assert site.look().needs == ("review", "approval", "trial")
-    assert site.approve().needs == ("review", "trial")
+    assert site.look().needs == ("review", "approval")
+    assert site.approve().needs == ("review",)
     with pytest.raises(ValueError, match="not one of this site's code reviewers"):
         review(site, "Data Steward")
     site.steward.decline("study", "Data Steward")
     assert (review(site).state, marker.exists()) == ("declined", False)
 
     # It is downloaded again.
-    site.steward.store.archive(first.code_sha256).write_bytes(marking_archive(other))
+    site.steward.store.archive(first.offer.code_sha256).write_bytes(marking_archive(other))
     site.look()
     job = site.approve()
     assert (job.state, job.trial.metrics, marker.exists(), other.exists()) == (
@@ -361,9 +359,9 @@ def test_an_archive_with_another_digest_is_refused(site):
     assert "has the digest" in site.offer(offer).why
 
 
-def test_a_hub_cannot_call_installed_code_that_no_rule_names(site):
-    site.set_policy(**site.rules, jobs=[{"name": "*"}])
-    assert site.offer(BASE.model_copy(update={"entrypoint": "json:dumps"})).state == "refused"
+@pytest.mark.parametrize("entrypoint", ["json:dumps", "fedcore.cli.main:main"])
+def test_a_hub_cannot_call_installed_code(site, entrypoint):
+    assert site.offer(BASE.model_copy(update={"entrypoint": entrypoint})).state == "refused"
 
 
 @pytest.mark.slow
@@ -395,8 +393,8 @@ def test_a_launcher_can_drop_the_environment_and_hide_the_private_folder(site, t
 # -- the steward's choices -------------------------------------------------------------------------
 
 
-def test_a_rule_without_an_entrypoint_is_a_ceiling(site):
-    site.set_policy(**site.rules, jobs=[{"name": "*", "limits": {"epochs": 1, "rounds": 5}}])
+def test_the_limits_of_the_policy_are_a_ceiling(site):
+    site.set_policy(**site.rules, limits={"epochs": 1, "rounds": 5})
     assert [site.offer(regression(rounds=rounds)).state for rounds in (5, 6)] == [
         "waiting",
         "refused",
@@ -433,7 +431,7 @@ def test_the_steward_chooses_what_the_policy_leaves_open_and_the_hub_is_told(
     site.offer(
         BASE.model_copy(update=terms | {"metrics": ("loss", "accuracy"), "settings": settings})
     )
-    given = read_policy(site.state_dir / site.approve(**choices).id / "policy.json").reveal
+    given = WorkerPolicy.read(site.state_dir / site.approve(**choices).id / "policy.json").reveal
     assert (given.metrics, given.comparison) == revealed
     assert (
         next(report for report in site.reports if report["states"] == {"u": "ready"})["notes"].get(
@@ -495,7 +493,6 @@ def offer_with_partner(site, name, key):
 
     Return whether the steward has to compare the fingerprint.
     """
-    create_site_key(site.folder / "clinic.key")
     keys = {
         "clinic": public_text(read_site_key(site.folder / "clinic.key")),
         "north": key,
@@ -611,19 +608,21 @@ def test_a_damaged_record_of_approvals_allows_nothing_and_is_kept(site):
     ("formula", "changes", "warning"),
     [
         ("ill ~ age", {}, None),
-        ("ill ~ age", {"sites": ("clinic", "b", "c")}, "earlier job study, but without d."),
-        ("ill ~ I(age / 10)", {"suspended": ("c",)}, "earlier job study, but without c."),
-        ("ill ~ age", {"sites": ("clinic", "b", "c", "d", "e")}, "earlier job study, but with e."),
+        ("ill ~ age", {"sites": ("clinic", "b", "c")}, "earlier study study, but without d."),
+        ("ill ~ I(age / 10)", {"suspended": ("c",)}, "earlier study study, but without c."),
+        (
+            "ill ~ age",
+            {"sites": ("clinic", "b", "c", "d", "e")},
+            "earlier study study, but with e.",
+        ),
         ("ward ~ Weight", {"sites": ("clinic", "b", "c")}, None),
     ],
 )
 @pytest.mark.parametrize("has_ended", [True, False])
-def test_a_repetition_with_other_partners_warns_and_needs_a_person(
-    site, formula, changes, warning, has_ended
-):
+def test_a_repetition_with_other_partners_warns(site, formula, changes, warning, has_ended):
     first = regression(sites=("clinic", "b", "c", "d"))
-    approve_automatically(site, "*")
     site.offer(first)
+    site.approve()
     if has_ended:
         site.end(ENDED)
         site.offer()
@@ -632,9 +631,7 @@ def test_a_repetition_with_other_partners_warns_and_needs_a_person(
         *[first] * (not has_ended),
         regression(formula, uid="v", name="other", **{"sites": first.sites} | changes),
     )
-    assert (job.state, [warning in one.problem for one in job.warnings]) == (
-        ("waiting", [True]) if warning else ("approved", [])
-    )
+    assert [warning in finding.problem for finding in job.warnings] == ([True] if warning else [])
     if warning:
         assert site.approve("other").state == "approved"
         assert site.steward.job("study").state == ("ended" if has_ended else "approved")
@@ -661,11 +658,8 @@ def test_max_jobs_gives_the_turn_to_a_job_that_all_sites_are_ready_for(site):
     site.look()
     site.end(ENDED, "late")
     site.look()
-    assert [words[words.index("--job") + 1] for words in site.commands] == [
-        "study",
-        "late",
-        "study",
-    ]
+    jobs = [word for words in site.commands for word in words if word.startswith("--job=")]
+    assert jobs == ["--job=study", "--job=late", "--job=study"]
 
 
 def test_a_queued_job_starts_no_worker_and_a_site_is_done_only_with_the_results(site):
@@ -675,11 +669,11 @@ def test_a_queued_job_starts_no_worker_and_a_site_is_done_only_with_the_results(
     assert (site.hub.report.states, site.started) == ({"u": "ready"}, [])
     site.offer(regression(phase="Running"))
     site.end(ENDED)
-    site.offer(regression(phase="Succeeded", title="Another title"))
+    site.offer(regression(phase="Succeeded", study=Study(title="Another title")))
     assert site.hub.report.states == {"u": "ready"}
     site.files["results"] = pack_files({"coefficients.csv": b"term,estimate\nage,1\n"})
     site.restart()
-    assert (site.hub.report.states, site.offer().offer.title, site.started) == (
+    assert (site.hub.report.states, site.offer().offer.study.title, site.started) == (
         {"u": "done"},
         "",
         ["worker-0"],
@@ -717,31 +711,6 @@ def test_a_continuation_warns_of_a_missing_partner_and_respects_a_withdrawal_aft
 # -- a dishonest hub -------------------------------------------------------------------------------
 
 
-def approve_automatically(site, name, **more):
-    rule = {
-        "name": name,
-        "approval": "none",
-        "entrypoint": regression().entrypoint,
-        "parameters": {"model": "any", "formula": "any"},
-    }
-    site.set_policy(**site.rules, jobs=[rule | {"limits": {"epochs": 1, "rounds": 9}} | more])
-
-
-@pytest.mark.parametrize(
-    ("named", "state"), [(HUB.url, "approved"), (OTHER_HUB["url"], "waiting"), (None, "refused")]
-)
-def test_with_several_hubs_a_rule_approves_only_the_jobs_of_the_hub_that_it_names(
-    site, named, state
-):
-    site.rules["hubs"] = [{"url": HUB.url, "key": HUB.key}, OTHER_HUB]
-    approve_automatically(site, "*", hub=named)
-    assert site.offer(regression()).state == state
-    assert bool(site.started) == (state == "approved")
-    assert site.offer(regression(rounds=10)).state == "refused", (
-        "the rule's limits apply to every hub"
-    )
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(site, seed):
@@ -752,7 +721,8 @@ def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(sit
     offer = regression()
     folder = site.state_dir / site.offer(offer).id
     for step in range(60):
-        starts, job = len(site.started), site.runner._jobs[folder.name]
+        starts = len(site.started)
+        site.signals.clear()
         site.files["results"] = pack_files({"result": str(step).encode()})
         match draw.choice(["offer"] * 4 + ["approve"] * 3 + ["end"] * 2 + ["decline", "restart"]):
             case "offer":
@@ -762,22 +732,22 @@ def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(sit
                     draw.choice(["Queued", "Running", "Running", "Failed"]),
                 )
                 site.offer(offer := regression(formula, phase=phase, restarts=restarts))
-            case "approve" if job.record.state in {"waiting", "declined"}:
+            case "approve" if site.steward.job("study").state in {"waiting", "declined"}:
                 approved = site.approve().offer.parameters
             case "decline":
                 approved = None
                 site.steward.decline("study", "Data Steward")
-            case "end" if job.running:
+            case "end" if site.running:
                 site.end(ENDED)
             case "restart":
                 site.restart()
         site.look()
-        if (job := site.runner._jobs[folder.name]).running and job.supervisor.interrupted:
+        if site.running and site.signals:
             site.end(Exited("worker-0", 0, "left"))
             site.look()
         ran += [offer.parameters] * (len(site.started) - starts)
-        assert offer.parameters == approved or not (job.running or len(site.started) > starts)
-        assert [one.parameters for one in job.record.runs] == [
+        assert offer.parameters == approved or not (site.running or len(site.started) > starts)
+        assert [one.parameters for one in site.steward.job("study").runs] == [
             parameters for parameters, _ in itertools.groupby(ran)
         ]
         assert kept <= (kept := {file.read_text() for file in folder.rglob("result")})
@@ -805,51 +775,46 @@ def test_neither_a_suspension_nor_a_new_role_hides_a_missing_partner(site, first
         regression(f"ill ~ {x}", uid=x.lower(), name=x.lower(), sites=("clinic", *"bcd"), **first)
         for x in ("Weight", "age")
     ]
-    approve_automatically(site, "*")
     site.offer(*offers)
+    for offer in offers:
+        site.approve(offer.name)
     (found,) = site.offer(*offers, regression(**second)).warnings
-    assert f"earlier job age, but {warning}." in found.problem
+    assert f"earlier study age, but {warning}." in found.problem
 
 
 def test_another_job_does_not_reveal_that_a_trial_has_failed(site):
-    approve_automatically(site, "other")
-    site.offer(failing := regression("ill ~ ward", sites=("clinic", "b")))
-    assert site.approve().trial.state == "failed"
-    assert (
-        site.offer(failing, regression(uid="v", name="other", sites=("clinic", "c"))).state
-        == "approved"
-    )
+    failing = regression("ill ~ ward", sites=("clinic", "b"))
+    site.offer(failing, regression(uid="v", name="other", sites=("clinic", "c")))
+    site.steward.request_trial("study")
+    assert site.approve("other").state == "approved"
+    assert site.steward.job("study").trial.state == "failed"
+    assert site.hub.report.states == {"u": "waiting", "v": "ready"}
 
 
-def test_other_offers_neither_delay_a_withdrawal_nor_stop_the_site(site, monkeypatch):
-    others = [regression(uid=name, name=name) for name in ("a", "b")]
-    site.offer(*others, regression())
-    running, signals = site.approve().id, []
+def test_an_offer_that_breaks_the_checks_does_not_prevent_a_withdrawal(site, monkeypatch):
+    def admit(policy, hub, offer):
+        if offer.name == "other":
+            raise RecursionError
+        return admit_offer(policy, hub, offer)
 
-    def admit(_policy, _job):
-        signals.append(list(site.signals))
-        site.steward.decline("study", "Data Steward")
-        raise RecursionError
-
-    monkeypatch.setattr("fedcore.federation.site.runner.admit", admit)
+    monkeypatch.setattr("fedcore.federation.site.agent.verdict.admit_offer", admit)
+    site.offer(regression(uid="v", name="other"), regression())
+    job = site.approve()
+    site.steward.decline("study", "Data Steward")
     site.look()
-    assert (signals[:2], site.hub.report.states) == (
-        [[], [running]],
-        {"a": "refused", "b": "refused", "u": "declined"},
-    )
+    assert site.signals == [job.id]
+    assert site.hub.report.states == {"v": "refused", "u": "declined"}
 
 
-def test_a_parameter_that_no_job_can_have_is_not_parsed(site):
-    assert (
-        site.offer(regression("ill ~ age".ljust(4097))).why
-        == "one of its parameters has more than 4096 characters"
-    )
+def test_a_parameter_that_no_job_can_have_is_not_parsed():
+    with pytest.raises(ValueError, match="at most 4096 characters"):
+        Offer.model_validate(regression("ill ~ age".ljust(4097)).model_dump())
 
 
 def test_the_first_report_after_a_restart_says_that_the_results_are_missing(site):
     site.offer(regression())
     site.approve()
     site.close()
-    site._open()
+    site.open()
     site.look()
     assert site.hub.report.states == {"u": "ready"}

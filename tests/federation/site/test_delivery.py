@@ -5,7 +5,7 @@ import pytest
 from fedcore.client.exit_status import ExitReason
 from fedcore.federation.offers import DELIVERING
 from fedcore.supervision.supervisor import Exited
-from tests.federation.site.test_pauses import OFFER, site  # noqa: F401 - a fixture
+from tests.federation.site.test_pauses import offer, site  # noqa: F401 - a fixture
 
 
 @pytest.mark.parametrize("has_model", [False, True])
@@ -25,10 +25,8 @@ def test_a_site_with_a_report_asks_once_more_unless_it_has_the_model(site, tmp_p
                     end_reason="Completed",
                 )
             )
-        site.hub.answer = ((OFFER.model_copy(update={"phase": DELIVERING}),), "")
         site.look()
-        site.hub.answer = (site.hub.answer[0], "")
-        site.look()
+        offer(site, phase=DELIVERING)
     assert len(site.started) == (1 if has_model else 2)
     assert ((folder / "model.safetensors").exists(), (folder / "report.json").exists()) == (
         has_model,
@@ -38,7 +36,7 @@ def test_a_site_with_a_report_asks_once_more_unless_it_has_the_model(site, tmp_p
 
 def test_a_worker_that_has_missed_the_end_is_replaced_by_one_that_only_finishes(site):  # noqa: F811
     site.look()
-    site.offer(phase=DELIVERING)
+    offer(site, phase=DELIVERING)
     assert len(site.signals) == 1
     site.end(Exited("worker-0", 0, ExitReason.LEFT))
     site.look()
@@ -62,7 +60,7 @@ def test_the_model_from_before_a_missed_continuation_does_not_pass_for_the_final
             end_reason="Completed",
         )
     )
-    site.offer(phase="Succeeded")
-    assert site.offer(phase=DELIVERING, restarts=1) == "approved"
+    offer(site, phase="Succeeded")
+    assert offer(site, phase=DELIVERING, restarts=1) == "approved"
     assert "--finish-only" in site.commands[-1]
     assert (folder / "earlier/1/model.safetensors").read_text() == "earlier"

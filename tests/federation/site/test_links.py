@@ -8,9 +8,12 @@ Whatever it leaves there, the site touches no file outside on its behalf.
 import json
 import os
 import shutil
+from contextlib import closing
 
 import pytest
 
+from fedcore._util.files.guarded_path import GuardedPath
+from fedcore.federation.site.launching import SiteProcesses
 from fedcore.federation.site.systemd_unit import make_unit
 from fedcore.shipping.archive import pack_files
 from fedcore.supervision.monitor import ProcessMonitor
@@ -18,7 +21,6 @@ from fedcore.supervision.supervisor import Exited
 from support.limits import HANG_SECONDS
 from tests.federation.site.test_consent import (
     ENDED,
-    approve_automatically,
     regression,
     site,  # noqa: F401 - a fixture
     with_archive,
@@ -83,31 +85,27 @@ def live_through_a_job(site, tamper):
 
     ``tamper`` gets the job's folder before each of these steps.
     """
-    approve_automatically(site, "*")
-    folder = site.state_dir / site.offer(regression(phase="Queued")).id
+    site.offer(regression(phase="Queued"))
+    folder = site.state_dir / site.approve().id
     site.files["results"] = pack_files({"table.csv": b"a\n1\n"})
 
     def end_worker(exited):
-        if site.started:  # with a link in place of its whole folder, none starts
+        if site.running:  # with a link in place of its whole folder, none starts
             site.end(exited)
+        site.look()
 
     steps = [
         lambda: site.offer(regression(phase="Running")),
         lambda: end_worker(Exited("worker-0", 1, "crashed")),
+        site.restart,
         lambda: end_worker(ENDED),
         lambda: site.offer(regression(phase="Succeeded")),
-        lambda: (
-            site.offer(regression(phase="Running", restarts=1)),
-            site.offer(regression(phase="Running", restarts=1)),
-        ),
+        lambda: site.offer(regression(phase="Running", restarts=1)),
     ]
     for step in steps:
         tamper(folder)
-        try:
-            step()
-        except OSError as error:  # the site's loop logs it, and tries again
-            assert error.filename.startswith(str(site.state_dir))  # noqa: PT017 - most steps raise nothing
-        assert SECRET not in site.runner._jobs[folder.name].record.model_dump_json()
+        step()
+        assert SECRET not in site.steward.site().model_dump_json()
 
 
 @pytest.mark.slow
@@ -126,10 +124,10 @@ def test_a_folder_of_a_job_is_replaced(site, outside, name):
 
 @pytest.mark.parametrize("audit", ["state/audit.jsonl", "logs/audit.jsonl"])
 def test_a_link_in_place_of_the_audit_log_pauses_the_job(site, outside, audit):
-    site.rules["audit"] = audit
-    approve_automatically(site, "*")
+    site.set_policy(**site.rules, audit=audit)
     plant(site.folder / audit, outside / "file")
-    job = site.offer(regression())
+    site.offer(regression())
+    job = site.approve()
     assert (job.state, site.started) == ("paused", [])
     assert "link" in job.why
 
@@ -148,18 +146,19 @@ def test_the_lock_is_replaced(site, outside):
 
 @pytest.mark.parametrize("name", [pytest.param("worker-0.log", marks=pytest.mark.slow), "archive"])
 def test_no_worker_starts_with_a_link_in_place_of_its_log_or_its_code(site, outside, name):
+    """security-confined-code-writes-through-its-log."""
     record = site.offer(with_archive(site, pack_files({"task.py": b""})))
-    folder = site.runner._jobs[record.id].folder
+    folder = GuardedPath(site.state_dir) / record.id
     plant(site.state_dir / record.id / name, outside if name == "archive" else outside / "file")
-    site.runner._monitor.start = site._start_process
-    with pytest.raises(OSError, match="link"):
-        site.runner._processes.start(record, "worker-0", ["--version"], folder, ())
+    processes = SiteProcesses(site.steward.store)
+    with closing(processes), pytest.raises(OSError, match="link"):
+        processes.start(record, "worker-0", ["--version"], folder, ())
 
 
 @pytest.mark.slow
 def test_a_link_in_place_of_the_exit_report_is_not_read(site, outside):
     record = site.offer(regression())
-    folder = site.runner._jobs[record.id].folder
+    folder = GuardedPath(site.state_dir) / record.id
     folder.mkdir()
     with ProcessMonitor() as monitor:
         monitor.start(

@@ -2,84 +2,62 @@
 
 import errno
 import json
-import sys
-from types import SimpleNamespace
+import shutil
+from pathlib import Path
 
 import pytest
 
-from fedcore.cli.site import approve
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.options import WorkerOptions
-from fedcore.federation.code_reports import code_digest
-from fedcore.federation.offers import ExpectedCode, Offer
-from fedcore.federation.site.gate.audit import write_audit
-from fedcore.federation.site.same_code import read_code
+from fedcore.federation.site.gate.audit import read_audit, write_audit
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
+from fedcore.shipping.archive import pack_files
 from fedcore.supervision.supervisor import Exited
 from fedcore.tasks.errors import EntrypointError
 from fedcore.worker.diagnosis import diagnose
+from support import private_task
+from tests.federation.site.test_consent import BASE, REVIEWER, regression, review, with_archive
 
-RULE = {
-    "name": "study",
-    "approval": "none",
-    "entrypoint": "paused_task:task",
-    "limits": {"epochs": 1, "rounds": 9},
-}
-OFFER = Offer(
-    uid="u",
-    name="study",
-    coordinator_key="k",
-    indexes=(0,),
-    entrypoint=RULE["entrypoint"],
-    rounds=3,
-    epochs=1,
-    algorithm="x",
-)
-TASK = "from support.drift_task import task\n"
+OFFER = regression()
 
 
 @pytest.fixture
-def site(stepped_site, tmp_path, monkeypatch):
-    """A site that is offered a job with installed code."""
-    (tmp_path / "code").mkdir()
-    (tmp_path / "code/paused_task.py").write_text(TASK)
-    monkeypatch.syspath_prepend(tmp_path / "code")
+def site(stepped_site, tmp_path):
+    """A site whose steward has approved a job, which starts at the next look."""
+    rows = [f"{30 + row * 7 % 41},{row % 2}\n" for row in range(60)]
+    (tmp_path / "stays.csv").write_text("".join(["age,ill\n", *rows]))
     (tmp_path / "logs").mkdir()
-    stepped_site.set_policy(jobs=[RULE], audit="logs/audit.jsonl")
+    stepped_site.set_policy(datasets={"stays": {"path": "stays.csv"}}, audit="logs/audit.jsonl")
+    stepped_site.offer(regression(phase="Queued"))
+    stepped_site.approve()
     stepped_site.hub.answer = ((OFFER,), "")
+    return stepped_site
 
-    def look():
-        """Return the state of the job, its reason, and what the hub is told."""
-        job = stepped_site.look()
-        return job.state, job.why, stepped_site.hub.report.refused.get("u")
 
-    def offer(**changes):
-        return stepped_site.offer(OFFER.model_copy(update=changes)).state
+def look(site):
+    """Return the state of the job, its reason, and what the hub is told."""
+    job = site.look()
+    return job.state, job.why, site.hub.report.refused.get("u")
 
-    shared = {
-        name: getattr(stepped_site, name)
-        for name in ("hub", "started", "commands", "signals", "end", "restart")
-    }
-    yield SimpleNamespace(look=look, offer=offer, withdraw=stepped_site.offer, **shared)
-    sys.modules.pop("paused_task", None)
+
+def offer(site, **changes):
+    """Change the offer, and return the state of the job."""
+    return site.offer(OFFER.model_copy(update=changes)).state
 
 
 @pytest.mark.parametrize(
-    "change", [{"uid": "v"}, {"indexes": (0, 1)}], ids=["another run", "another slot"]
+    "change", [{"uid": "v"}, {"indexes": (1,)}], ids=["another run", "another slot"]
 )
-def test_automatic_approval_does_not_renew_the_counts(site, tmp_path, change):
-    assert (site.offer(), site.offer(rounds=4)) == ("approved", "approved")
-    site.end(Exited("worker-0", 0, "left"))
-    assert site.offer(**change) == "waiting"
-    assert "approved automatically before" in site.look()[1]
-    approve(job="study", state_dir=tmp_path / "state", yes=True)
-    assert site.look()[0] == "approved"
+def test_a_hub_cannot_renew_the_counts_of_an_approval(site, change):
+    assert offer(site, **change) == "waiting"
+    assert not site.started
+    assert site.approve().state == "approved"
 
 
-def test_after_three_failures_a_worker_restarts_only_with_an_approval(site, tmp_path):
+def test_after_three_failures_a_worker_restarts_only_with_an_approval(site):
     site.look()
     site.end(
         Exited(
@@ -91,64 +69,45 @@ def test_after_three_failures_a_worker_restarts_only_with_an_approval(site, tmp_
             approval="3",
         )
     )
-    state, why, _ = site.look()
+    state, why, _ = look(site)
     assert (state, why[:39], site.started) == (
         "waiting",
         "three times, this site could not answer",
         ["worker-0"],
     )
-    approve(job="study", state_dir=tmp_path / "state", yes=True)
-    assert (site.look()[0], site.commands[-1][-2:]) == ("approved", ["--approve-failures", "3"])
+    site.approve()
+    assert "--approve-failures=3" in site.commands[-1]
 
 
-def test_a_hub_can_neither_lift_a_hold_nor_hide_other_terms_behind_it(site, tmp_path):
-    (tmp_path / "site.yaml").write_text(json.dumps({"jobs": [RULE | {"approval": "once"}]}))
-    site.look()
-    approve(job="study", state_dir=tmp_path / "state", yes=True)
+def test_a_hub_can_neither_lift_a_hold_nor_hide_other_terms_behind_it(site):
     site.look()
     site.end(Exited("worker-0", 2, "invalid", PublicCause.POLICY, deviated=True))
-    site.withdraw()
+    site.offer()
     site.restart()
-    assert (site.offer(), site.offer(rounds=4)) == ("waiting", "waiting")
-    assert site.look()[1].startswith(
+    assert (offer(site), offer(site, rounds=4)) == ("waiting", "waiting")
+    assert look(site)[1].startswith(
         "its terms differ from those that were approved: rounds; its worker has refused"
     )
 
 
 def test_a_hub_cannot_probe_which_packages_are_installed(site):
     assert (
-        len({(site.offer(entrypoint=name), site.look()[2]) for name in ("yaml:x", "absent:x")}) == 1
+        len({(offer(site, entrypoint=name), look(site)[2]) for name in ("yaml:x", "absent:x")}) == 1
     )
-
-
-def test_corrected_code_is_put_up_for_approval_with_its_new_checksum(site, tmp_path):
-    (tmp_path / "site.yaml").write_text(json.dumps({"jobs": [RULE | {"approval": "once"}]}))
-    right = read_code(RULE["entrypoint"])
-    (tmp_path / "code/paused_task.py").write_text("RATE = 10")
-    assert (
-        site.offer(
-            code=ExpectedCode(files=right, reported=code_digest(read_code(RULE["entrypoint"])))
-        )
-        == "refused"
-    )
-    (tmp_path / "code/paused_task.py").write_text(TASK)
-    assert (
-        site.offer(code=(expected := ExpectedCode(files=right, reported=code_digest(right))))
-        == "waiting"
-    )
-    approve(job="study", state_dir=tmp_path / "state", yes=True)
-    assert site.offer(code=expected) == "approved"
 
 
 def test_no_worker_starts_until_the_audit_log_has_every_decision(site, tmp_path):
-    (tmp_path / "logs").rmdir()
-    state, why, told = site.look()
+    offer(site, rounds=4)
+    shutil.rmtree(tmp_path / "logs")
+    site.approve()
+    state, why, told = look(site)
     assert (state, told, site.started) == ("paused", "its audit log cannot be written", [])
     assert why.endswith("audit.jsonl: No such file or directory")
+
     (tmp_path / "logs").mkdir()
-    assert (site.look(), site.started) == (("approved", "", None), ["worker-0"])
-    lines = (tmp_path / "logs/audit.jsonl").read_text().splitlines()
-    assert [json.loads(line)["event"] for line in lines] == ["approved", "paused", "approved"]
+    assert (look(site), site.started) == (("approved", "", None), ["worker-0"])
+    events = [line["event"] for line in read_audit(tmp_path / "logs/audit.jsonl")]
+    assert [event for event in events if event != "waiting"] == ["decided", "paused", "approved"]
 
 
 @pytest.mark.parametrize(
@@ -166,16 +125,21 @@ def test_no_worker_starts_until_the_audit_log_has_every_decision(site, tmp_path)
 def test_a_worker_that_fails_pauses_the_job_and_only_a_fixed_sentence_leaves(site, exited, told):
     site.look()
     site.end(exited)
-    state, why, said = site.look()
+    state, why, said = look(site)
     assert (state, said) == ("paused", told)
     assert exited.message in why
     assert why.endswith("worker-0.log")
 
 
+@pytest.mark.slow
 def test_a_private_site_stops_retrying_before_its_budget_is_gone(site, tmp_path):
     plan = PrivacyPlan(epsilon=1, delta=1e-6, clip=1, rounds=3, epochs=1)
-    site.hub.answer = ((OFFER.model_copy(update={"privacy": plan}),), "")
-    site.look()
+    site.set_policy(codeReviewers=[REVIEWER])
+    archive = pack_files({"task.py": Path(private_task.__file__).read_bytes()})
+    private = BASE.model_copy(update={"entrypoint": "task:PrivateVisits", "privacy": plan})
+    site.offer(with_archive(site, archive, private))
+    review(site)
+    assert site.approve().state == "approved"
     (folder,) = (tmp_path / "state").glob("study-*")
     (folder / "state").mkdir()
     states = []
@@ -193,14 +157,15 @@ def test_a_private_site_stops_retrying_before_its_budget_is_gone(site, tmp_path)
         with open_ledger(folder / "state/clinic.ledger") as ledger:
             ledger.charge(charge)
         site.end(Exited("worker-0", 1, "crashed"))
-        states.append(site.look()[0])
+        states.append(look(site)[0])
+        site.restart()  # instead of waiting for the next attempt
     assert states == ["paused", "paused", "paused", "waiting"]
-    assert site.look()[1].startswith("3 attempts at one round have each spent privacy budget")
+    assert look(site)[1].startswith("3 attempts at one round have each spent privacy budget")
 
 
 def test_a_site_rejoins_a_continued_run_but_not_on_an_answer_from_before_its_end(site):
     site.look()
-    site.offer(restarts=1)  # the worker has outlived a coordinator
+    offer(site, restarts=1)  # the worker has outlived a coordinator
     site.end(
         Exited(
             "worker-0",
@@ -210,14 +175,14 @@ def test_a_site_rejoins_a_continued_run_but_not_on_an_answer_from_before_its_end
             end_reason="CheckpointFailed",
         )
     )
-    assert [site.offer(restarts=1), site.offer(restarts=1, phase="Failed")] == ["ended", "ended"]
-    assert (site.offer(restarts=2, phase="Running"), site.started) == (
+    assert [offer(site, restarts=1), offer(site, restarts=1, phase="Failed")] == ["ended", "ended"]
+    assert (offer(site, restarts=2, phase="Running"), site.started) == (
         "approved",
         ["worker-0", "worker-0"],
     )
 
 
-def test_repeating_rounds_needs_an_approval_whatever_the_policy_says(site, tmp_path):
+def test_repeating_rounds_needs_another_approval(site):
     site.look()
     site.end(
         Exited(
@@ -230,18 +195,16 @@ def test_repeating_rounds_needs_an_approval_whatever_the_policy_says(site, tmp_p
             first_repeated_round=7,
         )
     )
-    state, why, _ = site.look()
+    state, why, _ = look(site)
     assert (state, "from round 7 on" in why, site.started) == ("waiting", True, ["worker-0"])
-    approve(job="study", state_dir=tmp_path / "state", yes=True)
-    assert site.look()[0] == "approved"
-    assert ["--approve-rollback 1:7" in " ".join(words) for words in site.commands] == [False, True]
+    site.approve()
+    assert look(site)[0] == "approved"
+    assert ["--approve-rollback=1:7" in words for words in site.commands] == [False, True]
 
 
-def test_missing_code_and_a_broken_policy_file_are_no_refusals_of_the_policy(site, tmp_path):
-    (tmp_path / "code/paused_task.py").unlink()
-    assert site.look()[2] == PublicCause.IMPORT
-    (tmp_path / "site.yaml").write_text("jobs: [")
-    assert site.look()[2] == "its policy file cannot be used"
+def test_a_broken_policy_file_is_no_refusal_of_the_policy(site, tmp_path):
+    (tmp_path / "site.yaml").write_text("hubs: [")
+    assert look(site)[2] == "its policy file cannot be used"
 
 
 def test_a_line_after_one_that_a_full_disk_has_cut_short_can_be_read(tmp_path):
