@@ -1,6 +1,7 @@
 """`fedcore stats`, of local files and of a job whose sites have policies."""
 
 import json
+from contextlib import closing
 
 import numpy as np
 import polars as pl
@@ -9,24 +10,16 @@ from typer.testing import CliRunner
 
 from fedcore.analyses import Schema
 from fedcore.cli.main import app
-from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key
-from support import warm
-from support.coordinator import FEDCORE, KEY, start_coordinator, stop_coordinator
-from support.limits import HANG_SECONDS
+from fedcore.federation.site.admission import admit_offer
+from fedcore.federation.site.joining import add_dataset
+from fedcore.federation.site.policy import SitePolicy
+from support.federation import WarmFederation
 from tests.cluster.places import REPOSITORY
+from tests.federation.site.test_consent import BASE
 
 JOB = (REPOSITORY / "examples/statistics.yaml").read_text()
-POLICY = """\
-datasets:
-  stays: {path: table.csv, person: patient, columns: [age, temperature, sex, admitted]}
-jobs:
-  - name: statistics
-    approval: none
-    entrypoint: fedcore.analyses.statistics.task:task
-    limits: {epochs: 1, rounds: 2}
-    parameters: {columns: any}
-    secureAggregation: required
-"""
+COLUMNS = ["age", "temperature", "sex", "admitted"]
+STUDY = "  study: {purpose: Describe the stays., contact: Study office}\n"
 
 
 @pytest.fixture
@@ -50,47 +43,13 @@ def stays(seed, patients):
 
 
 @pytest.fixture
-def job(tmp_path):
-    """Start a `fedcore site run` for each of three sites, and return what starts a coordinator for
-    them.
-    """
-    text, started = JOB + "    sites:\n", []
-    for index in range(3):
-        (folder := tmp_path / f"site-{index}").mkdir()
-        create_site_key(key := folder / f"site-{index}.key")
-        text += (
-            f'      - {{name: site-{index}, indexes: "{index}", publicKey: '
-            f'"{public_text(read_site_key(key))}"}}\n'
-        )
-        (folder / "site.yaml").write_text(POLICY)
-
-    def start(name):
-        (tmp_path / name).mkdir()
-        coordinator, sites = start_coordinator(tmp_path / name, text), []
-        started.append((coordinator, sites))
-        words = [
-            FEDCORE,
-            "site",
-            "run",
-            "--hub",
-            coordinator.url,
-            "--hub-key",
-            Challenger(KEY).public,
-        ]
-        sites += [warm.start(words, cwd=tmp_path / f"site-{index}") for index in range(3)]
-        return coordinator
-
-    yield start
-    for coordinator, sites in started:
-        for site in sites:
-            site.terminate()
-        for site in sites:
-            site.wait(timeout=HANG_SECONDS)
-        stop_coordinator(coordinator)
+def federation(tmp_path):
+    with closing(WarmFederation(tmp_path, ["site-0", "site-1", "site-2"])) as federation:
+        yield federation
 
 
-@pytest.mark.slow
-def test_a_job_gives_the_pooled_statistics(job, fedcore, tmp_path):
+@pytest.mark.smoke
+def test_a_job_gives_the_pooled_statistics(federation, fedcore, tmp_path):
     tables = [stays(index, 60 + 20 * index) for index in range(3)]
     for index, table in enumerate(tables):
         table.write_csv(tmp_path / f"site-{index}/table.csv")
@@ -101,10 +60,17 @@ def test_a_job_gives_the_pooled_statistics(job, fedcore, tmp_path):
         f"columns: {tables[1].columns}\nmissing: [-9]"
     )
 
-    coordinator = job("study")
-    assert coordinator.process.wait(timeout=HANG_SECONDS) == 0
+    for site in federation.sites:
+        rules = {"person": "patient", "columns": COLUMNS, "secureAggregation": "required"}
+        add_dataset(tmp_path / site / "site.yaml", "default", None, rules, {})
+    (tmp_path / "project").mkdir()
+    (tmp_path / "project/job.yaml").write_text(JOB + STUDY)
+    job = federation.add_job(tmp_path / "project/job.yaml")
+    federation.start_all()
+    federation.approve_at(federation.sites, job)
+    assert federation.wait_for_end(job) == "Succeeded"
 
-    shown = fedcore("stats", coordinator.run_dir, "--schema", "schema.json")
+    shown = fedcore("stats", job.path, "--schema", "schema.json")
     assert shown.output.startswith("720 records of 240 people at 3 sites\n"), shown.output
     columns, everyone = (
         Schema.read(tmp_path / "schema.json").columns,
@@ -123,9 +89,7 @@ def test_a_job_gives_the_pooled_statistics(job, fedcore, tmp_path):
         )
     assert columns["sex"].categories == dict(everyone["sex"].value_counts().iter_rows())
     assert not [
-        file
-        for file in coordinator.run_dir.rglob("*")
-        if file.is_file() and b"Example" in file.read_bytes()
+        file for file in job.path.rglob("*") if file.is_file() and b"Example" in file.read_bytes()
     ]
 
 
@@ -193,20 +157,20 @@ def test_a_file_without_statistics_is_refused(fedcore, tmp_path, name, content, 
     assert fedcore("stats", "nowhere").exit_code == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("old", "new", "code", "message"),
+    ("asked", "offered", "message"),
     [
-        ("", "", 0, "columns=age: number; temperature: number; "),
-        ("[age, ", "[", 1, "column age is not offered"),
-        ("age: number", "age: years", 1, "'age' needs a kind"),
-        ("parameters: {columns: any}", "", 1, "parameter columns is"),
-        ("age: number", "patient: number", 1, "column patient identifies a person"),
-        ("[age, ", "[patient, age, ", 2, "patient identifies a person"),
+        ("age: number", ["sex"], "column age is not offered"),
+        ("age: years", COLUMNS, "'age' needs a kind"),
+        ("patient: number", COLUMNS, "column patient identifies a person"),
+        ("age: number", ["patient", "age"], "patient identifies a person"),
     ],
 )
-def test_the_policy_decides_what_may_be_described(fedcore, tmp_path, old, new, code, message):
-    (tmp_path / "job.yaml").write_text(JOB.replace(old, new))
-    (tmp_path / "site.yaml").write_text(POLICY.replace(old, new))
-    done = fedcore("site", "check", "job.yaml")
-    assert (done.exit_code, message in done.output) == (code, True), done.output
+def test_the_policy_decides_what_may_be_described(tmp_path, asked, offered, message):
+    policy = tmp_path / "site.yaml"
+    policy.write_text(
+        json.dumps({"datasets": {"stays": {"person": "patient", "columns": offered}}})
+    )
+    task = {"entrypoint": "fedcore.analyses.statistics.task:task", "parameters": {"columns": asked}}
+    with pytest.raises(ValueError, match=message):
+        admit_offer(SitePolicy.read(policy), None, BASE.model_copy(update=task))

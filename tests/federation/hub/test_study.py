@@ -16,6 +16,7 @@ from bench.federation.processes import HUB, STEWARD, LocalFederation, write_proj
 from bench.resume import BreakingLink
 from fedcore.federation.hub.jobs import list_jobs
 from support.coordinator import until
+from support.federation import WarmFederation
 
 PLAIN = {"security": {"secureAggregation": {"mode": "off"}}}
 TASK = """
@@ -39,11 +40,9 @@ class task:
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory):
     with closing(
-        LocalFederation(tmp_path_factory.mktemp("federation"), ("a", "b", "c"))
+        WarmFederation(tmp_path_factory.mktemp("federation"), ("a", "b", "c"))
     ) as federation:
-        for name in HUB, *federation.sites:
-            federation.start(name)
-        until(federation.hub.read_server)
+        federation.start_all()
         yield federation
 
 

@@ -5,9 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from bench.federation.processes import HUB, LocalFederation
 from fedcore.federation.hub.jobs import list_jobs
-from support.coordinator import until
+from support.federation import WarmFederation
 from tests.jobs.contract.story import USERS, CommandLine, PythonApi, Venue, tell_story
 
 pytestmark = pytest.mark.slow
@@ -28,10 +27,8 @@ def federation(tmp_path_factory):
                 for site in federation.sites:
                     federation.approve(site, job)
 
-    with closing(LocalFederation(tmp_path_factory.mktemp("federation"), ("a", "b"))) as federation:
-        for name in (HUB, *federation.sites):
-            federation.start(name)
-        until(federation.hub.read_server)
+    with closing(WarmFederation(tmp_path_factory.mktemp("federation"), ("a", "b"))) as federation:
+        federation.start_all()
         stewards = threading.Thread(target=approve_all)
         stewards.start()
         yield federation

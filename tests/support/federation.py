@@ -1,0 +1,46 @@
+"""A real hub and real sites, whose processes start warm."""
+
+import os
+
+from bench.federation.processes import HUB, LocalFederation
+from support import warm
+from support.coordinator import FEDCORE, until
+
+
+class WarmFederation(LocalFederation):
+    def start(self, name, *, program=(FEDCORE,), **variables):
+        """Start the hub or a site, with further environment variables."""
+        words = ["site", "run", "--console-port=0"]
+        home = self.folder / name
+        if name == HUB:
+            words = ["hub", "serve", "--page-port=0"]
+            home = self.folder
+        with (self.folder / f"{name}.log").open("ab") as log:
+            self.processes[name] = warm.start(
+                [*program, *words], cwd=home, env=os.environ | variables, stdout=log, stderr=log
+            )
+        if name == HUB:
+            until(self.hub.read_server)  # a site that finds no hub pauses for some seconds
+
+    def start_all(self):
+        """Start whatever is not running yet."""
+        for name in HUB, *self.sites:
+            if name not in self.processes:
+                self.start(name)
+
+    def approve_at(self, sites, job):
+        """Wait for each site's question, and approve."""
+        for site in sites:
+            until(lambda site=site: self.approve(site, job))
+            until(lambda site=site: self._has_taken_decisions(site, job))
+
+    def _has_taken_decisions(self, site, job):
+        steward = self.steward(site)
+        job_id = self.record(site, job).id
+        return steward.site().audited.get(job_id) == len(steward.decisions(job_id).history)
+
+    def wait_for_end(self, job):
+        """Wait until all sites are done with a job, and return its phase."""
+        until(lambda: job.current_status().has_ended)
+        until(lambda: all(self.delivered(site, job) for site in self.sites))
+        return job.current_status().phase
