@@ -217,10 +217,12 @@ def main():
     # A task must not find the tests' helpers.
     sys.path = [entry for entry in sys.path if Path(entry) != Path(__file__).parents[1]]
     sys.path[:0] = _python_path(os.environ)
-    spawn = util.spawnv_passfds
-    util.spawnv_passfds = lambda path, args, kept: (
-        _fork_server(args, kept) if "forkserver" in args[-1] else spawn(path, args, kept)
-    )
+    # A site starts its fork server after it has read data, and Polars would hang in such a fork.
+    if sys.argv[1:2] != ["site"]:
+        spawn = util.spawnv_passfds
+        util.spawnv_passfds = lambda path, args, kept: (
+            _fork_server(args, kept) if "forkserver" in args[-1] else spawn(path, args, kept)
+        )
     cli.main()
 
 

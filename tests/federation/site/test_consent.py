@@ -180,7 +180,9 @@ def test_a_mistake_is_shown_with_its_remedy_and_reaches_the_hub_only_through_the
     assert (job.why, site.started) == (job.trial.cause or "its trial has failed", [])
     refusal = {"states": {"u": "refused"}, "refused": {"u": job.trial.cause}}
     assert all(report in (site.reports[0], site.reports[0] | refusal) for report in site.reports)
-    site.steward.tell("study", "Data Steward", site.look().error)
+
+    (error,) = job.trial.errors
+    site.steward.tell("study", "Data Steward", job.error)
     site.look()
     assert site.hub.report.notes == {"u": error.problem}
     assert [
@@ -779,7 +781,7 @@ def test_neither_a_suspension_nor_a_new_role_hides_a_missing_partner(site, first
     for offer in offers:
         site.approve(offer.name)
     (found,) = site.offer(*offers, regression(**second)).warnings
-    assert f"earlier study age, but {warning}." in found.problem
+    assert f"earlier study weight, but {warning}." in found.problem
 
 
 def test_another_job_does_not_reveal_that_a_trial_has_failed(site):

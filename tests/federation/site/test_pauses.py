@@ -49,7 +49,7 @@ def offer(site, **changes):
 
 
 @pytest.mark.parametrize(
-    "change", [{"uid": "v"}, {"indexes": (1,)}], ids=["another run", "another slot"]
+    "change", [{"uid": "v"}, {"indexes": (1,), "replicas": 2}], ids=["another run", "another slot"]
 )
 def test_a_hub_cannot_renew_the_counts_of_an_approval(site, change):
     assert offer(site, **change) == "waiting"
@@ -165,7 +165,9 @@ def test_a_private_site_stops_retrying_before_its_budget_is_gone(site, tmp_path)
 
 def test_a_site_rejoins_a_continued_run_but_not_on_an_answer_from_before_its_end(site):
     site.look()
-    offer(site, restarts=1)  # the worker has outlived a coordinator
+    offer(site, restarts=1)  # the worker has outlived a coordinator, and is replaced
+    site.end(Exited("worker-0", 0, "left"))
+    site.look()
     site.end(
         Exited(
             "worker-0",
@@ -178,7 +180,7 @@ def test_a_site_rejoins_a_continued_run_but_not_on_an_answer_from_before_its_end
     assert [offer(site, restarts=1), offer(site, restarts=1, phase="Failed")] == ["ended", "ended"]
     assert (offer(site, restarts=2, phase="Running"), site.started) == (
         "approved",
-        ["worker-0", "worker-0"],
+        ["worker-0"] * 3,
     )
 
 

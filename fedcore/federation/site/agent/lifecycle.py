@@ -217,7 +217,8 @@ def _follow(plan: SitePlan, observed: SiteObservation, job: JobRecord, offer: Of
         )
         plan.log("contested", job, problem=warning)
         plan.notices.append(warning)
-    if job.state != "ended":
+    # A hub cannot rewrite a job whose workers have finished.
+    if job.end is None or job.id in observed.running:
         job.offer = offer
 
     if offer.phase not in ENDED or job.id in observed.running:

@@ -168,7 +168,8 @@ def _set_state(
 ) -> None:
     """Record a verdict, and log it if it is new."""
     problem = observed.storage_problem or observed.worker_problems.get(job.id)
-    if verdict.state == "approved" and problem is not None:
+    has_consent = verdict.state == "approved" or "trial" in verdict.needs
+    if has_consent and problem is not None:
         verdict = verdict._replace(state="paused", why=str(problem), told=str(problem.public))
     elif is_busy:
         verdict = verdict._replace(why=_BUSY, told=_BUSY)
