@@ -8,20 +8,19 @@ import sys
 import time
 from contextlib import closing, contextmanager
 from pathlib import Path
-from textwrap import fill
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, TypeVar
 
 import typer
 
-from fedcore._util.text import count, printable
+from fedcore._util.text import printable
 from fedcore.cli.error_output import fail
 from fedcore.cli.help import CliGroup
 from fedcore.cli.hints import HintingCommand
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
-    from fedcore.federation.site.records import JobRecord
+    from fedcore.federation.console.request import JobRequest, StudyStatus
     from fedcore.federation.site.settings import SiteSettings
     from fedcore.federation.site.steward import Steward
 
@@ -40,7 +39,6 @@ class _SiteGroup(CliGroup):
             "decline",
             "tell",
             "receipt",
-            "report",
         ),
         "Advanced": ("unit",),
     }
@@ -117,6 +115,7 @@ _STATE = Path("site")
 _Job = Annotated[
     str, typer.Argument(metavar="JOB", help="Name or ID of the job, as shown by fedcore site jobs.")
 ]
+_Name = Annotated[str, typer.Argument(metavar="NAME", help="Name or ID of a study or a job.")]
 _Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 _By = Annotated[
     str,
@@ -150,7 +149,7 @@ def join(
 
     Creates a key, a policy and a reply for the organizer, all in this folder.
 
-    Nothing is sent, and each job still needs approval. The private key, NAME.key, never leaves the
+    Nothing is sent, and each study needs approval. The private key, NAME.key, never leaves the
     site.
     """
     from fedcore.federation.invitation import Invitation
@@ -221,6 +220,12 @@ def add_dataset(
             help="A format setting, saved beside the table. Repeatable.",
         ),
     ] = None,
+    hub: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="URL", help="Hub that may ask about it, if there are several. Repeatable."
+        ),
+    ] = None,
     policy: _Policy = _POLICY,
 ) -> None:
     """Make data available to jobs, or change its rules.
@@ -247,7 +252,7 @@ def add_dataset(
         rules["privacy"] = {"epsilon": epsilon}
     with _reporting():
         format_settings = dict(map(_parse_format, table_format or ()))
-        described = joining.add_dataset(policy, name, path, rules, format_settings)
+        described = joining.add_dataset(policy, name, path, rules, format_settings, hub or ())
     print(printable(f"dataset {name}: {described}"))
     if allow == "detailed":
         print(
@@ -290,8 +295,8 @@ def allow_code(
 ) -> None:
     """Allow code from the hub, after a review.
 
-    The names replace those given before. Without any reviewer, the site runs only built-in analyses
-    and code that its policy names.
+    The names replace those given before. Without any reviewer, the site runs only code that is
+    part of FedCore.
     """
     from fedcore.federation.site.joining import set_reviewers
 
@@ -422,7 +427,9 @@ def _find_only_key(folder: Path) -> Path:
 
 @_command("jobs")
 def jobs(*, state_dir: _StateDir = _STATE) -> None:
-    """List the jobs that are offered to this site, and their states."""
+    """List this site's studies and their jobs."""
+    from fedcore.federation.console.request import SiteOverview
+
     with _steward(state_dir) as steward:
         site = steward.site()
         problem = steward.store.find_write_problem()
@@ -433,12 +440,43 @@ def jobs(*, state_dir: _StateDir = _STATE) -> None:
             print(f"{problem}, so this list may be out of date", file=sys.stderr)
         if not site.jobs:
             print("no jobs are offered")
-        for job in site.jobs:
-            # A site that cannot write pauses its jobs, and cannot record that either.
-            if problem and job.state in {"approved", "paused"}:
-                job.state = "paused"
-                job.why = problem
-            print(_describe(job))
+        overview = SiteOverview(steward)
+        for study in overview.studies.values():
+            # A job without terms is its own study, and needs no heading.
+            if study.record.id not in overview.requests:
+                _show(study=study)
+            for request in study.requests:
+                # A site that cannot write pauses its jobs, and cannot record that either.
+                if problem and request.job.state in {"approved", "paused"}:
+                    request.job.state = "paused"
+                    request.job.why = problem
+                _show(request=request)
+            print()
+
+
+def _show(**subjects: object) -> None:
+    from fedcore.federation.console.rendering import render
+
+    print(render("terminal.txt.j2", **subjects), end="")
+
+
+def _find(steward: Steward, name: str) -> tuple[StudyStatus, JobRequest | None]:
+    """Return the study with this name, or else the job with this name and its study."""
+    from fedcore.federation.console.request import SiteOverview
+
+    study_id, job = steward.find(name)
+    overview = SiteOverview(steward)
+    return overview.studies[study_id], job and overview.requests[job.id]
+
+
+def _only(requests: list[JobRequest], question: str) -> JobRequest:
+    """Return the one request that a study's name stands for, or raise ValueError."""
+    if not requests:
+        raise ValueError(f"the study has no {question}; fedcore site jobs shows what its jobs need")
+    if len(requests) > 1:
+        ids = ", ".join(request.job.id for request in requests)
+        raise ValueError(f"the study's jobs have different {question}; name one of {ids}")
+    return requests[0]
 
 
 @contextmanager
@@ -478,26 +516,34 @@ def try_job(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
             if result and result.at >= requested_at and result.state != "running":
                 break
             if record.state == "ended" or record.trial_refused_at >= requested_at:
-                raise ValueError(f"{job} cannot be tried: it is {_state_and_reason(record)}")
+                raise ValueError(f"{job} cannot be tried: it is {record.state} ({record.why})")
             # The lock is free only if the site is not running.
             lock = lock_file(steward.store.run_lock)
             if lock is not None:
                 os.close(lock)
                 raise ValueError("the trial will run when you start fedcore site run")
             time.sleep(_POLL_SECONDS)
-    print(_format(f"{record.qualified_name}:", _list_findings(record)))
+        _, request = _find(steward, job_id)
+    _show(request=request)
     raise typer.Exit(int(result.state == "failed"))
 
 
 @_command('review study --by "Head of Research IT"')
-def review(*, job: _Job, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes = False) -> None:
+def review(*, name: _Name, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes = False) -> None:
     """Read and approve the code that the hub has sent.
 
-    It runs only if the job is approved too. You must be one of the reviewers named with fedcore
-    site allow-code.
+    The review holds for the whole study, which has to be approved too. You must be one of the
+    reviewers named with fedcore site allow-code.
     """
     with _steward(state_dir) as steward:
-        chosen = steward.job(job)
+        study, request = _find(steward, name)
+        by_archive = {
+            waiting.job.offer.code_sha256: waiting
+            for waiting in study.requests
+            if "review" in waiting.job.needs
+        }
+        request = request or _only(list(by_archive.values()), "code to review")
+        chosen = request.job
         files = steward.code(chosen.id)
         for file in files:
             print(f"==> {file.name} ({file.change})")
@@ -511,7 +557,8 @@ def review(*, job: _Job, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes 
                 lines += ["difference from the last approved version:", *file.diff]
             print(*lines, sep="\n")
         if files:
-            print(_describe(chosen), _NO_SANDBOX, sep="\n")
+            _show(request=request)
+            print(_NO_SANDBOX)
             if not yes:
                 typer.confirm("Approve this code?", abort=True)
         steward.review(chosen.id, chosen.version, _signer(by))
@@ -521,7 +568,7 @@ def review(*, job: _Job, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes 
 @_command("approve study")
 def approve(
     *,
-    job: _Job,
+    name: _Name,
     by: _By = "",
     no_metrics: Annotated[
         bool, typer.Option("--no-metrics", help="Withhold the metrics that the organizer asks for.")
@@ -533,55 +580,124 @@ def approve(
             help="Show the organizer how the global model compares with this site's own.",
         ),
     ] = False,
+    ask_each: Annotated[
+        bool, typer.Option("--ask-each", help="Be asked before each further job of the study.")
+    ] = False,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force", help="Accept that a job uses nearly the same people as an earlier one."
+        ),
+    ] = False,
+    refresh: Annotated[
+        bool, typer.Option("--refresh", help="Give the study's next jobs a new copy of its table.")
+    ] = False,
     state_dir: _StateDir = _STATE,
     yes: _Yes = False,
 ) -> None:
-    """Approve a job that is waiting.
+    """Approve a study, an amendment or a job, or resume a paused study.
 
-    The approval covers the job's terms, its code and the keys of its partners. If any of them
-    changes, it needs approval again.
+    Jobs within a study's terms then run without a question. Changed terms or partners need approval
+    again; --ask-each and --no-metrics then stay in force. A job without terms is approved exactly
+    as it is.
     """
+    flags = {
+        "metrics": no_metrics and "--no-metrics",
+        "comparison": share_comparison and "--share-comparison",
+        "ask_each": ask_each and "--ask-each",
+        "force": force and "--force",
+    }
     with _steward(state_dir) as steward:
-        chosen = steward.job(job)
-        cannot_withhold = no_metrics and chosen.sharing.metrics
-        cannot_share = share_comparison and chosen.sharing.comparison is False
-        if cannot_withhold or cannot_share:
-            raise ValueError(
-                "that is not a choice for this job: the policy's reveal setting decides it, or "
-                "the job has no metrics"
-            )
-        if chosen.state in {"waiting", "declined"}:
-            print(_describe(chosen))
+        study, request = _find(steward, name)
+        names_study = request is None or request.job.id == study.record.id
+        if refresh or (names_study and study.state == "paused"):
+            _refuse_unused(flags, set())
+            _resume_or_refresh(steward, study, _signer(by), refresh=refresh, yes=yes)
+            return
+
+        request = request or _only(study.proposals, "terms to approve")
+        job = request.job
+        if job.state in {"waiting", "declined"}:
+            _refuse_unused(flags, request.choices)
+            _show(request=request, is_question=True)
+            if job.risk and not force:
+                raise ValueError(f"{job.risk}; pass --force to accept that, or decline")
             if not yes:
                 typer.confirm("Take part?", abort=True)
+
+        # Forgetting an option at an amendment must not lift a restriction.
+        earlier = study.decisions.approval
+        if request.is_proposal and earlier is not None:
+            ask_each |= earlier.ask_each
+            no_metrics |= earlier.sharing.metrics != earlier.offer.study.metrics
         steward.approve(
-            chosen.id,
-            chosen.version,
+            job.id,
+            job.version,
             _signer(by),
             metrics=not no_metrics,
             comparison=share_comparison,
+            ask_each=ask_each,
+            force=force,
         )
-    if "review" in chosen.needs:
-        print(f"approved; its code still needs fedcore site review {chosen.id}")
+    if job.source == "hub" and not request.reviews(job.offer):
+        print(f"approved; its code still needs fedcore site review {job.id}")
     else:
         print("approved")
+
+
+def _refuse_unused(flags: Mapping[str, object], choices: set[str]) -> None:
+    for choice, flag in flags.items():
+        if flag and choice not in choices:
+            raise ValueError(
+                f"{flag} is not a choice here: nothing asks for it, or the policy or the study's "
+                "approval has decided it"
+            )
+
+
+def _resume_or_refresh(
+    steward: Steward, study: StudyStatus, by: str, *, refresh: bool, yes: bool
+) -> None:
+    _show(study=study)
+    if refresh:
+        changes = steward.source_changes(study.record)
+        if changes is None:
+            raise ValueError("--refresh: the study has no copy of a table that has changed")
+        _show(changes=changes)
+    if not yes:
+        typer.confirm("Refresh the data?" if refresh else "Resume the study?", abort=True)
+    action: Literal["refreshed", "resumed"] = "refreshed" if refresh else "resumed"
+    steward.manage(study.record.id, action, by)
+    print(action)
 
 
 @_command('decline study --note "Not covered by our ethics approval."')
 def decline(
     *,
-    job: _Job,
+    name: _Name,
+    pause: Annotated[
+        bool, typer.Option("--pause", help="Only pause the study, until fedcore site approve.")
+    ] = False,
     note: Annotated[str, typer.Option(metavar="TEXT", help="Explanation for the organizer.")] = "",
     by: _By = "",
     state_dir: _StateDir = _STATE,
 ) -> None:
-    """Decline a job, or withdraw from it.
+    """Decline a study or a job, or withdraw from it.
 
-    Its workers stop. What has already left the site cannot be recalled.
+    Declining a job that asks for a new study declines that study. Workers stop, but what has
+    already left the site cannot be recalled.
     """
     with _steward(state_dir) as steward:
-        steward.decline(steward.job(job).id, _signer(by), note)
-    print("declined")
+        study, request = _find(steward, name)
+        subject = request.declined_subject if request else study.record.id
+        is_study = subject == study.record.id
+        if not pause:
+            steward.decline(subject, _signer(by), note)
+            print(f"declined the study {study.record.name}" if is_study else "declined this job")
+        elif note or not is_study:
+            raise ValueError("--pause takes the name of a study, and no --note")
+        else:
+            steward.manage(subject, "paused", _signer(by))
+            print("paused")
 
 
 @_command("tell study")
@@ -616,93 +732,11 @@ def tell(
 
 @_command("receipt study")
 def receipt(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
-    """Show who approved a job, and what has left the site."""
+    """Show who approved a job, and what has left the site.
+
+    With evaluation.baselines, this also compares the global model with one trained here alone.
+    """
     from fedcore.federation.console.receipt import receipt_text
 
     with _steward(state_dir) as steward:
         print(receipt_text(state_dir, steward.job(job).id))
-
-
-@_command("report")
-def report(state_dir: _StateDir = _STATE) -> None:
-    """Compare the global model with one that this site trained alone.
-
-    Shows whether taking part paid off. The job must have evaluation.baselines.
-
-    Exit codes: 0 shown, 2 there is no comparison.
-    """
-    from fedcore._util.files.guarded_path import GuardedPath
-    from fedcore.reporting.baseline_comparison import COMPARISON, SiteComparison
-    from fedcore.reporting.views.terminal import align
-
-    with _reporting():
-        paths = [
-            path
-            for path in state_dir.rglob(COMPARISON)
-            if GuardedPath.locate(path, state_dir).exists()
-        ]
-        paths.sort(key=lambda path: path.lstat().st_mtime)
-        if not paths:
-            raise ValueError(
-                f"{state_dir} has no comparison; it is written at the end of a job with "
-                "evaluation.baselines"
-            )
-        for path in paths:
-            content = GuardedPath.locate(path, state_dir).read_bytes()
-            comparison = SiteComparison.model_validate_json(content)
-            page = path.with_suffix(".html")
-            source = page if page.exists() else path
-            title = f"{comparison.site} after {count(comparison.rounds, 'round')} ({source})"
-            print(title, *comparison.notes, sep="\n")
-            for table in comparison.tables():
-                print(align([table.head, *table.rows]))
-                print(fill(table.note, 100))
-
-
-def _describe(job: JobRecord) -> str:
-    """Describe a job's state and, until it has ended, the terms that the site would agree to."""
-    offer = job.offer
-    lines = [("id", job.id), ("title", offer.study.title)]
-    if job.state != "ended":
-        lines += [
-            ("purpose", offer.study.purpose),
-            ("contact", offer.study.contact),
-            ("ethics", offer.study.ethics_reference),
-            ("entrypoint", offer.entrypoint),
-            ("codeSha256", offer.code_sha256),
-        ]
-        if job.files:
-            origin = "from the hub"
-            lines.append(("files", f"{len(job.files)} {origin}"))
-        if job.source == "hub" and offer.project:
-            lines.append(("packages", ", ".join(offer.project.requirements)))
-        lines += job.terms
-        lines += _list_findings(job)
-    if job.state != "waiting":
-        lines.append(("last error", job.error))
-    return _format(f"{job.qualified_name}: {_state_and_reason(job)}", lines)
-
-
-def _state_and_reason(job: JobRecord) -> str:
-    return f"{job.state} ({job.why})" if job.why else job.state
-
-
-def _list_findings(job: JobRecord) -> list[tuple[str, str]]:
-    """Return labelled lines for the outcome of a job's trial, and for each problem and remedy."""
-    lines = []
-    findings = [("warning", finding) for finding in job.warnings]
-    if trial := job.trial:
-        records = f", with {count(trial.samples, 'record')}" if trial.samples else ""
-        lines.append(("trial", trial.state + records))
-        findings += [("error", finding) for finding in trial.errors]
-        findings += [("warning", finding) for finding in trial.warnings]
-    for label, finding in findings:
-        lines += [(label, finding.problem), ("", finding.remedy)]
-    return lines
-
-
-def _format(title: str, lines: list[tuple[str, str]]) -> str:
-    """Return a title and its labelled lines, without the empty ones, safe for a terminal."""
-    rows = [title]
-    rows += [f"  {label:<12} {' '.join(text.splitlines())}" for label, text in lines if text]
-    return "\n".join(map(printable, rows))

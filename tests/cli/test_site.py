@@ -1,10 +1,11 @@
-"""``fedcore site`` without a hub: mistakes in its options, the policy tried against a job file, the
+"""``fedcore site`` without a hub: mistakes in its options, what it says about an offer, the
 systemd unit.
 """
 
 import json
 import shutil
 import subprocess
+from contextlib import closing
 from itertools import accumulate
 
 import pytest
@@ -13,17 +14,18 @@ from typer.testing import CliRunner
 
 from fedcore.analyses.tables import read_table
 from fedcore.cli.site import app
+from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.offers import Offer
-from fedcore.federation.site.policy import read_policy
-from fedcore.protocol.auth.keys import Challenger
+from fedcore.federation.site.policy import SitePolicy
+from fedcore.protocol.auth.keys import coordinator_key, create_site_key, public_text, read_site_key
 from fedcore.spec.loading import load_job
 from support.limits import HANG_SECONDS
+from tests.federation.site.conftest import HUB, SteppedSite
 
-KEY = Challenger("a key for this test, and for no other").public
 POLICY = f"""\
-hubs: [{{url: "https://fl.example.org", key: "{KEY}"}}]
-jobs: [{{name: study, entrypoint: "fedcore.tasks.mnist:numpy_task", limits: {{epochs: 5, rounds: 10}}}}]
-"""  # noqa: E501
+hubs: [{{url: "{HUB.url}", key: "{HUB.key}"}}]
+limits: {{epochs: 5, rounds: 10}}
+"""
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
@@ -45,26 +47,60 @@ def site(tmp_path, monkeypatch):
         done = CliRunner().invoke(app, words)
         return done.exit_code, done.output
 
-    assert site("init", "hospital-a")[0] == 0
+    create_site_key(tmp_path / "hospital-a.key")
     return site
 
 
-def test_a_policy_is_tried_against_a_job_file(site, tmp_path):
-    code, said = site("check", "job.yaml")
-    assert (code, said.splitlines()[0]) == (0, "study: waiting (nobody has approved it yet)")
+@pytest.fixture
+def offered(site, tmp_path):
+    """Offer job.yaml to a site with the policy site.yaml, and return what ``jobs`` prints."""
+    folder = tmp_path / "clinic"
+    folder.mkdir()
+
+    def offered(**changes):
+        job = yaml.safe_load((tmp_path / "job.yaml").read_text())
+        partners = job["spec"]["workers"].setdefault("sites", [{"name": "clinic", "indexes": "0"}])
+        if len(partners) == 1:
+            job["spec"]["security"] = {"secureAggregation": {"mode": "off"}}
+        for partner in partners:
+            partner["publicKey"] = public_text(coordinator_key(partner["name"]))
+        partners[0] |= {
+            "name": "clinic",
+            "publicKey": public_text(read_site_key(folder / "clinic.key")),
+        }
+        (folder / "job.yaml").write_text(json.dumps(job))
+        spec = load_job(folder / "job.yaml").spec
+        offer = Offer.of(
+            spec,
+            spec.workers.sites[0],
+            uid="0",
+            name="study",
+            coordinator_key=HUB.key,
+            analysis_version=analysis_version(),
+        )
+        clinic.set_policy(**yaml.safe_load((tmp_path / "site.yaml").read_text()))
+        clinic.offer(offer.model_copy(update=changes))
+        return site("jobs", "--state-dir", str(clinic.state_dir))[1]
+
+    with closing(SteppedSite(folder)) as clinic:
+        yield offered
+
+
+def test_a_job_is_listed_with_the_verdict_of_the_policy(offered, tmp_path):
+    said = offered()
+    assert said.splitlines()[0] == "study: waiting (nobody has approved it yet)"
     assert "10 rounds, up to 1 epoch in each" in said
     (tmp_path / "job.yaml").write_text(JOB.replace("rounds: 10", "rounds: 11"))
-    code, said = site("check", "job.yaml")
-    assert code == 1
+    said = offered()
     assert "study: refused (round 11, at most 10 are allowed)" in said
 
 
-def test_the_terms_say_whether_the_site_has_to_trust_the_organizer(site, tmp_path):
-    assert "approve only if you trust the organizer not to try" in site("check", "job.yaml")[1]
+def test_the_terms_say_whether_the_site_has_to_trust_the_organizer(offered, tmp_path):
+    assert "approve only if you trust the organizer not to try" in offered()
     (tmp_path / "job.yaml").write_text(
         JOB.replace("rounds: 10", "rounds: 10, privacy: {epsilon: 3}")
     )
-    said = site("check", "job.yaml")[1]
+    said = offered()
     assert "protected against any organizer, within this budget" in said
     assert "trust" not in said
 
@@ -112,7 +148,7 @@ def test_the_terms_say_whether_the_site_has_to_trust_the_organizer(site, tmp_pat
     ],
 )
 def test_a_site_that_requires_all_members_refuses_partial_sums(
-    site, tmp_path, slots, workers, members, per_round, said
+    offered, tmp_path, slots, workers, members, per_round, said
 ):
     ends = list(accumulate(slots))
     sites = [
@@ -126,11 +162,11 @@ def test_a_site_that_requires_all_members_refuses_partial_sums(
     }
     (tmp_path / "job.yaml").write_text(json.dumps(job))
     (tmp_path / "site.yaml").write_text(
-        POLICY.replace("name: study", f"name: study, members: {members}") if members else POLICY
+        POLICY + f"datasets: {{stays: {{members: {members}}}}}" if members else POLICY
     )
-    code, output = site("check", "job.yaml")
+    output = offered()
     assert said in output
-    assert code == said.startswith("refused")
+    assert output.startswith("study: refused") == said.startswith("refused")
 
 
 def test_the_unit_runs_the_site_with_the_same_options(site, tmp_path):
@@ -185,17 +221,6 @@ def test_the_unit_keeps_proxies_and_paths_and_hides_passwords(site, tmp_path, mo
     ("words", "message"),
     [
         (["run", "--key", "other.key"], "other.key: No such file"),
-        (
-            ["run", "--hub", "https://other.example.org"],
-            "pass --hub-key, or list https://other.example.org",
-        ),
-        (["run", "--hub", "fl.example.org", "--hub-key", KEY], 'invalid address "fl.example.org"'),
-        (["run", "--hub-key", KEY], "--hub-key needs --hub"),
-        (["run", "--hub", "https://a", "--hub-key", "ssh-rsa"], "is not a public key"),
-        (
-            ["run", "--hub", "http://fl.example.org", "--hub-key", KEY],
-            "anyone on the network path could read",
-        ),
         (["run", "--policy", "job.yaml"], "job.yaml:1: apiVersion: Extra inputs are not permitted"),
         (["jobs"], "start fedcore site run"),
         (["approve", "study"], "start fedcore site run"),
@@ -207,8 +232,35 @@ def test_mistakes_are_named(site, words, message):
     assert message in said
 
 
-def test_a_folder_with_two_keys_needs_a_name(site):
-    site("init", "hospital-b")
+@pytest.mark.parametrize(
+    ("right", "wrong", "message"),
+    [
+        ("https://", "", 'invalid address "fl.example.org"'),
+        ("https://", "http://", "anyone on the network path could read"),
+        (HUB.key, "ssh-rsa", "is not a public key"),
+    ],
+)
+def test_mistakes_in_a_hub_are_named(site, tmp_path, right, wrong, message):
+    (tmp_path / "site.yaml").write_text(POLICY.replace(right, wrong))
+    assert message in site("unit")[1]
+
+
+def test_with_several_hubs_a_dataset_is_offered_to_those_that_are_named(site, tmp_path):
+    hubs = [
+        {"url": url, "key": public_text(coordinator_key(url)), "datasets": []}
+        for url in ("https://a", "https://b")
+    ]
+    (tmp_path / "site.yaml").write_text(json.dumps({"hubs": hubs}))
+    assert "pass --hub" in site("add-dataset", "scans", ".")[1]
+    site("add-dataset", "scans", ".", "--hub", "https://b")
+    assert [hub.datasets for hub in SitePolicy.read(tmp_path / "site.yaml").hubs] == [
+        (),
+        ("scans",),
+    ]
+
+
+def test_a_folder_with_two_keys_needs_a_name(site, tmp_path):
+    create_site_key(tmp_path / "hospital-b.key")
     code, said = site("unit")
     assert code == 2
     assert "has 2 NAME.key files" in said
@@ -235,7 +287,7 @@ CURVES = {
     ],
 )
 def test_the_level_of_an_analysis_depends_on_neither_spelling_nor_declaration(
-    site, tmp_path, entrypoint, parameters, warning
+    offered, tmp_path, entrypoint, parameters, warning
 ):
     job, policy, task = (
         yaml.safe_load(JOB),
@@ -243,24 +295,16 @@ def test_the_level_of_an_analysis_depends_on_neither_spelling_nor_declaration(
         {"entrypoint": entrypoint, "parameters": parameters},
     )
     job["spec"]["task"] = task | {"disclosure": "aggregate"}
-    policy["jobs"][0] |= task
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(job))
     (tmp_path / "site.yaml").write_text(yaml.safe_dump(policy))
-    assert (
-        "level detailed, but only aggregate is allowed" in site("check", "job.yaml")[1]
-    ) == bool(warning)
+    assert ("level detailed, but only aggregate is allowed" in offered()) == bool(warning)
     (tmp_path / "site.yaml").write_text(
         yaml.safe_dump(policy | {"datasets": {"stays": {"allow": "detailed"}}})
     )
-    code, said = site("check", "job.yaml")
-    assert (code, f"warning      {warning}" in said) == (0, bool(warning))
+    said = offered()
+    assert (f"warning      {warning}" in said) == bool(warning)
     assert f"disclosure   {'detailed' if warning else 'aggregate'} (built-in analysis)" in said
-    offer = Offer.of(
-        load_job(tmp_path / "job.yaml").spec, None, uid="0", name="study", coordinator_key=""
-    )
-    rules = read_policy(tmp_path / "site.yaml")
-    with pytest.raises(ValueError, match="would count more than once"):
-        rules.admit_offer(rules.jobs[0], offer.model_copy(update={"indexes": (0, 1)}))
+    assert "would count more than once" in offered(indexes=(0, 1))
 
 
 @pytest.mark.slow
@@ -294,7 +338,7 @@ def test_a_dataset_is_checked_and_keeps_the_rules_that_are_not_given(site, tmp_p
         == 0
     )
     assert read_table(tmp_path / "stays.csv").rows() == [(1, 63.5, None), (2, 44.0, 200)]
-    dataset = read_policy(tmp_path / "site.yaml").datasets["stays"]
+    dataset = SitePolicy.read(tmp_path / "site.yaml").datasets["stays"]
     assert (dataset.person, dataset.min_count, dataset.privacy.epsilon, dataset.privacy.unit) == (
         "id",
         20,
@@ -324,35 +368,31 @@ def test_adding_a_dataset_says_which_columns_are_offered(site, tmp_path):
 
 def test_code_from_the_hub_is_turned_on_and_off(site, tmp_path):
     assert "no sandbox" in site("allow-code", "Head of IT")[1]
-    assert (site("allow-code")[0], read_policy(tmp_path / "site.yaml").code_reviewers) == (
+    assert (site("allow-code")[0], SitePolicy.read(tmp_path / "site.yaml").code_reviewers) == (
         2,
         ("Head of IT",),
     )
-    assert (site("allow-code", "--off")[0], read_policy(tmp_path / "site.yaml").code_reviewers) == (
+    assert (
+        site("allow-code", "--off")[0],
+        SitePolicy.read(tmp_path / "site.yaml").code_reviewers,
+    ) == (
         0,
         (),
     )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["study", "another-study"])
-def test_a_privacy_budget_stays_with_its_data_whatever_a_later_job_is_called(site, tmp_path, name):
-    job = yaml.safe_load(JOB) | {"metadata": {"name": name}}
-    if name != "study":  # no rule names it
-        job["spec"]["task"] = {
-            "entrypoint": "fedcore.analyses.regression:task",
-            "parameters": {"model": "linear", "formula": "a ~ b"},
-        }
-    (tmp_path / "job.yaml").write_text(json.dumps(job))
+def test_a_privacy_budget_stays_with_its_dataset(site, offered, tmp_path):
     for export in "old", "new":
         (tmp_path / export).mkdir()
-    assert site("add-dataset", "scans", "old")[0] == site("check", "job.yaml")[0] == 0
+    assert site("add-dataset", "scans", "old")[0] == 0
+    assert offered().startswith("study: waiting")
     assert (
         site("add-dataset", "scans", "--epsilon", "3")[0]
         == site("add-dataset", "scans", "new")[0]
         == 0
     )
-    assert "only noisy is allowed" in site("check", "job.yaml")[1]
+    assert "only noisy is allowed" in offered()
     assert "set privacy.unit" in site("add-dataset", "scans", "--person", "id")[1], (
         "what was spent on records says nothing about people"
     )

@@ -8,9 +8,7 @@ import torch
 from sklearn.metrics import roc_auc_score
 from torch import nn
 from torch.nn import functional
-from typer.testing import CliRunner
 
-from fedcore.cli.main import app
 from fedcore.protocol.seeds import init_seed, task_seed
 from fedcore.reporting.views.final_message import final_lines
 from fedcore.runs.summary import RunSummary
@@ -119,16 +117,15 @@ def test_with_secure_aggregation_only_the_site_sees_its_comparison(tmp_path):
     own = json.loads((tmp_path / "state-1/worker-1/comparison.json").read_text())["scores"]
     assert [score["model"] for score in own] == ["federated", "alone"]
     assert own[1]["metrics"] == by_hand([1], [1])
-    shown = CliRunner().invoke(app, ["site", "report", "--state-dir", str(tmp_path / "state-1")])
-    assert shown.exit_code == 0
-    assert f"{own[1]['metrics']['roc_auc']:.3f}" in shown.stdout
+    shown = (tmp_path / "state-1/worker-1/comparison.html").read_text()
+    assert f"{own[1]['metrics']['roc_auc']:.3f}" in shown
     interval = own[1]["differences"]["roc_auc"]
     assert (
         interval["low"]
         < own[0]["metrics"]["roc_auc"] - own[1]["metrics"]["roc_auc"]
         < interval["high"]
     )
-    assert f"({interval['low']:.3f} to {interval['high']:.3f})" in shown.stdout
+    assert f"({interval['low']:.3f} to {interval['high']:.3f})" in shown
     assert (
         "gain in roc_auc (paired bootstrap)"
         in (tmp_path / "state-1/worker-1/comparison.html").read_text()

@@ -79,7 +79,7 @@ def approve(url, job, by="Data Steward", *, comparison=False):
     ticked = {
         name: "on"
         for name in re.findall(r'type="checkbox" id="(\w+)"', page.html)
-        if comparison or name != "comparison"
+        if name not in {"ask_each", "force"} and (comparison or name != "comparison")
     }
     version = re.search(r'name="version" value="(\w+)"', page.html)[1]
     answer = fetch(

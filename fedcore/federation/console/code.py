@@ -24,14 +24,12 @@ def list_code(files: Iterable[CodeFile]) -> Iterator[Listing]:
     """Flag the files that a reviewer cannot judge from the page."""
     left = _MAX_SHOWN_BYTES
     for file in files:
-        if file.content is None:
-            yield Listing(file, "")
-        elif not _is_text(file.content):
+        length = len(file.content or b"")
+        if file.change == "changed":
+            length += len(file.previous or b"")
+        if not _is_text(file.content or b""):
             yield Listing(file, "Not plain text")
-        elif (
-            length := len(file.content)
-            + (len(file.previous or b"") if file.change == "changed" else 0)
-        ) > left:
+        elif length > left:
             yield Listing(file, "Too long to show")
         else:
             left -= length

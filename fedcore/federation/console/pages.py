@@ -5,8 +5,8 @@ A view takes the fields of its path and its form, and may block.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
@@ -17,15 +17,14 @@ from aiohttp import web
 from fedcore._util.files.guarded_path import GuardedPath
 from fedcore.federation.console.access import POLICY, SANDBOX, results_key
 from fedcore.federation.console.code import list_code
-from fedcore.federation.console.datasets import read_usage
-from fedcore.federation.console.job_description import ALWAYS_LEAVES, LEVELS
-from fedcore.federation.console.receipt import ACTIONS, make_receipt, used_offers
+from fedcore.federation.console.datasets import read_spent
+from fedcore.federation.console.job_description import describe_end
+from fedcore.federation.console.receipt import make_receipt, make_receipts
 from fedcore.federation.console.rendering import render
-from fedcore.federation.console.request import JobRequest
+from fedcore.federation.console.request import JobRequest, SiteOverview
 from fedcore.federation.console.results import read_results
 from fedcore.federation.site.policy import SitePolicy
-from fedcore.federation.site.records import Decisions, SiteRecord
-from fedcore.federation.site.steward import MAX_MESSAGE_CHARS
+from fedcore.federation.site.records import MAX_MESSAGE_CHARS, SiteRecord
 from fedcore.protocol.run_files import RESULTS
 from fedcore.shipping.archive import MAX_UNPACKED_BYTES
 
@@ -37,20 +36,15 @@ View: TypeAlias = Callable[[Fields], web.Response]
 
 _SHOWN = {".html": "text/html", ".svg": "image/svg+xml", ".png": "image/png"}
 """Result files that open in the browser. Others are downloaded."""
-_SHARED = {
-    "levels": LEVELS,
-    "actions": ACTIONS,
-    "always_leaves": ALWAYS_LEAVES,
-    "max_message": MAX_MESSAGE_CHARS,
-    "used": used_offers,
-}
 
 
 class Pages:
     """The views of one site. They raise ValueError or OSError for `problem` to show."""
 
     def __init__(self, steward: Steward, policy_file: Path, secret: str) -> None:
-        self._steward, self._policy_file, self._secret = steward, policy_file, secret
+        self._steward = steward
+        self._policy_file = policy_file
+        self._secret = secret
 
     def routes(self) -> list[tuple[str, str, View]]:
         """Return the method, path and view of each route."""
@@ -67,12 +61,10 @@ class Pages:
             ("GET", "/{secret}/requests/{job}/{action:decline|tell}", self._message_page),
             ("POST", "/{secret}/requests/{job}/{action:decline|tell}", self._send_message),
             ("GET", "/{secret}/requests/{job}/code/{digest}/{name:.+}", self._code_file),
+            ("GET", "/{secret}/studies/{study}", self._study_page),
+            ("POST", "/{secret}/studies/{study}", self._manage),
             ("GET", "/{secret}/datasets", self._datasets_page),
-            (
-                "GET",
-                "/{secret}/history",
-                lambda _: self._page("history", requests=self._requests()),
-            ),
+            ("GET", "/{secret}/history", lambda _: self._page("history")),
             ("GET", "/{secret}/history/{job}", self._receipt_page),
             ("GET", "/{results_key}/results/{job}/{name:.+}", self._result_file),
         ]
@@ -91,9 +83,8 @@ class Pages:
     # -- requests ----------------------------------------------------------------------------------
 
     def _requests_page(self, _: Fields) -> web.Response:
-        requests = [one for one in self._requests() if one.job.state != "ended"]
-        response = self._page("requests", requests=requests)
-        if not requests:
+        response = self._page("requests")
+        if all(job.state == "ended" for job in SiteOverview(self._steward).site.jobs):
             response.headers["Refresh"] = "10"
         return response
 
@@ -106,23 +97,14 @@ class Pages:
             return self._redirect(f"history/{job.id}")
         if request.should_request_trial:
             self._steward.request_trial(job.id)
+        code = []
+        code_problem = ""
         try:
-            code, code_problem = list(list_code(self._steward.code(job.id))), ""
+            code = list(list_code(self._steward.code(job.id)))
         except ValueError as problem:
-            code, code_problem = [], str(problem)
-        if fields.get("version") != job.version:  # a confirmation holds only for what was shown
-            fields = {
-                name: value
-                for name, value in fields.items()
-                if name not in {"reviewed", "compared"}
-            }
+            code_problem = str(problem)
         response = self._page(
-            "request",
-            error,
-            request=request,
-            form=fields,
-            code=code,
-            code_problem=code_problem,
+            "request", error, request=request, form=fields, code=code, code_problem=code_problem
         )
         if request.is_busy and not error:
             response.headers["Refresh"] = "2"
@@ -137,12 +119,10 @@ class Pages:
         return self._redirect(f"requests/{request.job.id}")
 
     def _record(self, request: JobRequest, fields: Fields) -> None:
-        steward, job, by, version = (
-            self._steward,
-            request.job,
-            fields.get("by", ""),
-            fields.get("version", ""),
-        )
+        steward = self._steward
+        job = request.job
+        by = fields.get("by", "")
+        version = fields.get("version", "")
         match fields.get("action"):
             case "try":
                 steward.request_trial(job.id)
@@ -153,7 +133,7 @@ class Pages:
             case "approve":
                 if not request.can_approve:
                     raise ValueError("this request cannot be approved at the moment; read it again")
-                if job.new_partners and "compared" not in fields:
+                if request.needs_fingerprint and "compared" not in fields:
                     raise ValueError("confirm that your partners see the same fingerprint")
                 if "reviewed" in fields:
                     steward.review(job.id, version, by)
@@ -161,8 +141,10 @@ class Pages:
                     job.id,
                     version,
                     by,
-                    metrics="metrics" in fields,
+                    metrics="metrics" in fields or not request.decides_study,
                     comparison="comparison" in fields,
+                    ask_each="ask_each" in fields,
+                    force="force" in fields,
                 )
             case _:
                 raise web.HTTPBadRequest
@@ -171,45 +153,75 @@ class Pages:
         return self._page("message", error, request=self._request(fields), form=fields)
 
     def _send_message(self, fields: Fields) -> web.Response:
-        job = self._request(fields).job
-        send = self._steward.decline if fields["action"] == "decline" else self._steward.tell
+        request = self._request(fields)
+        job = request.job
+        by = fields.get("by", "")
+        text = fields.get("text", "")
         try:
-            send(job.id, fields.get("by", ""), fields.get("text", ""))
+            if fields["action"] == "decline":
+                self._steward.decline(request.declined_subject, by, text)
+            else:
+                self._steward.tell(job.id, by, text)
         except ValueError as error:
             return self._message_page(fields, str(error))
         return self._redirect(f"requests/{job.id}")
 
     def _code_file(self, fields: Fields) -> web.Response:
-        files = {one.name: one.content for one in self._steward.code(fields["job"])}
-        if (content := files.get(fields["name"])) is None or self._request(
-            fields
-        ).job.offer.code_sha256 != fields["digest"]:
+        files = {file.name: file.content for file in self._steward.code(fields["job"])}
+        content = files.get(fields["name"])
+        if (
+            content is None
+            or self._steward.job(fields["job"]).offer.code_sha256 != fields["digest"]
+        ):
             raise ValueError(
                 "the code has changed since it was shown to you; read the request again"
             )
         return _untrusted_file(fields["name"], content, None)
 
+    # -- studies -----------------------------------------------------------------------------------
+
+    def _study_page(self, fields: Fields, error: str = "") -> web.Response:
+        record = self._steward.study(fields["study"])
+        study = SiteOverview(self._steward).studies[record.id]
+        changes: object
+        try:
+            changes = self._steward.source_changes(record)
+        except ValueError as problem:
+            changes = str(problem)
+        receipts = make_receipts(self._steward, study.requests)
+        return self._page(
+            "study", error, study=study, receipts=receipts, changes=changes, form=fields
+        )
+
+    def _manage(self, fields: Fields) -> web.Response:
+        study_id = fields["study"]
+        by = fields.get("by", "")
+        try:
+            match fields.get("action"):
+                case "paused" | "resumed" | "refreshed" as action:
+                    self._steward.manage(study_id, action, by)
+                case "withdrew":
+                    self._steward.decline(study_id, by, fields.get("text", ""))
+                case _:
+                    raise web.HTTPBadRequest
+        except ValueError as error:
+            return self._study_page(fields, str(error))
+        return self._redirect(f"studies/{study_id}")
+
     # -- datasets and history ----------------------------------------------------------------------
 
     def _datasets_page(self, _: Fields) -> web.Response:
-        datasets, requests = SitePolicy.read(self._policy_file).datasets, self._requests()
+        datasets = SitePolicy.read(self._policy_file).datasets
         return self._page(
-            "datasets",
-            usages=[
-                read_usage(self._steward.state_dir, name, one, requests)
-                for name, one in datasets.items()
-            ],
+            "datasets", datasets=datasets, read_spent=partial(read_spent, self._steward.state_dir)
         )
 
     def _receipt_page(self, fields: Fields) -> web.Response:
-        request = self._request(fields)
-        job_id = request.job.id
-        receipt, results = (
-            make_receipt(self._steward, job_id),
-            read_results(self._steward.state_dir, job_id),
-        )
+        receipt = make_receipt(self._steward, fields["job"])
+        job_id = receipt.request.job.id
+        results = read_results(self._steward.state_dir, job_id)
         files = f"/{results_key(self._secret, job_id)}/results/{job_id}"
-        return self._page("receipt", request=request, receipt=receipt, results=results, files=files)
+        return self._page("receipt", receipt=receipt, results=results, files=files)
 
     def _result_file(self, fields: Fields) -> web.Response:
         try:
@@ -222,37 +234,22 @@ class Pages:
 
     # -- shared by the views -----------------------------------------------------------------------
 
-    def _site(self) -> SiteRecord:
-        return self._steward.store.read_site() or SiteRecord(site="")
-
-    def _requests(self) -> list[JobRequest]:
-        """Return all jobs, newest first."""
-        site, decisions, now = self._site(), self._steward.store.read_decisions(), time.time()
-        return [
-            JobRequest(
-                job, decisions.get(job.id, Decisions()), now, bool(site.hubs.get(job.hub.url))
-            )
-            for job in reversed(site.jobs)
-        ]
-
     def _request(self, fields: Fields) -> JobRequest:
         job = self._steward.job(fields["job"])
-        return JobRequest(
-            job,
-            self._steward.decisions(job.id),
-            time.time(),
-            bool(self._site().hubs.get(job.hub.url)),
-        )
+        return SiteOverview(self._steward).requests[job.id]
 
     def _page(self, name: str, error: str = "", **values: Any) -> web.Response:
-        stale = self._steward.store.find_write_problem()
+        overview = SiteOverview(self._steward)
         text = render(
             f"{name}.html.j2",
             root=f"/{self._secret}",
-            site=self._site(),
-            stale=stale,
+            site=overview.site,
+            studies=overview.studies.values(),
+            requests=list(reversed(overview.requests.values())),
+            stale=self._steward.store.find_write_problem(),
             error=error,
-            **_SHARED,
+            describe_end=describe_end,
+            max_message=MAX_MESSAGE_CHARS,
             **values,
         )
         return web.Response(

@@ -19,7 +19,8 @@ from fedcore.reporting.strategy_files import parse_table
 if TYPE_CHECKING:
     from fedcore.reporting.html_page import Table
 
-_MAX_TABLES, _MAX_TABLE_BYTES = 12, 2_000_000
+_MAX_TABLES = 12
+_MAX_TABLE_BYTES = 2_000_000
 
 
 @dataclass(slots=True)
@@ -46,9 +47,8 @@ def read_results(state_dir: Path, job_id: str) -> JobResults:
         results.validation = parse_table(Path("result_on_your_records"), content)
     for name in [name for name in results.files if name.endswith(".csv")][:_MAX_TABLES]:
         with suppress(OSError):
-            if table := parse_table(
-                Path(name), (folder / RESULTS / name).read_bytes(_MAX_TABLE_BYTES)
-            ):
+            content = (folder / RESULTS / name).read_bytes(_MAX_TABLE_BYTES)
+            if table := parse_table(Path(name), content):
                 results.tables.append(table)
     worker_folders = []
     with suppress(OSError):

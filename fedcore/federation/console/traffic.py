@@ -42,6 +42,8 @@ class SiteTraffic:
     has_comparison: bool = False
     has_named_withheld: bool = False
     """Whether the organizer was told which metrics stay at the site."""
+    refusals: list[str] = field(default_factory=list)
+    """The reasons that the organizer was given. Some depend on the data."""
     sums: dict[frozenset[int], set[int]] = field(default_factory=dict)
     """The rounds whose answers were added up, by the slots in the sum. Empty for slots that only
     shared sums of metrics."""
@@ -59,13 +61,11 @@ class SiteTraffic:
                     self.levels.add(line["disclosure"])
                     self.columns.append(line.get("columns"))
                 case "registered":
-                    samples, held_out = (
-                        0 if line.get(f"{name}_unknown") else line.get(name, 0)
-                        for name in ("samples", "eval_samples")
-                    )
-                    self.samples[slot] = samples, held_out
+                    self.samples[slot] = _count(line, "samples"), _count(line, "eval_samples")
                 case "told":
                     self.has_named_withheld |= line.get("names_withheld", False)
+                case "refused" if line.get("told"):
+                    self.refusals.append(line["told"])
                 case "asked":
                     asked[slot] = line["kind"]
                 case "sent" if asked.get(slot) == "init":
@@ -104,6 +104,10 @@ class SiteTraffic:
         )
         self.metric_reports += bool(names)
         self.has_comparison |= any(score.get("metrics") for score in report.get("scores", ()))
+
+
+def _count(line: Mapping[str, Any], name: str) -> int:
+    return 0 if line.get(f"{name}_unknown") else int(line.get(name) or 0)
 
 
 def _plain_name(summed: str) -> str:

@@ -274,6 +274,8 @@ class JobRecord(_Record):
     runs: tuple[Offer, ...] = ()
     """The terms under which its workers have run, oldest first. Reports and receipts describe
     these, whatever the hub offers later."""
+    used_data: tuple[tuple[str, str], ...] = ()
+    """Each dataset that its workers were given, with the version of its copy if there was one."""
     end: JobEnd | None = None
     """Set as soon as the end is known. The state follows when the last worker has exited."""
     ended_at: float | None = None
@@ -365,6 +367,7 @@ class SiteRecord(_Record):
     # For the console and the commands.
     hubs: dict[str, str] = {}
     """By the URL of each hub: why it cannot be reached, or an empty string."""
+    datasets: dict[str, SiteDataset] = {}
     reviewers: tuple[str, ...] = ()
     """Who may approve code from a hub."""
     audit: str = ""

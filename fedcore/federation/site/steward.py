@@ -9,6 +9,7 @@ import difflib
 import time
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from fedcore.federation.site.frozen_data import DataChanges, DataVault
 from fedcore.federation.site.records import (
     MAX_MESSAGE_CHARS,
     Approval,
@@ -124,6 +125,33 @@ class Steward:
         if study is None:
             raise ValueError(f"there is no study {study_id}")
         return study
+
+    def find(self, name: str) -> tuple[str, JobRecord | None]:
+        """Return the ID of the study with this ID or name, or else a job and its study's ID."""
+        site = self.site()
+        job_ids = {job.id for job in site.jobs}
+        studies = [
+            study.id
+            for study in site.studies.values()
+            if name in {study.id, study.name} and study.id not in job_ids
+        ]
+        if not studies:
+            job = self.job(name)
+            return job.study_id, job
+        matches = studies + [job.id for job in site.jobs if job.offer.name == name]
+        if len(matches) > 1:
+            raise ValueError(f"{name} is ambiguous; use one of the IDs {', '.join(matches)}")
+        return studies[0], None
+
+    def source_changes(self, study: StudyRecord) -> DataChanges | None:
+        """Compare a table with a study's copy. Return None if it is untouched, or has no copy."""
+        if study.frozen is None or study.frozen_use is None or not study.frozen.path.exists():
+            return None
+        dataset = self.site().datasets.get(study.frozen_use.name, study.frozen_use.dataset)
+        vault = DataVault(self.store.folder)
+        if not vault.has_changed(dataset, study.frozen):
+            return None
+        return vault.compare(dataset, study.frozen)
 
     def decisions(self, subject: str) -> Decisions:
         """Return what has been decided about the study or the job with this ID."""

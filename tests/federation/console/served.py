@@ -4,11 +4,16 @@ import hashlib
 import json
 from contextlib import contextmanager
 
+from typer.testing import CliRunner
+
+from fedcore.cli.site import app
+from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.console.server import start_console
 from fedcore.federation.offers import CohortTerms, Offer, OfferedProject, Partner
 from fedcore.federation.site.gate.audit import AUDIT, write_audit
-from fedcore.protocol.auth.keys import coordinator_key, create_site_key, public_text, read_site_key
+from fedcore.protocol.auth.keys import coordinator_key, public_text, read_site_key
 from fedcore.shipping.archive import pack_files
+from fedcore.spec.sections.study import Study
 from fedcore.supervision.supervisor import Exited
 from support.console import fetch
 from tests.federation.site.conftest import HUB, SteppedSite
@@ -20,7 +25,6 @@ ROWS = "id,age,ill\n" + "".join(f"{row},{30 + row * 7 % 41},{row % 2}\n" for row
 
 class ServedSite(SteppedSite):
     def __init__(self, folder):
-        create_site_key(folder / "clinic.key")
         (folder / "stays.csv").write_text(ROWS)
         super().__init__(folder)
         self.console = start_console(self.state_dir, folder / "site.yaml", 0)
@@ -50,6 +54,16 @@ class ServedSite(SteppedSite):
             Partner(name=name, indexes=[slot], public_key=public_text(key))
             for slot, (name, key) in enumerate(keys.items())
         ]
+        study = {
+            "title": "Age and illness",
+            "purpose": "Find risk factors.",
+            "contact": "Study office",
+        }
+        study |= {
+            name: changes.pop(name)
+            for name in Study.model_fields
+            if name in changes and name != "metrics"
+        }
         terms = {
             "uid": "u1",
             "name": "study",
@@ -58,9 +72,8 @@ class ServedSite(SteppedSite):
             "replicas": 3,
             "rounds": 5,
             "epochs": 1,
-            "title": "Age and illness",
-            "purpose": "Find risk factors.",
-            "contact": "Study office",
+            "study": Study(**study),
+            "analysis_version": analysis_version(),
             "dataset": "stays",
             "entrypoint": "fedcore.analyses.regression:task",
             "parameters": {"model": "logistic", "formula": "ill ~ age"},
@@ -70,7 +83,8 @@ class ServedSite(SteppedSite):
             "masked": True,
             "cohort": CohortTerms(workers=3, sites=partners, smallest=3, min_epochs=1),
         }
-        return self.offer(Offer(**terms | changes))
+        offer = Offer(**terms | changes)
+        return self.offer(*(other for other in self.offers if other.uid != offer.uid), offer)
 
     def ask_with_code(self, files=(), **changes):
         """Offer a training whose code comes from the hub."""
@@ -100,11 +114,19 @@ class ServedSite(SteppedSite):
     def post(self, path=REQUEST, **form):
         return fetch(self.url, path, {"by": "Data Steward", "version": self.job.version, **form})
 
-    def read_request(self):
-        """Open the request, and read it again once the runner has had its turn."""
-        self.get(REQUEST)
+    def run(self, *words):
+        """Run ``fedcore site``, let the runner act, and return the exit code and the output."""
+        done = CliRunner().invoke(
+            app, [*words, "--state-dir", str(self.state_dir)], input="y\n", catch_exceptions=False
+        )
         self.look()
-        return self.get(REQUEST)
+        return done.exit_code, " ".join(done.output.split())
+
+    def read_request(self, path=REQUEST):
+        """Open the request, and read it again once the runner has had its turn."""
+        self.get(path)
+        self.look()
+        return self.get(path)
 
     def log(self, event, **fields):
         write_audit(

@@ -16,8 +16,7 @@ from fedcore.federation.console.pages import Pages
 from fedcore.federation.console.receipt import receipt_text, write_receipt
 from fedcore.federation.console.server import start_console
 from fedcore.federation.offers import Offer
-from fedcore.federation.site.records import Finding, TrialOutcome
-from fedcore.federation.site.terms import describe_terms
+from fedcore.federation.site.records import Finding, JobEnd, TrialOutcome
 from fedcore.protocol.messages import MetricBounds, PrivacyPlan
 from support.console import fetch
 from tests.federation.console.served import RECEIPT, REQUEST
@@ -156,18 +155,32 @@ def test_markup_in_every_field_of_an_offer_and_in_file_names_is_shown_as_text(si
     )
     offer = site.ask_with_code({name: MARKUP.encode()}).offer
     offer = with_markup(Offer(**dict(offer) | {"privacy": plan}), refused)
-    assert refused == {"uid", "name", "namespace", "path", "methods", "sha256"}
+    assert refused == {
+        "uid",
+        "name",
+        "namespace",
+        "path",
+        "methods",
+        "sha256",
+        "requirements",
+        "entrypoint",
+        "dataset",
+        "sites",
+        "validation_sites",
+        "pending",
+        "suspended",
+    }
     site.receive({name: "<xss>,b\n<xss>,1\n"})
     site.log("joined", dataset="stays", disclosure="aggregate", columns=[MARKUP])
     site.log("summed", round=1, metrics={f"metrics.{MARKUP}": [0, 1, 2]})
     with site.editing() as job:
-        job.offer, job.terms, job.state, job.started_at = (
-            offer,
-            tuple(describe_terms(offer, None, None)),
-            state,
-            1.0,
-        )
-        job.why = job.held = job.error = MARKUP
+        job.offer = offer
+        job.terms = ((MARKUP, MARKUP),)
+        job.state = state
+        job.started_at = job.ended_at = 1.0
+        job.end = JobEnd(message=MARKUP)
+        job.used_data = (("stays", ""),)
+        job.why = job.risk = job.error = MARKUP
         job.warnings, job.trial, job.use.columns = (
             findings,
             TrialOutcome(state="failed", errors=findings),
@@ -176,6 +189,7 @@ def test_markup_in_every_field_of_an_offer_and_in_file_names_is_shown_as_text(si
     paths = [
         DECLINE,
         f"{REQUEST}/tell",
+        f"studies/{site.job.id}",
         "datasets",
         "history",
         RECEIPT,

@@ -12,6 +12,7 @@ from fedcore.federation.console.server import start_console
 from fedcore.federation.site.records import Finding
 from tests.federation.console.browsing import ConsoleTab
 from tests.federation.console.served import RECEIPT, REQUEST
+from tests.federation.console.test_study import ask
 
 pytestmark = pytest.mark.slow
 
@@ -56,6 +57,21 @@ def test_the_pages_are_accessible_and_fit_a_narrow_window(site, tab):
     for path in "", REQUEST, f"{REQUEST}/decline", "datasets", "history", RECEIPT:
         tab.visit(site.url + path)
         assert tab.problems() == [], path
+
+
+def test_a_study_is_approved_and_paused_with_the_keyboard_alone(site, tab):
+    ask(site, "study")
+    site.read_request()
+    tab.visit(site.url + REQUEST)
+    assert tab.problems() == []
+    tab.approve()
+    ask(site, "second", rounds=51)
+    tab.wait_for("The job is running")
+    tab.follow("Go to the study")
+    tab.tab_to("Your name")
+    tab.call("Input.insertText", text="Data Steward")
+    assert "Resume the study" in tab.follow("Pause the study")
+    assert tab.problems() == []
 
 
 def test_a_long_receipt_prints_on_one_page(site, tab):

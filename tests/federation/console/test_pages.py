@@ -5,13 +5,19 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fedcore.federation.console.request import JobRequest
+from fedcore.federation.console.request import SiteOverview
 from fedcore.federation.site.records import Sharing
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
 from support.console import approve
 from tests.federation.console.served import RECEIPT, REQUEST, ROWS
+
+
+def just_after_the_decision(site):
+    request = SiteOverview(site.steward).requests[site.job.id]
+    request.study.now = request.history[-1].at
+    return request
 
 
 def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
@@ -26,7 +32,7 @@ def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
         "north, south",
     ):
         assert text in plain
-    assert job.offer.cohort.fingerprint in plain
+    assert job.offer.fingerprint in plain
     assert "Formula ill ~ age" in plain
     assert not re.search("entrypoint|slot|epoch|worker|coordinator|SHA|round|release|Fewest", plain)
 
@@ -151,8 +157,6 @@ def test_a_steward_can_decline_reconsider_and_withdraw(site):
 def test_changed_terms_are_explained_without_asking_for_the_fingerprint_again(site):
     site.ask()
     site.approve()
-    with site.steward.store.deciding(site.job.id) as decisions:
-        decisions.history[-1].at -= 3600
     site.ask(rounds=6)
     text = site.read_request().text
     assert (
@@ -181,8 +185,8 @@ def test_consent_and_review_are_separate(site):
     ]
     assert site.decisions.history == []
     site.post(action="approve", compared="on", comparison="on", by="Code Reviewer")
-    assert (site.decisions.review, site.decisions.approval.sharing) == (
-        None,
+    assert (site.decisions.reviews, site.decisions.approval.sharing) == (
+        [],
         Sharing(metrics=(), comparison=True),
     )
     assert re.search(
@@ -190,7 +194,7 @@ def test_consent_and_review_are_separate(site):
     )
     assert site.post(action="review", by="Code Reviewer").status == 400
     site.post(action="review", by="Code Reviewer", reviewed="on")
-    assert site.decisions.review.by == "Code Reviewer"
+    assert site.decisions.reviews[0].by == "Code Reviewer"
 
 
 def test_what_the_policy_fixes_is_not_offered_as_a_choice(site):
@@ -296,10 +300,7 @@ def test_the_status_follows_the_job(site):
     assert site.get().text.endswith("Being checked")
     site.look()
     site.post(action="approve", compared="on")
-    assert (
-        JobRequest(site.job, site.decisions, site.decisions.approval.at).tag.text
-        == "Decision recorded"
-    )
+    assert just_after_the_decision(site).is_behind
     for phase, tag in (
         ("Queued", "Approved"),
         ("Running", "Running"),
@@ -315,6 +316,6 @@ def test_the_status_follows_the_job(site):
 def test_a_review_does_not_cover_other_parameters(site):
     site.ask_with_code()
     site.post(action="review", by="Code Reviewer", reviewed="on")
-    assert JobRequest(site.job, site.decisions, site.decisions.review.at).is_busy
+    assert just_after_the_decision(site).is_busy
     site.ask_with_code(parameters={"rate": "2"})
-    assert not JobRequest(site.job, site.decisions, site.decisions.review.at).is_busy
+    assert not just_after_the_decision(site).is_busy

@@ -3,21 +3,22 @@ runs.
 """
 
 import hashlib
+import re
 
 import pytest
+from markupsafe import Markup
 
-from fedcore.federation.console.receipt import make_receipt
 from fedcore.federation.site.gate.audit import AUDIT
 from fedcore.federation.site.policy import Reveal
 from fedcore.federation.site.steward_warnings import describe_withheld
 from fedcore.metrics import mean, roc_auc
-from tests.federation.console.served import REQUEST
+from fedcore.reporting.baseline_comparison import SiteComparison
+from tests.federation.console.served import RECEIPT, REQUEST
 
 
 def rows(site):
-    return {
-        label: " ".join(texts) for label, texts in make_receipt(site.steward, "study").rows.items()
-    }
+    cells = re.findall(r"(?s)<dt>(.*?)</dt><dd>(.*?)</dd>", site.get(RECEIPT).html)
+    return {label: Markup(text.replace("</p>", " ")).striptags() for label, text in cells}
 
 
 def test_only_uploads_count_as_answers_and_each_sum_names_its_partners(site):
@@ -71,15 +72,18 @@ def test_a_later_offer_does_not_change_the_receipt(site):
     assert before["Decisions"].startswith("Approved by Data Steward on ")
 
 
-def test_an_automatic_approval_is_named_as_such(site):
-    rule = {
-        "entrypoint": site.ask().offer.entrypoint,
-        "parameters": {"model": "any", "formula": "any"},
-        "limits": {"epochs": 1, "rounds": 5},
-    }
-    site.set_policy(jobs=[{"name": "study", "approval": "none", **rule}])
-    site.look()
-    assert rows(site)["Decisions"].startswith("Approved automatically")
+def test_the_comparison_with_training_alone_is_shown_with_the_receipt(site):
+    folder = site.state_dir / site.ask().id / "state/worker-0"
+    folder.mkdir(parents=True)
+    scores = [
+        {"model": model, "samples": 50, "metrics": {"accuracy": accuracy}}
+        for model, accuracy in (("federated", 0.875), ("alone", 0.75))
+    ]
+    SiteComparison(
+        site="clinic", rounds=5, metric="accuracy", mode="max", scores=scores, problem=""
+    ).write(folder)
+    for text in site.get(RECEIPT).text, site.run("receipt", "study")[1]:
+        assert "0.750 0.875 +0.125" in text
 
 
 def test_a_missing_audit_log_does_not_pass_for_proof_that_nothing_left(site):

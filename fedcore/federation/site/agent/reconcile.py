@@ -74,6 +74,7 @@ def _describe_site(state: SiteRecord, observed: SiteObservation) -> None:
     policy = observed.policy
     if policy is None:
         return
+    state.datasets = policy.datasets
     state.reviewers = policy.code_reviewers
     state.audit = str(policy.audit)
     state.hubs = {}
@@ -161,6 +162,9 @@ def _record_start(plan: SitePlan, job: JobRecord) -> None:
     plan.state.studies[job.study_id].has_started = True
     if not job.runs or job.runs[-1].terms != job.offer.terms:
         job.runs += (job.offer,)
+    if job.use is not None and job.data is not None:
+        version = job.data.frozen.version if job.data.frozen else ""
+        job.used_data = tuple(dict.fromkeys([*job.used_data, (job.use.name, version)]))
 
 
 def _set_state(

@@ -136,8 +136,8 @@ def read_audit(path: Path | GuardedPath) -> Iterator[dict[str, Any]]:
         yield from filter(None, map(_parse, file))
 
 
-def read_chain(path: Path | GuardedPath, job_id: str) -> tuple[list[dict[str, Any]], ChainHead]:
-    """Return a job's lines and the log's head. Raise ValueError if the chain is broken."""
+def read_chain(path: Path | GuardedPath, *job_ids: str) -> tuple[list[dict[str, Any]], ChainHead]:
+    """Return the jobs' lines and the log's head. Raise ValueError if the chain is broken."""
     entries = []
     head = ChainHead()
     with path.open("rb") as file:
@@ -148,7 +148,7 @@ def read_chain(path: Path | GuardedPath, job_id: str) -> tuple[list[dict[str, An
             if entry["line"] != head.line + 1 or entry.get("previous") != head.sha256:
                 raise ValueError(f"its chain breaks after line {head.line}")
             head = _head_of(line, entry)
-            if entry.get("id") == job_id:
+            if entry.get("id") in job_ids:
                 entries.append(entry)
     return entries, head
 
