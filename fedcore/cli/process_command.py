@@ -35,21 +35,7 @@ _SECTIONS = {
         "ca_file",
         "insecure",
     },
-    "Secure aggregation": {
-        "secure_aggregation",
-        "roster",
-        "minimum_cohort",
-        "members",
-        "colluding",
-        "approve_rollback",
-    },
-    "Differential privacy": {
-        "privacy_ledger",
-        "epsilon_ceiling",
-        "ceiling_delta",
-        "ceiling_unit",
-        "privacy_slots",
-    },
+    "Safeguards": {"policy", "colluding", "approve_rollback", "approve_failures"},
     "Monitoring": {"metrics_port", "metrics_host", "tracker"},
 }
 """The options that ``--help`` lists apart from the general ones."""
@@ -134,7 +120,8 @@ def _app(
     # typer takes the help from the docstring, and the options from the signature. Required
     # options come first.
     fields = options.model_fields
-    names = sorted(fields, key=lambda name: not fields[name].is_required())
+    names = [name for name in fields if name not in options.FROM_POLICY]
+    names.sort(key=lambda name: not fields[name].is_required())
     command.__doc__ = summary
     command.__signature__ = Signature([_parameter(options, name) for name in names])  # type: ignore[attr-defined]
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, rich_markup_mode="rich")

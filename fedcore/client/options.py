@@ -10,7 +10,7 @@ from pydantic import AfterValidator, Field, model_validator
 
 from fedcore._util.process.options import ProcessOptions, is_loopback
 from fedcore.client.transport.proxy import find_proxy
-from fedcore.protocol.messages import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
+from fedcore.protocol.messages import DEFAULT_DELTA
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -52,9 +52,27 @@ def check_public(text: str) -> str:
     return text
 
 
-class WorkerOptions(ProcessOptions):
+class _Safeguards(ProcessOptions):
+    """What a policy demands of a worker. docs/reference/site-policy.md describes the settings."""
+
+    secure_aggregation: bool = False
+    roster: Path | None = None
+    minimum_cohort: int = 3
+    members: Literal["all", "quorum"] | None = None
+    clip_norm: float | None = None
+    privacy_ledger: Path | None = None
+    """The ledger of all jobs on the dataset. Without it, a private job has a ledger of its own."""
+    epsilon_ceiling: float | None = None
+    ceiling_delta: float = DEFAULT_DELTA
+    ceiling_unit: Literal["record", "patient"] = "record"
+    privacy_slots: int = 1
+    """Number of the job's workers that share the ledger. Each adds enough noise for all of them."""
+
+
+class WorkerOptions(_Safeguards):
     """Options of a worker."""
 
+    FROM_POLICY = frozenset(_Safeguards.model_fields)
     VARIABLES: ClassVar[dict[str, str]] = {"data_dir": "FEDCORE_DATA"}
     FLAGS: ClassVar[dict[str, str]] = {"data_dir": "--data"}
     INTERNAL: ClassVar[frozenset[str]] = frozenset(
@@ -85,53 +103,21 @@ class WorkerOptions(ProcessOptions):
     site: str = ""
     """Name of this site in the job, if it has its own key instead of a token."""
     site_key: Path | None = None
-    """File with the private key of this site, from fedcore site init."""
+    """File with the private key of this site, from fedcore site join."""
     coordinator_key: Annotated[str, AfterValidator(check_public)] = ""
-    """Public key of the coordinator, as printed by fedcore site coordinator. Required with
-    --site."""
+    """Public key of the coordinator. Required with --site."""
     policy: Path | None = None
     """Policy file that limits what this worker does and reveals, regardless of the coordinator
     (docs/reference/site-policy.md). Requires --job and --state-dir."""
-    secure_aggregation: bool = False
-    """Require secure aggregation for every update, regardless of the coordinator
-    (docs/explanation/secure-aggregation.md)."""
-    roster: Path | None = None
-    """YAML file with the public key of each worker's organization, by indexes such as 0-3. Without
-    it, a coordinator can invent workers."""
-    minimum_cohort: int = Field(3, ge=3)
-    """With secure aggregation: minimum number of organizations in a sum. The job may require
-    more."""
-    members: Literal["all", "quorum"] | None = None
-    """With secure aggregation: whether a sum must include all workers, or a quorum is enough.
-    Default: all if --roster has up to four sites."""
     colluding: int = Field(1, ge=0)
     """With secure aggregation: number of organizations that may collude with the coordinator. The
-    job may assume more. The default applies only to a site, or with --secure-aggregation, --roster
-    or --policy."""
+    job may assume more. The default applies only to a site, or with --policy."""
     approve_rollback: str = Field("", pattern=r"^(\d+:\d+)?$")
     """Agree to repeat rounds that the coordinator has lost. The worker's error message gives the
     value."""
     approve_failures: int = Field(0, ge=0)
     """With --policy: agree to continue after this many failed requests. The worker's error message
     gives the value."""
-    clip_norm: float | None = Field(None, gt=0)
-    """Clip each delta from the global model to this L2 norm, or to the job's limit if that is
-    smaller."""
-    privacy_ledger: Path | None = None
-    """File that records the privacy budget spent on this dataset by all jobs. With it, the worker
-    trains only with differential privacy (docs/guides/differential-privacy.md). By default, a
-    private job has its own ledger in --state-dir.
-    """
-    epsilon_ceiling: float | None = Field(None, gt=0)
-    """Maximum total epsilon of all jobs in --privacy-ledger, regardless of the coordinator."""
-    ceiling_delta: float = Field(DEFAULT_DELTA, ge=MIN_DELTA, le=MAX_DELTA)
-    """Delta at which --epsilon-ceiling applies."""
-    ceiling_unit: Literal["record", "patient"] = "record"
-    """What --epsilon-ceiling protects: each record or each patient. Jobs with a different unit are
-    refused."""
-    privacy_slots: int = Field(1, ge=1)
-    """Number of this job's workers that share a privacy ledger, and thus one budget. Each adds
-    enough noise for all of them."""
     ca_file: Path | None = None
     """CA certificates to trust for https instead of the system's. They are reloaded after a
     verification failure."""
@@ -152,8 +138,8 @@ class WorkerOptions(ProcessOptions):
     """For a site that was away when its job succeeded: download the final model and pass it to the
     task, without joining the job."""
     site_dir: Path | None = None
-    """Directory that all jobs of a site share. It contains the privacy ledger and the secret
-    of each dataset."""
+    """Directory that all jobs of a site share. It contains the secret of each dataset, and the
+    history of masked sums."""
     job_dir: Path | None = None
     """Directory to prepend to the import path."""
     ready_file: Path | None = None
@@ -169,7 +155,8 @@ class WorkerOptions(ProcessOptions):
     metrics_host: str = "127.0.0.1"
     """Address for that port, or :: for all interfaces, with IPv4 and IPv6."""
     job: str = ""
-    """Name of the job, for the policy, and for the label federatedjob of the metrics."""
+    """Name of the job, for the audit log, the privacy ledger and the metrics' label
+    federatedjob."""
     job_id: str = ""
     """ID of the job in the site's audit log."""
     slow: float = Field(1.0, ge=1.0)
@@ -212,20 +199,11 @@ class WorkerOptions(ProcessOptions):
     @model_validator(mode="after")
     def _policy_is_complete(self) -> Self:
         if self.policy is not None and not self.job:
-            raise ValueError("--policy needs --job, the name of the job in the policy")
+            raise ValueError("--policy needs --job, the name of the job in the audit log")
         if self.policy is not None and self.state_dir is None:
             raise ValueError(
                 "--policy needs --state-dir, or a restart would forget which requests the worker "
                 "has answered"
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _ledger_has_a_ceiling(self) -> Self:
-        if (self.privacy_ledger is None) != (self.epsilon_ceiling is None):
-            raise ValueError(
-                "--privacy-ledger and --epsilon-ceiling must be given together: one records what "
-                "is spent, the other limits it"
             )
         return self
 

@@ -27,6 +27,8 @@ from fedcore.protocol.cohort import NOBODY, ORGANIZER
 from fedcore.protocol.disclosure import DATASET_NAME
 from fedcore.protocol.groups import SumMembers, decide_members
 from fedcore.protocol.messages import MAX_WORKERS, PrivacyPlan
+from fedcore.protocol.run_files import REPORT
+from fedcore.protocol.strategy import FILE_NAME
 from fedcore.spec import Study
 from fedcore.spec.sections.task import MAX_PARAMETER_CHARS, REQUIREMENT
 
@@ -40,6 +42,7 @@ MAX_JOBS = 1000
 MAX_NOTE_CHARS = 2000
 MAX_RESULTS_BYTES = 8 * 2**20
 """Maximum size of the archive with a job's results."""
+_RESULT_SUFFIXES = (".csv", ".json", ".txt", ".md", ".svg", ".png", ".safetensors")
 MAX_OFFER_BYTES = 2**19
 QUEUED = "Queued"
 """`Offer.phase` of a job that has no coordinator for the moment. Sites decide on it, but start no
@@ -77,6 +80,13 @@ _NOT_SETTINGS = {
 }
 """The terms of a `Welcome` that differ between runs and slots, or have their own field in an
 `Offer`."""
+
+
+def is_result_name(name: str) -> bool:
+    """Return whether a file may be among a site's results, which nobody reviews."""
+    if not FILE_NAME.fullmatch(name):
+        return False
+    return name == REPORT or name.endswith(_RESULT_SUFFIXES)
 
 
 def list_settings(welcome: Welcome) -> dict[str, str]:

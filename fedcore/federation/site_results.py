@@ -12,6 +12,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import first_names
+from fedcore.federation.offers import is_result_name
 from fedcore.protocol.events import (
     RoundClosed,
     RoundOpened,
@@ -87,8 +88,8 @@ def pack_results(run_dir: Path) -> bytes:
 
     The report has plots if matplotlib is installed.
 
-    A run that has not succeeded says only how it has ended. Files beyond a total of 5 MiB are left
-    out, and named in the report.
+    A run that has not succeeded says only how it has ended. Files beyond a total of 5 MiB, and
+    those that sites do not accept, are left out, and named in the report.
 
     Raises
     ------
@@ -213,6 +214,7 @@ def _select(files: Sequence[Path]) -> tuple[list[Path], list[str]]:
             size <= room
             and len(chosen) < _MAX_FILES
             and path.name.casefold() not in taken
+            and is_result_name(path.name)
             and not path.is_symlink()
         ):
             room -= size

@@ -303,7 +303,7 @@ class PrivacyBudget:
         ceiling = self._options.epsilon_ceiling
         if ceiling is not None:
             total_epsilon = compute_epsilon(charges, self._options.ceiling_delta)
-            if not _is_within("--epsilon-ceiling", total_epsilon, ceiling, entry):
+            if not _is_within("the dataset's privacy.epsilon", total_epsilon, ceiling, entry):
                 return False
         self.epsilon = job_epsilon
         return True
@@ -374,7 +374,6 @@ def _recall_metrics(evaluations: list[Charge], version: int, model: str) -> dict
 def _find_ledger(options: BudgetOptions) -> Path:
     if options.ledger is None:
         raise AccountingError(
-            "a restart would forget the privacy budget already spent; use --state-dir, or "
-            "--privacy-ledger with --epsilon-ceiling"
+            "a restart would forget the privacy budget already spent; use --state-dir"
         )
     return options.ledger

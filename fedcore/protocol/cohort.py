@@ -96,9 +96,6 @@ class KeyOffer(_Agreed):
     scales: Hex
     """A commitment to the member's exponents, so that it cannot announce different ones to
     different members."""
-    code: str = Field("", pattern="^([0-9a-f]{64})?$")
-    """Checksum of the code of its task, if it has one. It is not signed, because members may use
-    different languages."""
     signer: str
     """Public key of its organization, as in `fedcore.protocol.auth.keys`."""
     signature: str = ""

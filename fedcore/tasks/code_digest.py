@@ -1,8 +1,7 @@
-"""Compute checksums of a project's code, to tell whether two sites or two runs have the same.
+"""Compute checksums of a project's code, to tell whether two runs have the same.
 
 `hash_code` covers only what an entrypoint imports, so that editing a README or a notebook makes no
-difference. A site's approval covers the whole project instead
-(`fedcore.federation.site.approved_files`).
+difference.
 `fedcore._util.files.project.project_digest` turns either into a single checksum.
 """
 
@@ -28,7 +27,7 @@ from fedcore.tasks.project_lookup import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
     from fedcore.tasks.project_lookup import Project
@@ -43,9 +42,7 @@ class _SourceFile(NamedTuple):
     path: Path
 
 
-def hash_code(
-    entrypoint: str, search_dir: Path | None = None, may_differ: Collection[str] = ()
-) -> dict[str, str]:
+def hash_code(entrypoint: str, search_dir: Path | None = None) -> dict[str, str]:
     """Return a checksum for each file of the code that an entrypoint runs, by its relative path.
 
     Nothing is imported.
@@ -59,8 +56,6 @@ def hash_code(
     ----------
     entrypoint, search_dir
         As for `fedcore.tasks.project_lookup.find_project`.
-    may_differ : collection of str
-        Patterns of paths to leave out. The imports of those files are not followed.
 
     Raises
     ------
@@ -71,12 +66,12 @@ def hash_code(
     if project is None:
         return {}
     try:
-        return _hash_project(project, entrypoint, may_differ)
+        return _hash_project(project, entrypoint)
     except OSError as error:
         raise ValueError(f"cannot read {error.filename}: {error.strerror}") from None
 
 
-def _hash_project(project: Project, entrypoint: str, may_differ: Collection[str]) -> dict[str, str]:
+def _hash_project(project: Project, entrypoint: str) -> dict[str, str]:
     """Return the checksums of the entrypoint's files, and of the files that they import."""
     modules = _ProjectModules(project)
     module = _module_path(entrypoint)
@@ -101,7 +96,7 @@ def _hash_project(project: Project, entrypoint: str, may_differ: Collection[str]
     while pending:
         root, file = pending.pop()
         name = file.relative_to(root).as_posix()
-        if name in digests or any(fnmatchcase(name, pattern) for pattern in may_differ):
+        if name in digests:
             continue
         cache_key = strict_fingerprint(file)  # so that a changed file is read again
         digest, imports = _digest_and_imports(file, cache_key, follows_imports=follows_imports)

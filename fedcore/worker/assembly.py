@@ -85,7 +85,7 @@ def refuse_conflicts(options: Sequence[Option]) -> None:
 
 def check_welcome(welcome: Welcome, options: WorkerOptions) -> None:
     """Raise `WorkerExitError` if this worker cannot take part in a job with these terms."""
-    # With --secure-aggregation, the worker refuses a job that does not mask the updates.
+    # If its policy requires masks, the worker refuses a job that does not mask the updates.
     if options.secure_aggregation:
         demand_masks(welcome)
     # Masks are added to encoded updates, so neither works without the other.
@@ -133,7 +133,7 @@ def assemble(
     if welcome.masking is None:
         protection = Protection()
     else:
-        protection = SecureAggregationClient(options, welcome, state_dir, gate.code_sha256)
+        protection = SecureAggregationClient(options, welcome, state_dir)
     gate.open(protection)
     if protection.codec is not None:
         upload = replace(upload, codec=protection.codec)

@@ -31,15 +31,12 @@ class Gate:
     `WorkerExitError`.
     """
 
-    code_sha256 = ""
-    """Checksum of the project's files when the worker started, if a policy has checked them."""
-
     def __init__(self, options: WorkerOptions) -> None:
         self._options = options
         self._protection = Protection()
 
-    def check_code(self) -> None:
-        """Refuse the job's code before it is imported."""
+    def read_policy(self) -> None:
+        """Read the worker's policy, before the job's code is imported."""
 
     def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
         """Refuse the job's terms, or return the terms and options with which to create the task."""

@@ -150,7 +150,7 @@ class WorkerLoop:
         # mistakes in the options are found before anything is sent.
         keep_freed_memory()
         self._session.load_certificates()
-        self._gate.check_code()
+        self._gate.read_policy()
         create_task = import_entrypoint(self._options)
         if self._options.finish_only:
             self._finish_late_and_exit(create_task)

@@ -77,7 +77,8 @@ class PolicyHole(NamedTuple):
     replacements: list
 
 
-_GATE, _POLICY = "federation/site/gate/gate.py", "federation/site/policy.py"
+_GATE = "federation/site/gate/gate.py"
+_POLICY = "federation/site/worker_policy.py"
 _REPETITION = "if kind is not TaskKind.FINISH and not counts.allows(kind, ticket):"
 POLICY_HOLES = {
     "all members are only those of the sample": PolicyHole(
@@ -110,7 +111,7 @@ POLICY_HOLES = {
     "maxNorm measures a masked update": PolicyHole(
         "task",
         "answer to train:.* rejection",
-        [(_POLICY, 'if "encoding.max_norm" in settings', "if False")],
+        [("federation/site/admission.py", 'if "encoding.max_norm" in settings', "if False")],
     ),
     "evaluations are not counted": PolicyHole(
         "validation of a task",
@@ -118,7 +119,7 @@ POLICY_HOLES = {
         [(_GATE, _REPETITION, _REPETITION.replace("is not TaskKind.FINISH", "is TaskKind.TRAIN"))],
     ),
     "a new run renews the approval": PolicyHole(
-        "task", "a second training", [(_GATE, '}.requests"', '}.{self._run}.requests"')]
+        "task", "a second training", [(_GATE, '}.requests"', '}.{self._welcome.run_id}.requests"')]
     ),
     "a restarted worker uploads its trained model as the initial weights": PolicyHole(
         "task",

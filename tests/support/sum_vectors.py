@@ -106,7 +106,7 @@ def make_vectors():
         "signing_keys": [key.private_bytes_raw().hex() for key in keys],
         "roots": [root.hex() for root in roots],
         "exponents": [update.exponents for update in updates],
-        "offers": [offer.model_dump(exclude={"code"}) for offer in offers],
+        "offers": [offer.model_dump() for offer in offers],
         "threshold": threshold,
         "cohort": cohort.digest,
         "encrypted_shares": sent,

@@ -8,7 +8,7 @@ import os
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
+    from collections.abc import Iterator, Mapping
     from pathlib import Path
 
     from pathspec import GitIgnoreSpec
@@ -70,9 +70,7 @@ def project_files(folder: Path) -> list[Path]:
     return sorted(files)
 
 
-def walk_project(
-    folder: Path, *, ignored_code: bool = False, also_ignore: Collection[Path] = ()
-) -> Iterator[Path]:
+def walk_project(folder: Path, *, ignored_code: bool = False) -> Iterator[Path]:
     """Yield the files of a project in any order, following all symbolic links.
 
     Parameters
@@ -81,21 +79,18 @@ def walk_project(
     ignored_code : bool
         Also yield code that is hidden, ignored or in a run directory, since it can be imported all
         the same.
-    also_ignore : collection of Path
-        Further files and folders to ignore, without symbolic links in their paths.
     """
     from pathspec import GitIgnoreSpec
 
     default_rules = ((folder, GitIgnoreSpec.from_lines(_IGNORED + _CORRESPONDENCE)),)
-    walker = _ProjectWalker(ignored_code, also_ignore)
+    walker = _ProjectWalker(ignored_code)
     return walker.walk(folder, default_rules, ancestors=frozenset(), is_ignored=False)
 
 
 class _ProjectWalker(NamedTuple):
-    """The recursion of `walk_project`, with its options."""
+    """The recursion of `walk_project`, with its option."""
 
     with_ignored_code: bool
-    also_ignore: Collection[Path]
 
     def walk(
         self, folder: Path, rules: _Rules, ancestors: frozenset[Path], *, is_ignored: bool
@@ -131,12 +126,11 @@ class _ProjectWalker(NamedTuple):
 
         for entry in entries:
             path = folder / entry.name
-            is_excluded = is_ignored or real_folder / entry.name in self.also_ignore
             if entry.is_dir():
                 yield from self._walk_subfolder(
-                    path, rules, ancestors | {real_folder}, is_excluded=is_excluded
+                    path, rules, ancestors | {real_folder}, is_excluded=is_ignored
                 )
-            elif self._includes_file(path, rules, is_excluded=is_excluded) and entry.is_file():
+            elif self._includes_file(path, rules, is_excluded=is_ignored) and entry.is_file():
                 yield path
 
     def _walk_subfolder(

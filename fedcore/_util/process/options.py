@@ -44,6 +44,8 @@ class ProcessOptions(BaseModel):
     """Flags whose name differs from the field's."""
     INTERNAL: ClassVar[frozenset[str]] = frozenset()
     """Fields that only a supervisor sets: ``--help`` does not list them."""
+    FROM_POLICY: ClassVar[frozenset[str]] = frozenset()
+    """Fields that only a policy file sets. They have no flag, and their variables are refused."""
 
     @classmethod
     def variable(cls, field: str) -> str:
@@ -69,6 +71,10 @@ class ProcessOptions(BaseModel):
         values: dict[str, Any] = {}
         for field in cls.model_fields:
             variable = cls.variable(field)
+            if field in cls.FROM_POLICY and environment.get(variable):
+                raise InvalidOptionsError(
+                    f"{variable} is not an option; unset it, and use --policy"
+                )
             if flags is not None and flags.get(field) is not None:
                 values[field] = flags[field]
             elif environment.get(variable):

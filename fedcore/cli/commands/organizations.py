@@ -194,7 +194,7 @@ def privacy(
         Path,
         typer.Argument(
             metavar="LEDGER",
-            help="A worker's --privacy-ledger, or state/WORKER.ledger in a run directory.",
+            help="A dataset's privacy.ledger, or state/WORKER.ledger in a run directory.",
         ),
     ],
     delta: Annotated[

@@ -15,14 +15,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
-from fedcore.federation.offers import MAX_RESULTS_BYTES
+from fedcore.federation.offers import MAX_RESULTS_BYTES, is_result_name
 from fedcore.federation.site.gate.audit import read_audit
+from fedcore.federation.site.worker_policy import WORKER_FIELDS
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.interval_types import ConfidenceInterval
 from fedcore.protocol.messages import UpdateReport
 from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT
 from fedcore.reporting.interval_formatting import name_method
 from fedcore.shipping.archive import read_archive
+from fedcore.shipping.errors import ProjectError
 
 if TYPE_CHECKING:
     from fedcore._util.files.guarded_path import GuardedPath
@@ -65,7 +67,8 @@ def write_policy(folder: GuardedPath, job: JobRecord, policy: WorkerPolicy, site
             files["path"] = DATA / frozen.path.relative_to(frozen.folder)
 
     policy = policy.model_copy(update={"datasets": {name: dataset.model_copy(update=files)}})
-    (folder / POLICY).write(policy.model_dump_json(by_alias=True, exclude_none=True).encode())
+    text = policy.model_dump_json(by_alias=True, exclude_none=True, include=WORKER_FIELDS)
+    (folder / POLICY).write(text.encode())
 
 
 def _copy_folder(source: Path, target: GuardedPath) -> None:
@@ -100,16 +103,16 @@ def store_results(folder: GuardedPath, archive: bytes) -> None:
     Raise `ProjectError` if they are invalid, or OSError.
     """
     files = read_archive(archive, None, MAX_RESULTS_BYTES)
+    for name in files:
+        if not is_result_name(name):
+            raise ProjectError(f"{name} is not the name of a result")
+
     staging = folder / f".{RESULTS}"
     staging.discard()
     try:
         staging.mkdir()
         for name, file in files.items():
-            path = staging
-            for part in name.split("/"):
-                path /= part
-            path.parent.mkdir()
-            path.write(file.content)
+            (staging / name).write(file.content)
         (folder / RECEIPT).unlink(missing_ok=True)  # it lists them
         staging.rename(folder / RESULTS)
     finally:

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from pydantic import Field
 
@@ -20,6 +20,7 @@ from fedcore.tasks.project_lookup import is_script
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
+    from pathlib import Path
 
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.client.options import WorkerOptions
@@ -27,6 +28,9 @@ if TYPE_CHECKING:
     from fedcore.federation.site.admission import Grant
     from fedcore.federation.site.policy import Reveal
     from fedcore.protocol.messages import TaskOrder, Welcome
+
+WORKER_FIELDS = {"datasets", "limits", "reveal", "audit", "approved"}
+"""The fields of a policy that a worker enforces. The others need ``fedcore site run``."""
 
 
 class ApprovedJob(Model):
@@ -50,6 +54,22 @@ class WorkerPolicy(SitePolicy):
     """The file of ``fedcore worker --policy``."""
 
     approved: ApprovedJob = ApprovedJob()
+
+    @classmethod
+    def read(cls, path: Path) -> Self:
+        """Read a policy. Raise ValueError unless a worker can enforce all of it."""
+        policy = super().read(path)
+        unenforced = [*policy.model_dump(by_alias=True, exclude_unset=True, exclude=WORKER_FIELDS)]
+        if policy.approved.settings is None:
+            unenforced += policy.approved.model_dump(
+                by_alias=True, exclude_defaults=True, exclude={"parameters", "methods", "slots"}
+            )
+        refuse(f"{path}: {name} applies only to fedcore site run" for name in unenforced)
+
+        # Without a steward, nothing else would bound the number of answers.
+        if "rounds" not in policy.limits.model_fields_set:
+            raise ValueError(f"{path}: the policy of a worker needs limits.rounds")
+        return policy
 
     def pin(self, entrypoint: str, welcome: Welcome) -> Welcome:
         """Return a welcome with the approved values of the terms that may change while a job runs.

@@ -45,7 +45,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.client.options import WorkerOptions
-    from fedcore.protocol.cohort import SumCohort
     from fedcore.protocol.messages import SecureAggregationTerms, SumOrder, TaskOrder, Welcome
 
 _FOLDER = ".fedcore"
@@ -73,8 +72,6 @@ class SecureAggregationClient(Protection):
         The job's requirements.
     state_dir : Path
         Folder that outlives the process.
-    code : str
-        Checksum of the task's code, to compare with those of the other members.
 
     Raises
     ------
@@ -86,9 +83,7 @@ class SecureAggregationClient(Protection):
     kinds = frozenset({TaskKind.SUM})
     hides_metrics = True
 
-    def __init__(
-        self, options: WorkerOptions, welcome: Welcome, state_dir: Path, code: str = ""
-    ) -> None:
+    def __init__(self, options: WorkerOptions, welcome: Welcome, state_dir: Path) -> None:
         """Check the job's terms, and load this worker's key, state and history of sums."""
         assert welcome.masking is not None
         assert welcome.encoding is not None
@@ -100,7 +95,6 @@ class SecureAggregationClient(Protection):
         self._max_epochs = welcome.masking.max_epochs
         self._job_seed = welcome.seed
         self._index = welcome.index
-        self._code_checksum = code
         self._approved_rollback = options.approve_rollback if options.has_demands else None
         """The value of ``--approve-rollback``; None if the worker follows any rollback."""
         self._needs_coarse_bins = (
@@ -119,8 +113,6 @@ class SecureAggregationClient(Protection):
         self._has_trained = False
         self._last_sum_members: set[int] = set()
         """The members whose updates were in the last sum."""
-        self._logged_code_differences: set[tuple[int, str]] = set()
-        """Index and checksum of the members whose differing code has been logged."""
 
         # What outlives the process.
         folder = state_dir / _FOLDER
@@ -228,7 +220,7 @@ class SecureAggregationClient(Protection):
         # Tell the coordinator if this worker joins a sum of updates only with certain members.
         members = () if update is None else self._member.required_members(context)
         answer = SumAnswer(
-            offer=offer.model_copy(update={"code": self._code_checksum}),
+            offer=offer,
             members=members,
             coarse=self._needs_coarse_bins or None,  # a message has True or None, never False
         )
@@ -298,7 +290,6 @@ class SecureAggregationClient(Protection):
         """Share this worker's secrets with the other members, and send its masked metrics."""
         assert order.cohort is not None
         encrypted_shares, signature = self._member.share(order.cohort)
-        self._compare_code(order.cohort)
         metrics = {}
         statistics = {}
         for name, masked in self._mask_metrics(order).items():
@@ -362,21 +353,6 @@ class SecureAggregationClient(Protection):
     def summed_with(self, counted: Collection[int]) -> list[int]:
         """Return those of the workers that are in the member list that this worker has verified."""
         return self._member.included(counted)
-
-    def _compare_code(self, cohort: SumCohort) -> None:
-        """Log a warning, once per member, if its task's code differs from this worker's."""
-        if not self._code_checksum:
-            return
-        differing = {
-            (member.index, member.code)
-            for member in cohort.members
-            if member.code not in {"", self._code_checksum}
-        }
-        unreported = differing - self._logged_code_differences
-        if unreported:
-            self._logged_code_differences |= unreported
-            workers = ",".join(str(index) for index, _ in sorted(unreported))
-            log_event("code_differs", at="warning", workers=workers, own=self._code_checksum)
 
     def _track_sum_members(self, order: SumOrder) -> None:
         """Remember the members of this sum, and compare them with those of the previous sum.

@@ -580,9 +580,7 @@ class Member:
     def _check_own_entry(self, cohort: SumCohort) -> None:
         """Require this worker's latest keys, and the sum that they were made for."""
         entry = cohort.by_index.get(self._index)
-        # The client adds the checksum of the task's code to an offer afterwards, so the comparison
-        # ignores that field.
-        if entry is None or entry.model_copy(update={"code": ""}) != self._latest_offer():
+        if entry is None or entry != self._latest_offer():
             raise ProtocolViolationError(
                 Violation.OLD_COHORT, "the list does not contain the latest keys of this worker"
             )

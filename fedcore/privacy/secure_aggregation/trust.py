@@ -102,7 +102,7 @@ def log_trust(trust: Trust, *, has_roster: bool) -> None:
     else:
         adversary = (
             "a coordinator that is honest but curious and invents no workers, because there is no "
-            "--roster"
+            "roster"
         )
     members = "all" if trust.all_members else "quorum"
     log_event(

@@ -76,13 +76,11 @@ def read_site_key(path: Path) -> Ed25519PrivateKey:
         raise ValueError(f"{path}: {error.strerror}") from None
     except (ValueError, TypeError):
         raise ValueError(
-            f"{path} is not the private key of a site; `fedcore site init NAME` creates one"
+            f"{path} is not the private key of a site; `fedcore site join` creates one"
         ) from None
     if isinstance(key, Ed25519PrivateKey):
         return key
-    raise ValueError(
-        f"{path} contains a different type of key; `fedcore site init NAME` creates one"
-    )
+    raise ValueError(f"{path} contains a different type of key; `fedcore site join` creates one")
 
 
 def public_text(key: Ed25519PrivateKey) -> str:

@@ -470,11 +470,6 @@ def test_the_size_of_a_reply_is_limited(lead):
     assert "weights" in lead.ask(lead.order("train", 1, method="count"))[0]
 
 
-def test_a_policy_must_bound_the_rounds(lead):
-    del lead.limits["rounds"]
-    assert "needs limits.rounds" in refusal(lead)
-
-
 def test_a_worker_does_not_join_with_an_invalid_policy(lead):
     lead.limits["unknown"] = 1
     assert lead.ask() == []

@@ -54,8 +54,8 @@ to look."""
 _TOO_FEW_SAMPLES = "it has fewer samples than its dataset requires"
 """Unlike `REFUSED`, this is not the coordinator's fault, so the job does not need to be approved
 again."""
-_EVALUATION, _BASELINE = "(evaluation)", "(baseline)"
-"""Keys that no method can have as its name."""
+_EVALUATION = "(evaluation)"
+"""A key that no method can have as its name."""
 
 
 class PolicyGate(Gate):
@@ -65,46 +65,44 @@ class PolicyGate(Gate):
         super().__init__(options)
         assert options.state_dir is not None
         self._state_dir = options.state_dir
-        self._run = ""
         self._registered = Abilities()
-        self._method, self._evaluates, self._ticket = "", False, Ticket(0)
-        """The admitted request."""
         self._has_run_task = False
         self._last_sum: object = None
 
+        # The admitted request. Only a request to train has a method.
+        self._method = ""
+        self._evaluates = False
+        self._ticket = Ticket(0)
+
     # -- the job -----------------------------------------------------------------------------------
 
-    def check_code(self) -> None:
+    def read_policy(self) -> None:
         """Read the policy and open the audit log, before any code of the job is imported."""
-        options = self._options
-        assert options.policy is not None
+        assert self._options.policy is not None
         try:
-            self._policy = WorkerPolicy.read(options.policy)
+            self._policy = WorkerPolicy.read(self._options.policy)
         except ValueError as error:
             raise WorkerExitError(ExitStatus(ExitReason.INVALID, f"--policy: {error}")) from None
         self._state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._audit = self._policy.audit or self._state_dir / AUDIT
         with self._auditing():  # before joining a job, which would otherwise wait for this worker
             self._audit.touch(0o600)
-        # Without a steward, nothing else would bound the number of answers.
-        if "rounds" not in self._policy.limits.model_fields_set:
-            raise self._refusal("the policy of a worker needs limits.rounds")
-        self.code_sha256 = self._policy.approved.code_sha256
 
     def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
         """Refuse terms that the policy does not allow, and return the options with its settings."""
         welcome = self._welcome = self._policy.pin(self._options.entrypoint, welcome)
         try:
             self._grant = grant = self._policy.admit(self._options.entrypoint, welcome)
-            self._run = welcome.run_id
             options = self._policy.apply(grant, self._options)
         except ValueError as error:
             raise self._refusal(str(error)) from None
-        for index in (
-            welcome.index,
-            *([] if welcome.evaluator is None else [welcome.replicas + welcome.evaluator]),
-        ):
-            if options.index not in {None, index}:  # it selects the task's share of the data
+
+        # The index selects the task's share of the data.
+        indexes = [welcome.index]
+        if welcome.evaluator is not None:
+            indexes.append(welcome.replicas + welcome.evaluator)
+        for index in indexes:
+            if options.index not in {None, index}:
                 raise self._refusal(
                     f"the task would get the index {index}, but this is slot {options.index}"
                 )
@@ -122,9 +120,10 @@ class PolicyGate(Gate):
         super().open(protection)
         self._record = RequestRecord(self._state_dir / f".{self._options.display_name}.requests")
         counts = self._counts = self._record.counts
-        counts.approved_failures = max(
-            counts.approved_failures, min(self._options.approve_failures, counts.failures)
-        )
+        # Failures cannot be approved in advance.
+        approved = min(self._options.approve_failures, counts.failures)
+        counts.approved_failures = max(counts.approved_failures, approved)
+
         terms = [
             self._grant.name,
             {name: value for name, value in self._welcome.terms.items() if name != "run_id"},
@@ -139,19 +138,15 @@ class PolicyGate(Gate):
 
     def limit_abilities(self, abilities: Abilities) -> Abilities:
         """Round the sample counts, and refuse to take part with too few."""
-        is_known = not (
-            abilities.samples_unknown if abilities.samples else abilities.eval_samples_unknown
-        )
-        if is_known and (samples := abilities.samples or abilities.eval_samples) < (
-            needed := self._grant.min_samples("train")
-        ):
-            raise self._refusal(
-                (
-                    f"{count(samples, 'sample')}, at least {count(needed, 'is', 'are')} needed to "
-                    "take part"
-                ),
-                deviated=False,
-            )
+        samples = abilities.samples
+        is_unknown = abilities.samples_unknown
+        if not samples:  # it only evaluates
+            samples = abilities.eval_samples
+            is_unknown = abilities.eval_samples_unknown
+        shortage = self._describe_shortage("train", samples)
+        if shortage and not is_unknown:
+            raise self._refusal(f"{shortage} to take part", deviated=False)
+
         self._registered = replace(
             abilities,
             samples=self.rounded(abilities.samples),
@@ -168,7 +163,7 @@ class PolicyGate(Gate):
 
     def check_run(self, welcome: Welcome) -> None:
         """Stop the worker if another run has started at the same address."""
-        if welcome.run_id != self._run:
+        if welcome.run_id != self._welcome.run_id:
             raise WorkerExitError(OTHER_RUN)
 
     def admit(
@@ -178,90 +173,93 @@ class PolicyGate(Gate):
 
         A repeated request gets the stored answer.
         """
-        kind, asked = order.kind, describe_bytes(model)
-        self._method = (
-            ""
-            if kind is not TaskKind.TRAIN
-            else "train"
-            if request is None
-            else request.call.method
-        )
+        kind = order.kind
+        asked = describe_bytes(model)
+        self._method = ""
+        if kind is TaskKind.TRAIN:
+            self._method = "train" if request is None else request.call.method
         self._refuse(self._policy.check_request(self._grant, order, request, asked.get("bytes", 0)))
-        number = {TaskKind.INIT: 0, TaskKind.FINISH: self._policy.limits.rounds}.get(
-            kind, order.round
-        )
-        self._ticket = Ticket(number, asked.get("sha256") or f"{order.seed} {order.layout_only}")
+
+        # Identify the request. The start and the end come once, whatever round they name.
+        fixed_numbers = {TaskKind.INIT: 0, TaskKind.FINISH: self._policy.limits.rounds}
+        digest = asked.get("sha256") or f"{order.seed} {order.layout_only}"
+        self._ticket = Ticket(fixed_numbers.get(kind, order.round), digest)
         is_repeated = self._ticket == self._counts.latest.get(kind) and kind is not TaskKind.FINISH
         stored = self._record.recall(kind, self._key) if is_repeated else None
         if stored is None:
             order = self._book(order)
-        config = (
-            {}
-            if request is None or len(json.dumps(request.call.config)) > SMALL_BYTES
-            else {"config": request.call.config}
-        )
-        work = order.model_dump(
+
+        # Record it in the audit log.
+        asked |= order.model_dump(
             mode="json", exclude_defaults=True, exclude={"kind", "round", "base", "sum"}
         )
-        work |= {"method": self._method, **config} if self._method else {}
-        details = {"repeated": True} if is_repeated else describe_arrays(model)
-        self._log("asked", sync=False, kind=kind, round=order.round, **work, **asked, **details)
-        if stored is None:
-            self._evaluates, self._has_run_task = (
-                kind is TaskKind.EVALUATE or (kind is TaskKind.TRAIN and order.evaluate),
-                True,
-            )
-            return order, None
-        return order.model_copy(
-            update={"work": order.work and order.work.model_copy(update={"epochs": stored[1]})}
-        ), stored[0]
+        if self._method:
+            asked["method"] = self._method
+            if request is not None and len(json.dumps(request.call.config)) <= SMALL_BYTES:
+                asked["config"] = request.call.config
+        asked |= {"repeated": True} if is_repeated else describe_arrays(model)
+        self._log("asked", sync=False, kind=kind, round=order.round, **asked)
+
+        if stored is not None:
+            answer, epochs = stored
+            work = order.work and order.work.model_copy(update={"epochs": epochs})
+            return order.model_copy(update={"work": work}), answer
+        self._evaluates = kind is TaskKind.EVALUATE or (kind is TaskKind.TRAIN and order.evaluate)
+        self._has_run_task = True
+        return order, None
 
     def _book(self, order: TaskOrder) -> TaskOrder:
-        kind, ticket, counts = order.kind, self._ticket, self._counts
+        """Count a request durably, and return it without the extras that have been used up."""
+        kind = order.kind
+        ticket = self._ticket
+        counts = self._counts
         if kind is not TaskKind.FINISH:
             self._check_failures()
         # The task could return the model that it has trained.
         if kind is TaskKind.INIT and counts.latest not in ({}, {kind: ticket}):
             raise self._refusal("a request for initial weights after another request")
         if kind is not TaskKind.FINISH and not counts.allows(kind, ticket):
-            first, rollbacks = (
-                order.round + (kind is TaskKind.EVALUATE),
-                max(order.rollbacks or 0, counts.rollbacks + 1),
-            )
-            if self._options.approve_rollback != f"{rollbacks}:{first}":
-                self._log("refused", problem=f"a second request to {kind} in round {order.round}")
-                raise WorkerExitError(needs_rollback(rollbacks, first))
-            counts.roll_back(first, rollbacks)
+            self._roll_back(order)
         if counts.is_new(kind, ticket):
             counts.latest[kind] = ticket
+
+        # A training may include the one evaluation of the version from which it starts.
         if kind is TaskKind.TRAIN and order.evaluate:
-            if counts.allows(
-                TaskKind.EVALUATE, evaluation := ticket._replace(number=order.round - 1)
-            ):
+            evaluation = ticket._replace(number=order.round - 1)
+            if counts.allows(TaskKind.EVALUATE, evaluation):
                 counts.latest[TaskKind.EVALUATE] = evaluation
             else:
                 order = order.model_copy(update={"evaluate": False})
         if kind is TaskKind.FINISH and order.baseline is not None:
-            attempts = counts.calls.setdefault(_BASELINE, [])
-            # The duration of a canceled attempt can show whether the task fails on a chosen model.
-            if (
-                ticket != counts.latest[kind]
-                or attempts.count(ticket.number) >= MAX_FAILURES
-                or self._record.recall(kind, self._key)
-            ):
-                log_event(
-                    "baseline_skipped",
-                    at="warning",
-                    why="the policy allows one comparison for its number of rounds",
-                )
-                order = order.model_copy(update={"baseline": None})
-            else:
-                attempts.append(ticket.number)
-        # This may discard the client state of the stored update.
+            order = self._book_baseline(order)
+
+        # Any other request may discard the client state of the stored update, which therefore
+        # cannot be repeated.
         if kind is not TaskKind.TRAIN and TaskKind.TRAIN in counts.latest:
             counts.latest[TaskKind.TRAIN] = Ticket(counts.latest[TaskKind.TRAIN].number)
         self._record.save()
         return order
+
+    def _roll_back(self, order: TaskOrder) -> None:
+        """Allow earlier rounds once more if a person has approved that, or else stop the worker."""
+        first_round = order.round + 1 if order.kind is TaskKind.EVALUATE else order.round
+        rollbacks = max(order.rollbacks or 0, self._counts.rollbacks + 1)
+        if self._options.approve_rollback != f"{rollbacks}:{first_round}":
+            self._log("refused", problem=f"a second request to {order.kind} in round {order.round}")
+            raise WorkerExitError(needs_rollback(rollbacks, first_round))
+        self._counts.roll_back(first_round, rollbacks)
+
+    def _book_baseline(self, order: TaskOrder) -> TaskOrder:
+        """Count an attempt to train the baseline, or return the order without it."""
+        is_first_model = self._ticket == self._counts.latest[order.kind]
+        # The duration of a canceled attempt can show whether the task fails on a chosen model.
+        has_attempts = self._counts.baselines.count(self._ticket.number) < MAX_FAILURES
+        if is_first_model and has_attempts and not self._record.recall(order.kind, self._key):
+            self._counts.baselines.append(self._ticket.number)
+            return order
+        why = "the policy allows one comparison for its number of rounds"
+        log_event("baseline_skipped", at="warning", why=why)
+        return order.model_copy(update={"baseline": None})
 
     @property
     def _key(self) -> str:
@@ -271,7 +269,8 @@ class PolicyGate(Gate):
         obsolete.
         """
         samples = self._registered.samples, self._registered.eval_samples
-        return json.dumps([self._ticket, self._counts.rollbacks, self.code_sha256, samples])
+        code = self._policy.approved.code_sha256
+        return json.dumps([self._ticket, self._counts.rollbacks, code, samples])
 
     # -- answers -----------------------------------------------------------------------------------
 
@@ -285,54 +284,77 @@ class PolicyGate(Gate):
         return self._count(self._method, samples)
 
     def _count(self, method: str, samples: int) -> int:
-        known = self._registered
-        if not (known.eval_samples_unknown if method == _EVALUATION else known.samples_unknown):
-            return known.eval_samples if method == _EVALUATION else known.samples
+        """Return the sample count that leaves the site in place of the task's."""
+        if method == _EVALUATION and not self._registered.eval_samples_unknown:
+            return self._registered.eval_samples
+        if method != _EVALUATION and not self._registered.samples_unknown:
+            return self._registered.samples
+        # Masks do not hide the count, so the first one stands for all later ones.
         if self._protection.hides_metrics:
             return self._counts.samples.setdefault(method, self.rounded(max(samples, 1)))
         return self.rounded(samples)
 
     def settle(self, order: TaskOrder, answer: Contribution) -> Contribution:
         """Apply the thresholds, count a failure, and store the answer durably."""
-        kind, own = order.kind, answer.report
+        kind = order.kind
+        report = answer.report
         file = answer.weights or answer.body
         self._log(
             "answered",
             sync=False,
             kind=kind,
             round=order.round,
-            report=_dump(own),
+            report=_dump(report),
             **describe_bytes(file),
             **describe_arrays(file),
         )
+
         # The site keeps each model that it is handed, but reports only on the first.
         if kind is TaskKind.FINISH:
             if self._ticket != self._counts.latest[kind]:
-                return Contribution(UpdateReport(base=own.base, samples=self._registered.samples))
-            if (stored := self._record.recall(kind, self._key)) is not None:
+                return Contribution(
+                    UpdateReport(base=report.base, samples=self._registered.samples)
+                )
+            stored = self._record.recall(kind, self._key)
+            if stored is not None:
                 return stored[0]
-        failure = own.rejection or (own.declined if is_permanently_declined(own) else "")
-        if self._method and not own.declined:
+
+        # The task may have failed, or its reply may break a rule.
+        declined = report.declined
+        failure = report.rejection or (declined if is_permanently_declined(report) else "")
+        if self._method and not declined:
             self._refuse(self._policy.limits.check_reply(self._method, _data_bytes(answer.weights)))
-            if problem := self._check_samples(own.samples):
+            problem = self._check_samples(report.samples)
+            if problem:
                 log_event("declined", at="warning", round=order.round, reason=problem)
-                answer = Contribution(UpdateReport(base=own.base, declined=REFUSED))
+                declined = REFUSED
                 failure = problem
         if failure:
             self._count_failure(failure)
-        # Not stored, so that the site can correct its data.
-        if kind is not TaskKind.FINISH and answer.report.declined:
-            return Contribution(UpdateReport(base=own.base, declined=answer.report.declined))
-        answer = replace(answer, report=self._apply_thresholds(own))
+        # This answer is not stored, so that the site can correct its data.
+        if declined and kind is not TaskKind.FINISH:
+            return Contribution(UpdateReport(base=report.base, declined=declined))
+
+        answer = replace(answer, report=self._apply_thresholds(report))
         self._record.save()
-        if not own.rejection:  # only the failure leaves, and a second training may succeed
-            self._record.store(kind, self._key, answer, _epochs(order))
+        if not report.rejection:  # only the failure leaves, and a second training may succeed
+            epochs = order.work.epochs if order.work else 0.0
+            self._record.store(kind, self._key, answer, epochs)
         return answer
 
+    def _describe_shortage(self, method: str, samples: int) -> str:
+        needed = self._grant.min_samples(method)
+        if samples >= needed:
+            return ""
+        return f"{count(samples, 'sample')}, at least {count(needed, 'is', 'are')} needed"
+
     def _check_samples(self, samples: int) -> str:
-        if samples < (needed := self._grant.min_samples(self._method)):
-            return f"{count(samples, 'sample')}, at least {count(needed, 'is', 'are')} needed"
-        if (weight := self.weight(samples)) != self.rounded(samples):
+        """Return why a reply with this many samples may not leave, or an empty string."""
+        shortage = self._describe_shortage(self._method, samples)
+        if shortage:
+            return shortage
+        weight = self.weight(samples)
+        if weight != self.rounded(samples):
             if self._method != "train":  # the strategy relies on this weight
                 return (
                     f"{self._method}() reported {count(samples, 'sample')} instead of {weight}; "
@@ -348,9 +370,9 @@ class PolicyGate(Gate):
             "samples": self.weight(report.samples) if self._method else self._registered.samples,
             "eval_samples": self._count(_EVALUATION, report.eval_samples) if self._evaluates else 0,
             "scores": tuple(
-                one.model_copy(update={"samples": self._count(_EVALUATION, one.samples)})
-                for one in report.scores
-                if one.samples >= needed
+                score.model_copy(update={"samples": self._count(_EVALUATION, score.samples)})
+                for score in report.scores
+                if score.samples >= needed
             ),
         }
         if report.eval_samples < needed or not self._evaluates:
@@ -365,7 +387,8 @@ class PolicyGate(Gate):
         return report.model_copy(update=changes)
 
     def _check_failures(self) -> None:
-        if (failures := self._counts.failures) - self._counts.approved_failures >= MAX_FAILURES:
+        failures = self._counts.failures
+        if failures - self._counts.approved_failures >= MAX_FAILURES:
             message = (
                 f"{PublicCause.FAILURES}; read the audit log, then start this worker with "
                 f"--approve-failures {failures}"
@@ -413,49 +436,44 @@ class PolicyGate(Gate):
         if order.kind is TaskKind.SUM and answer.body is None:
             self._log_sum(order, report)
             return report
+
+        # Masks hide the values of the metrics, but not which of them there are.
         if report.sum is not None and report.sum.offer is not None and not self._registered.private:
-            kind, names = (
-                f"{self._method} {bool(report.eval_samples)}",
-                [*report.sum.metric_weights, report.has_state],
-            )
+            subject = f"{self._method} {bool(report.eval_samples)}"
+            visible = [*report.sum.metric_weights, report.has_state]
             self._count_change(
-                kind, names, "different metrics than before are missing or not finite"
+                subject, visible, "different metrics than before are missing or not finite"
             )
-        is_update = order.kind not in {TaskKind.EVALUATE, TaskKind.FINISH} and not report.declined
-        where = (
-            "round"
-            if is_update
-            else "declined_round"
-            if order.kind is TaskKind.TRAIN
-            else "version"
-        )
-        self._log(
-            "sent", **{where: order.round} | describe_bytes(answer.body), report=_dump(report)
-        )
+
+        sent = describe_bytes(answer.body)
+        if report.declined and order.kind is TaskKind.TRAIN:
+            sent["declined_round"] = order.round
+        elif report.declined or order.kind in {TaskKind.EVALUATE, TaskKind.FINISH}:
+            sent["version"] = order.round
+        else:
+            sent["round"] = order.round
+        self._log("sent", **sent, report=_dump(report))
         return report
 
     def _log_sum(self, order: TaskOrder, report: UpdateReport) -> None:
         """Record the members of the sums that a step of secure aggregation lets the coordinator
         unmask.
         """
-        step, answer = order.sum, report.sum
+        step = order.sum
+        answer = report.sum
         if step is None or answer is None:
             return
-        if names := [*answer.metrics, *answer.statistics]:
-            self._log(
-                "summed",
-                round=order.round,
-                metrics={name: sorted(set(step.holders.get(name, ()))) for name in names},
-            )
-        if (answer.signature or answer.shares) and self._last_sum != (
-            order.round,
-            order.base,
-            step.counted,
-        ):
-            self._log(
-                "summed", round=order.round, members=self._protection.summed_with(step.counted)
-            )
-            self._last_sum = order.round, order.base, step.counted
+        names = [*answer.metrics, *answer.statistics]
+        if names:
+            holders = {name: sorted(set(step.holders.get(name, ()))) for name in names}
+            self._log("summed", round=order.round, metrics=holders)
+
+        # Two steps help to unmask the same updates. Record only the first.
+        this_sum = (order.round, order.base, step.counted)
+        if (answer.signature or answer.shares) and this_sum != self._last_sum:
+            members = self._protection.summed_with(step.counted)
+            self._log("summed", round=order.round, members=members)
+            self._last_sum = this_sum
 
     def clear_exit(self, status: ExitStatus) -> str:
         """Count an error of the task, and return a fixed sentence.
@@ -470,6 +488,7 @@ class PolicyGate(Gate):
         return reason
 
     def _select_metrics(self, report: UpdateReport) -> UpdateReport:
+        """Remove the metrics that the site has not agreed to reveal."""
         reveal = self._policy.reveal
 
         def listed(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -486,14 +505,14 @@ class PolicyGate(Gate):
             }
             return score.model_copy(update={"metrics": listed(score.metrics), **intervals})
 
+        # A histogram in the clear can reveal single records.
         masked = self._protection.hides_metrics
         if not masked and self._grant.disclosure.level != "detailed":
             report = without_histograms(report)
+        select_statistics = listed if masked else unless_rounded
         selected = {
             "metrics": listed(report.metrics),
-            "statistics": listed(report.statistics)
-            if masked
-            else unless_rounded(report.statistics),
+            "statistics": select_statistics(report.statistics),
             "intervals": unless_rounded(report.intervals),
             "failed_metrics": tuple(
                 name for name in report.failed_metrics if name in reveal.metrics
@@ -503,7 +522,7 @@ class PolicyGate(Gate):
             "train_failed_metrics": tuple(
                 name for name in report.train_failed_metrics if name in reveal.metrics
             ),
-            "scores": tuple(select(one) for one in report.scores if reveal.comparison),
+            "scores": tuple(select(score) for score in report.scores if reveal.comparison),
         }
         return report.model_copy(update=selected)
 
@@ -551,10 +570,6 @@ class PolicyGate(Gate):
 
 def _digest(value: object) -> str:
     return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:32]
-
-
-def _epochs(order: TaskOrder) -> float:
-    return 0.0 if order.work is None else order.work.epochs
 
 
 def _dump(report: UpdateReport) -> dict[str, Any]:

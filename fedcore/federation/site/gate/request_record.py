@@ -42,8 +42,8 @@ class RequestCounts(BaseModel):
     """What a slot has spent of its approval."""
 
     latest: dict[TaskKind, Ticket] = {}
-    calls: dict[str, list[int]] = {}
-    """For each method with its own limit, the rounds that have called it."""
+    baselines: list[int] = []
+    """For each attempt to train a baseline, the number of rounds that was approved then."""
     rollbacks: int = 0
     failures: int = 0
     approved_failures: int = 0
@@ -72,10 +72,7 @@ class RequestCounts(BaseModel):
         ):
             if kind in self.latest and self.latest[kind].number > last:
                 self.latest[kind] = Ticket(last)
-        self.calls = {
-            method: [number for number in rounds if number < first_round]
-            for method, rounds in self.calls.items()
-        }
+        self.baselines = [rounds for rounds in self.baselines if rounds < first_round]
         self.rollbacks = rollbacks
 
 
