@@ -5,7 +5,7 @@ import json
 import pytest
 
 from fedcore.federation.hub_signatures import read_offers, sign_offers
-from fedcore.federation.offers import Offer
+from fedcore.federation.offers import MAX_OFFER_BYTES, Offer
 from fedcore.protocol.auth.keys import (
     Challenger,
     create_site_key,
@@ -13,8 +13,10 @@ from fedcore.protocol.auth.keys import (
     public_text,
     read_site_key,
 )
+from fedcore.protocol.messages import MAX_WORKERS
 from fedcore.spec import Site
 from fedcore.spec.loading import parse_job
+from fedcore.spec.sections.task import MAX_PARAMETER_CHARS
 
 HUB = Challenger("a key for this test, and for no other")
 
@@ -101,3 +103,45 @@ def test_the_hash_is_of_what_the_site_was_told(offer):
 
 def test_an_approval_covers_the_slots(offer):
     assert offer.model_copy(update={"indexes": (0, 1)}).spec_sha256 != offer.spec_sha256
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("uid", "../u1"),
+        ("name", "../study"),
+        ("namespace", "a/b"),
+        ("path", "/../other"),
+        ("indexes", [-1]),
+        ("indexes", [MAX_WORKERS]),
+        ("sites", ["two\nlines"]),
+        ("metrics", ["loss"] * 257),
+        ("entrypoint", "--insecure"),
+        ("parameters", {"a": "x" * (MAX_PARAMETER_CHARS + 1)}),
+        ("parameters", {f"p{number}": "" for number in range(65)}),
+        ("dataset", "../stays"),
+        ("project", {"sha256": "../archive"}),
+        ("project", {"sha256": "0" * 64, "requirements": ["--index-url=x"]}),
+        ("replicas", MAX_WORKERS + 1),
+        ("rounds", 2**31),
+        ("epochs", 0),
+        ("epochs", float("inf")),
+        ("methods", ["(evaluation)"]),
+        ("cohort", {"workers": MAX_WORKERS + 1, "sites": [], "smallest": 3, "minEpochs": 1}),
+    ],
+)
+def test_each_field_of_an_offer_is_bounded(offer, field, value):
+    with pytest.raises(ValueError, match=f"1 validation error for Offer\n{field}"):
+        Offer.model_validate(offer.model_dump() | {field: value})
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        ({"indexes": [1, 1]}, "a slot is listed twice"),
+        ({"settings": {"a": "x" * MAX_OFFER_BYTES}}, "an offer may have at most"),
+    ],
+)
+def test_so_is_the_offer_as_a_whole(offer, change, why):
+    with pytest.raises(ValueError, match=why):
+        Offer.model_validate(offer.model_dump() | change)

@@ -83,6 +83,15 @@ def test_files_that_do_not_fit_are_named(tmp_path, two_rounds, monkeypatch):
     assert json.loads(packed(tmp_path)[SUMMARY])["files_omitted"] == ["Summary.json", "c.png"]
 
 
+def test_a_file_that_sites_would_refuse_is_left_out(tmp_path, two_rounds, monkeypatch):
+    monkeypatch.setattr("fedcore.federation.site_results.find_spec", lambda _: False)
+    write_run(tmp_path, two_rounds)
+    (tmp_path / RESULTS / "plot.py").touch()
+    files = packed(tmp_path)
+    assert "plot.py" not in files
+    assert "Not included: plot.py" in files[REPORT]
+
+
 def evaluate(slots, own, tests=None):
     """Return the engine's event for the metrics of each worker, given the slots of each site."""
     sites = [{"name": f"site-{number}", "indexes": indexes} for number, indexes in enumerate(slots)]

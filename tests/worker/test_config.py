@@ -3,8 +3,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
 from fedcore._util.process.options import InvalidOptionsError
+from fedcore.cli.process_command import worker_app
 from fedcore.client.options import WorkerOptions
 
 LEAST = {
@@ -89,3 +91,12 @@ def test_error_lists_all_problems():
     with pytest.raises(InvalidOptionsError) as caught:
         WorkerOptions.read({"FEDCORE_INDEX": "-1"})
     assert len(str(caught.value).splitlines()) == 3
+
+
+@pytest.mark.parametrize("field", sorted(WorkerOptions.FROM_POLICY))
+def test_only_a_policy_sets_a_safeguard(field):
+    done = CliRunner().invoke(worker_app(), [f"{WorkerOptions.flag(field)}=3"])
+    assert "no such option" in done.output.lower()
+    variable = WorkerOptions.variable(field)
+    with pytest.raises(ValueError, match=f"{variable} is not an option.*--policy"):
+        WorkerOptions.read(LEAST | {variable: "3"})

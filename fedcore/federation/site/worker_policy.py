@@ -59,9 +59,9 @@ class WorkerPolicy(SitePolicy):
     def read(cls, path: Path) -> Self:
         """Read a policy. Raise ValueError unless a worker can enforce all of it."""
         policy = super().read(path)
-        unenforced = [*policy.model_dump(by_alias=True, exclude_unset=True, exclude=WORKER_FIELDS)]
+        unenforced = policy.model_dump(by_alias=True, exclude_defaults=True, exclude=WORKER_FIELDS)
         if policy.approved.settings is None:
-            unenforced += policy.approved.model_dump(
+            unenforced |= policy.approved.model_dump(
                 by_alias=True, exclude_defaults=True, exclude={"parameters", "methods", "slots"}
             )
         refuse(f"{path}: {name} applies only to fedcore site run" for name in unenforced)

@@ -10,78 +10,79 @@ import pytest
 from fedcore.aggregation.tensors.request import RequestFile
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.options import WorkerOptions
-from fedcore.federation.site.policy import read_policy
+from fedcore.federation.offers import Offer
+from fedcore.federation.site.admission import admit_offer
+from fedcore.federation.site.policy import SitePolicy
+from fedcore.federation.site.worker_policy import WorkerPolicy, narrow
+from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.messages import PrivacyPlan, TaskOrder, Welcome
 from fedcore.tasks import DatasetRules
 
 PLAN = PrivacyPlan(epsilon=1, delta=1e-5, clip=1, rounds=1, epochs=1)
 TWO = "a: {path: a.csv}, b: {path: /data/b.csv}"
+FIRST_HUB = f"url: 'https://first', key: '{Challenger('first').public}'"
+SECOND_HUB = f"url: 'https://second', key: '{Challenger('second').public}'"
 
 
 @pytest.fixture
-def admit(tmp_path):
-    """Return what a policy with these datasets and further fields of its rule grants a job with
-    these terms.
-    """
+def read(tmp_path):
+    def read(text, kind=SitePolicy):
+        (tmp_path / "policy.yaml").write_text(text)
+        return kind.read(tmp_path / "policy.yaml")
 
-    def admit(datasets="", rule="", entrypoint="a:b", **terms):
-        jobs = (
-            f"[{{name: study, entrypoint: '{entrypoint}', limits: {{epochs: 5, rounds: 20}}, "
-            f"{rule}}}]"
-        )
-        (tmp_path / "policy.yaml").write_text(f"{{datasets: {{{datasets}}}, jobs: {jobs}}}")
-        policy, terms = (
-            read_policy(tmp_path / "policy.yaml"),
-            {"replicas": 2, "parameters": {}} | terms,
-        )
-        return policy.admit_welcome(
-            policy.jobs[0],
-            Welcome(session="s", run_id="r", index=0, seed=0, heartbeat_seconds=1, **terms),
-        )
-
-    return admit
+    return read
 
 
-def options(**given):
-    return WorkerOptions(coordinator="http://localhost:1", entrypoint="a:b", **given)
+@pytest.fixture
+def worker_policy(read):
+    def worker_policy(datasets="", approved=""):
+        text = f"datasets: {{{datasets}}}\napproved: {{{approved}}}\nlimits: {{rounds: 20}}"
+        return read(text, WorkerPolicy)
+
+    return worker_policy
+
+
+def welcome(**terms):
+    terms = {"replicas": 2, "parameters": {}, "seed": 0} | terms
+    return Welcome(session="s", run_id="r", index=0, heartbeat_seconds=1, **terms)
+
+
+def offer(**terms):
+    terms = {"entrypoint": "a:b", "rounds": 3, "epochs": 2, "algorithm": "fedavg"} | terms
+    return Offer(uid="u1", name="study", coordinator_key="", indexes=(0,), **terms)
+
+
+def apply(policy, **terms):
+    """Return the options with which a worker runs a job with these terms."""
+    options = WorkerOptions(
+        coordinator="http://localhost:1", entrypoint="a:b", data_dir="elsewhere", site_dir="site"
+    )
+    return policy.apply(policy.admit("a:b", welcome(**terms)), options)
 
 
 @pytest.mark.parametrize(
-    ("datasets", "rule", "allowed", "refused", "why"),
+    ("datasets", "approved", "allowed", "refused", "why"),
     [
-        ("", "", {}, {"parameters": {"any": "1"}}, 'parameter any is "1"'),
+        ("", "", {}, {"parameters": {"a": "1"}}, "parameter a is not"),
         (
             "",
             "parameters: {a: 0.10}",
             {"parameters": {"a": "0.10"}},
             {"parameters": {"a": "0.1"}},
-            'parameter a is "0.1"',
+            "parameter a is not",
         ),
-        (
-            "",
-            "parameters: {a: any, b: [any, 3]}",
-            {"parameters": {"a": "x", "b": "3"}},
-            {"parameters": {"b": "x"}},
-            'parameter b is "x"',
-        ),
-        (
-            "",
-            "parameters: {a: 1, b: any}",
-            {"parameters": {"a": "1"}},
-            {},
-            "parameter a is missing",
-        ),
-        ("", "evaluateOnly: true", {"evaluator": 0}, {}, "allows only evaluation"),
+        ("", "parameters: {a: 1}", {"parameters": {"a": "1"}}, {}, "parameter a is not"),
+        ("a: {evaluateOnly: true}", "", {"evaluator": 0}, {}, "allows only evaluation"),
         (
             "a: {allow: detailed}",
-            "methods: {f: {}}",
+            "methods: [f]",
             {"methods": ["f"]},
             {"methods": ["g"]},
             "it may call g",
         ),
         (
             "",
-            "methods: {f: {}}",
+            "methods: [f]",
             {"methods": ["f"], "disclosure": "aggregate"},
             {"methods": ["f"]},
             "level detailed, but only aggregate",
@@ -116,31 +117,31 @@ def options(**given):
         ),
         ("", "", {}, {"dataset": "a"}, "it asks for the dataset a"),
         (TWO, "", {"dataset": "b"}, {}, "it names no dataset"),
-        (TWO, "dataset: a", {}, {"dataset": "b"}, "it asks for the dataset b, but may use only a"),
     ],
 )
-def test_what_a_policy_does_not_allow_is_refused(admit, datasets, rule, allowed, refused, why):
-    admit(datasets, rule, **allowed)
+def test_what_a_policy_does_not_allow_is_refused(
+    worker_policy, datasets, approved, allowed, refused, why
+):
+    policy = worker_policy(datasets, approved)
+    policy.admit("a:b", welcome(**allowed))
     with pytest.raises(ValueError, match=why):
-        admit(datasets, rule, **refused)
+        policy.admit("a:b", welcome(**refused))
 
 
 @pytest.mark.parametrize(
-    ("datasets", "rule", "why"),
+    ("datasets", "why"),
     [
-        ("a: {path: data}, b: {path: other/../data/b.csv}", "", "the datasets b and a share"),
-        ("a: {path: data}, b: {}", "", "the dataset b needs a path"),
-        (TWO, "approval: none", "so it must name its dataset"),
-        (TWO, "dataset: c", "names the dataset c"),
-        ("a: {person: id, columns: [id]}", "", "id identifies a person"),
-        ("a: {privacy: {epsilon: 1}, allow: aggregate}", "", "a privacy budget bounds nothing"),
-        ("a: {person: id, privacy: {epsilon: 1}}", "", "set privacy.unit"),
-        ("../a: {}", "", "should match pattern"),
+        ("a: {path: data}, b: {path: other/../data/b.csv}", "the datasets b and a share"),
+        ("a: {path: data}, b: {}", "the dataset b needs a path"),
+        ("a: {person: id, columns: [id]}", "id identifies a person"),
+        ("a: {privacy: {epsilon: 1}, allow: aggregate}", "a privacy budget bounds nothing"),
+        ("a: {person: id, privacy: {epsilon: 1}}", "set privacy.unit"),
+        ("../a: {}", "should match pattern"),
     ],
 )
-def test_datasets_whose_rules_could_be_evaded_make_the_policy_invalid(admit, datasets, rule, why):
+def test_datasets_whose_rules_could_be_evaded_make_the_policy_invalid(read, datasets, why):
     with pytest.raises(ValueError, match=why):
-        admit(datasets, rule)
+        read(f"datasets: {{{datasets}}}")
 
 
 @pytest.mark.parametrize(
@@ -148,90 +149,172 @@ def test_datasets_whose_rules_could_be_evaded_make_the_policy_invalid(admit, dat
     [
         "audits: a",
         "reveal: {metric: [a]}",
-        "jobs: [{name: a, entrypoint: 'a:b'}]",
-        "jobs: [{name: a, entrypoint: 'a:b', limits: {epochs: 0, rounds: 1}}]",
-        "jobs: [{name: a, entrypoint: 'a:b', limits: {epochs: 1, rounds: 1}, privacy: required}]",
+        "approved: {methods: [f]}",
+        "limits: {epochs: 0}",
+        "datasets: {a: {privacy: required}}",
         "hubs: [{url: 'https://a', key: ssh-rsa}]",
         "- a",
         "{",
     ],
 )
-def test_a_policy_that_cannot_be_enforced_is_refused_as_a_whole(tmp_path, text):
-    (tmp_path / "policy.yaml").write_text(text)
+def test_a_policy_that_cannot_be_enforced_is_refused_as_a_whole(read, text):
     with pytest.raises(ValueError, match=r"policy.yaml:1: "):
-        read_policy(tmp_path / "policy.yaml")
+        read(text)
 
 
-def test_all_errors_of_a_policy_have_their_line(tmp_path):
-    text = (
-        "audit: a\naudit: b\njobs:\n- name: a\n  entrypoint: a:b\n  limits:\n    rounds: 1\n"
-        "    epochs: 0\n"
-    )
-    (tmp_path / "policy.yaml").write_text(text)
-    with pytest.raises(
-        ValueError,
-        match=(
-            r"policy.yaml:2: audit: duplicate .*policy.yaml:8: jobs\[0\].limits.epochs: .*greater "
-            r"than 0"
-        ),
-    ):
-        read_policy(tmp_path / "policy.yaml")
+def test_all_errors_of_a_policy_have_their_line(read):
+    errors = r"policy.yaml:2: audit: duplicate .*policy.yaml:5: limits.epochs: .*greater than 0"
+    with pytest.raises(ValueError, match=errors):
+        read("audit: a\naudit: b\nlimits:\n  rounds: 1\n  epochs: 0\n")
 
 
-def test_a_task_gets_the_path_and_the_rules_of_its_dataset(admit, tmp_path):
-    given = options(data_dir="elsewhere", site_dir="site")
-    assert [admit(TWO, dataset=name).apply(given).data_dir for name in "ab"] == [
-        tmp_path / "a.csv",
-        Path("/data/b.csv"),
-    ]
-    applied = admit(
-        "a: {person: id, columns: [age], allow: detailed, minCount: 20, minCategoryCount: 5}"
-    ).apply(given)
+# -- offers ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("second", "why"),
+    [
+        (SECOND_HUB, "https://second must list its datasets"),
+        (f"{SECOND_HUB}, datasets: [c]", "lists c, which is not under datasets"),
+        (f"{FIRST_HUB}, datasets: [b]", "two hubs have the same key"),
+    ],
+)
+def test_each_of_several_hubs_needs_a_clear_scope(read, second, why):
+    with pytest.raises(ValueError, match=why):
+        read(f"datasets: {{{TWO}}}\nhubs: [{{{FIRST_HUB}, datasets: [a]}}, {{{second}}}]")
+
+
+@pytest.mark.parametrize(
+    ("scope", "asked"), [("", "b"), ("datasets: [b]", "b"), ("datasets: [b]", None)]
+)
+def test_a_hub_gets_a_dataset_in_its_scope(read, scope, asked):
+    policy = read(f"datasets: {{{TWO}}}\nhubs: [{{{FIRST_HUB}, {scope}}}]")
+    assert admit_offer(policy, policy.hubs[0], offer(dataset=asked)).name == "b"
+
+
+@pytest.mark.parametrize("scope", ["[a]", "[]"])
+def test_a_dataset_outside_the_scope_is_refused_as_if_it_did_not_exist(read, scope):
+    def refusal(datasets):
+        policy = read(f"datasets: {{{datasets}}}\nhubs: [{{{FIRST_HUB}, datasets: {scope}}}]")
+        with pytest.raises(ValueError, match="it asks for the dataset b") as raised:
+            admit_offer(policy, policy.hubs[0], offer(dataset="b"))
+        return str(raised.value)
+
+    assert refusal(TWO) == refusal("a: {path: a.csv}")
+
+
+@pytest.mark.parametrize(
+    ("terms", "why"),
+    [
+        ({"rounds": 4}, "round 4, at most 3"),
+        ({"epochs": 2.5}, "2.5 epochs in one round, at most 2"),
+        ({"epochs": 1.5}, "1.5 epochs in one round, at least 2"),
+    ],
+)
+def test_an_offer_beyond_the_limits_is_refused(read, terms, why):
+    policy = read("limits: {rounds: 3, epochs: 2, minEpochs: 2}")
+    admit_offer(policy, None, offer())
+    with pytest.raises(ValueError, match=why):
+        admit_offer(policy, None, offer(**terms))
+
+
+@pytest.mark.parametrize(
+    ("terms", "why"),
+    [
+        ({"dataset": "b"}, "it asks for the dataset b"),
+        ({"disclosure": "detailed"}, "level detailed, but only aggregate"),
+        ({"seed": 1}, "its seed is not the one that was offered"),
+        ({"parameters": {"a": "1"}}, "parameter a is not"),
+    ],
+)
+def test_a_worker_is_held_to_the_offer_although_the_policy_allows_more(read, terms, why):
+    policy = read("datasets: {a: {path: a.csv, allow: detailed}, b: {path: b.csv}}")
+    offered = offer(dataset="a", settings={"seed": "0"})
+    narrowed = narrow(policy, admit_offer(policy, None, offered), offered, policy.reveal)
+    assert (narrowed.limits.rounds, narrowed.limits.epochs) == (3, 2)
+    narrowed.admit("a:b", welcome())
+    with pytest.raises(ValueError, match=why):
+        narrowed.admit("a:b", welcome(**terms))
+
+
+# -- workers ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"hubs: [{{{FIRST_HUB}}}]",
+        "codeReviewers: [Reviewer]",
+        "launcher: [sandbox]",
+        "notify: [mail]",
+        "maxJobs: 1",
+        "approved: {codeSha256: abc}",
+        "approved: {replicas: 3}",
+    ],
+)
+def test_a_worker_refuses_a_field_that_it_cannot_enforce(read, text):
+    with pytest.raises(ValueError, match="applies only to fedcore site run"):
+        read(f"limits: {{rounds: 1}}\n{text}", WorkerPolicy)
+
+
+def test_the_policy_of_a_worker_must_bound_the_rounds(read):
+    with pytest.raises(ValueError, match=r"needs limits\.rounds"):
+        read("limits: {epochs: 1}", WorkerPolicy)
+
+
+def test_a_task_gets_the_path_and_the_rules_of_its_dataset(worker_policy, tmp_path):
+    assert apply(worker_policy(TWO), dataset="a").data_dir == tmp_path / "a.csv"
+    assert apply(worker_policy(TWO), dataset="b").data_dir == Path("/data/b.csv")
+    dataset = "a: {person: id, columns: [age], allow: detailed, minCount: 20, minCategoryCount: 5}"
+    applied = apply(worker_policy(dataset))
     assert applied.dataset == DatasetRules(
         "id", ("age",), "aggregate", 20, 5, 0.33, Path("site/secrets/a")
     )
     assert applied.data_dir == Path("elsewhere")
 
 
-def test_the_ledger_belongs_to_the_dataset(admit, tmp_path):
-    grant = admit("a: {privacy: {epsilon: 8}}", privacy=PLAN)
-    applied = grant.apply(options(site_dir="site"))
-    assert (applied.privacy_ledger, applied.epsilon_ceiling) == (Path("site/a.ledger"), 8)
-    with pytest.raises(ValueError, match=r"needs privacy\.ledger, or --site-dir"):
-        grant.apply(options())
-    assert (
-        admit("a: {privacy: {epsilon: 8, ledger: own}}", privacy=PLAN)
-        .apply(options())
-        .privacy_ledger
-        == tmp_path / "own"
+def test_a_policy_sets_each_safeguard_of_a_worker(worker_policy, tmp_path):
+    budget = "{epsilon: 8, delta: 1.0e-6, unit: patient, ledger: spent}"
+    dataset = f"a: {{roster: keys, minimumCohort: 4, members: all, clipNorm: 2, privacy: {budget}}}"
+    applied = apply(
+        worker_policy(dataset, "slots: 3"), privacy=PLAN.to_wire() | {"unit": "patient"}
     )
+    assert applied.model_dump(include=WorkerOptions.FROM_POLICY) == {
+        "secure_aggregation": True,
+        "roster": tmp_path / "keys",
+        "minimum_cohort": 4,
+        "members": "all",
+        "clip_norm": 2,
+        "privacy_ledger": tmp_path / "spent",
+        "epsilon_ceiling": 8,
+        "ceiling_delta": 1e-6,
+        "ceiling_unit": "patient",
+        "privacy_slots": 3,
+    }
 
 
-@pytest.mark.parametrize(("given", "used"), [(None, 2), (1, 1), (3, 2)])
-def test_an_option_cannot_loosen_the_clipping_of_the_policy(admit, given, used):
-    assert admit(rule="clipNorm: 2").apply(options(clip_norm=given)).clip_norm == used
+def test_the_budget_of_a_worker_needs_a_ledger(worker_policy):
+    with pytest.raises(ValueError, match=r"needs privacy\.ledger"):
+        apply(worker_policy("a: {privacy: {epsilon: 8}}"), privacy=PLAN)
 
 
-def test_a_worker_checks_a_statistics_job_itself(admit):
-    def ask(columns, **terms):
-        policy = (
-            "a: {columns: [age], person: id}",
-            "parameters: {columns: any}",
-            "fedcore.analyses.statistics.task:task",
+def test_a_worker_checks_a_statistics_job_itself(worker_policy):
+    def admit(columns, **terms):
+        policy = worker_policy(
+            "a: {columns: [age], person: id}", f"parameters: {{columns: '{columns}'}}"
         )
-        return admit(*policy, parameters={"columns": columns}, methods=["sums"], **terms)
+        announced = welcome(parameters={"columns": columns}, methods=["sums"], **terms)
+        return policy, policy.admit("fedcore.analyses.statistics.task:task", announced)
 
-    order, model = (
-        TaskOrder(kind="train", round=1, work={"epochs": 1, "deadline_seconds": 1}),
-        WeightsFile.encode({"a": np.zeros(1)}),
-    )
-    assert (
-        "reduced with mean"
-        in ask("age: number").check_request(order, RequestFile.for_training(model, {}), 8)[0]
-    )
+    order = TaskOrder(kind="train", round=1, work={"epochs": 1, "deadline_seconds": 1})
+    request = RequestFile.for_training(WeightsFile.encode({"a": np.zeros(1)}), {})
+    policy, grant = admit("age: number")
+    assert "reduced with mean" in next(policy.check_request(grant, order, request, 8))
     with pytest.raises(
         ValueError, match=r"column name is not offered.* column id identifies a person"
     ):
-        ask("{name: [Ann], id: number}")
+        admit("{name: [Ann], id: number}")
+    with pytest.raises(ValueError, match="'age' needs a kind"):
+        admit("age: years")
     with pytest.raises(ValueError, match="three or more sites need"):
-        ask("age: number", replicas=3)
+        admit("age: number", replicas=3)
