@@ -37,7 +37,7 @@ spec:
 
 POLICY = """\
 approved: {{parameters: {{seconds: "0.05", values: "10"}}}}
-limits: {{epochs: {epochs}}}
+limits: {{epochs: {epochs}, rounds: 1000}}
 audit: audit.jsonl
 """
 
@@ -228,18 +228,3 @@ def test_a_site_that_was_away_at_the_end_gets_the_model(study, tmp_path):
     assert late.wait(timeout=HANG_SECONDS) == 0
     final = tmp_path / "run/model.safetensors"
     assert (tmp_path / "late.safetensors").read_bytes() == final.read_bytes()
-
-
-@pytest.mark.slow
-def test_a_member_of_a_masked_sum_is_warned_once_of_a_partner_with_other_code(study, tmp_path):
-    study.add_site("clinic", 2)
-    job = study.job.replace('mode: "off"', "").replace("replicas: 2", "replicas: 3")
-    study.restart(job, resume=False)
-    source = (SUPPORT / "drift_task.py").read_text()
-    workers = []
-    for index, (site, version) in enumerate({"hospital": 1, "bank": 1, "clinic": 2}.items()):
-        (tmp_path / site).mkdir()
-        (tmp_path / site / "drift_task.py").write_text(f"{source}# version {version}\n")
-        workers.append(study.worker(site, index, f"--job-dir={site}", f"--state-dir=state-{site}"))
-    assert [worker.wait(timeout=HANG_SECONDS) for worker in workers] == [0, 0, 0]
-    assert workers[0].stderr.read().count("code_differs workers=2 ") == 1

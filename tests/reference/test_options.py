@@ -18,7 +18,8 @@ def leaf_fields():
         node = next((one for one in node.get("anyOf", ()) if one.get("type") != "null"), node)
         node = schema["$defs"][node["$ref"].rpartition("/")[2]] if "$ref" in node else node
         if (
-            "title" not in node
+            ".".join(path) in jobs.NOT_DRAWN  # the reason covers all its fields
+            or "title" not in node
             or "properties" not in node
             or node.get("additionalProperties") is not False
         ):

@@ -725,7 +725,7 @@ def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(sit
     for step in range(60):
         starts = len(site.started)
         site.signals.clear()
-        site.files["results"] = pack_files({"result": str(step).encode()})
+        site.files["results"] = pack_files({"result.txt": str(step).encode()})
         match draw.choice(["offer"] * 4 + ["approve"] * 3 + ["end"] * 2 + ["decline", "restart"]):
             case "offer":
                 restarts += draw.random() < 0.7
@@ -752,7 +752,7 @@ def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(sit
         assert [one.parameters for one in site.steward.job("study").runs] == [
             parameters for parameters, _ in itertools.groupby(ran)
         ]
-        assert kept <= (kept := {file.read_text() for file in folder.rglob("result")})
+        assert kept <= (kept := {file.read_text() for file in folder.rglob("result.txt")})
         assert len(kept) <= len(ran)
         assert (
             not (folder / "report.json").exists()
