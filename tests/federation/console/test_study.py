@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from fedcore.protocol.messages import PrivacyPlan
 from fedcore.spec.sections.study import StudyTerms
 from support.console import approve
 from tests.federation.console.served import RECEIPT, REQUEST, ROWS
@@ -56,6 +57,7 @@ def test_a_study_is_one_request_with_all_of_its_terms(site):
         assert re.search("Up to 2,?000 answers: 20 jobs . 50 rounds . 2 workers", text)
         assert "masks do not hide your site's totals" in text
         assert job.offer.fingerprint in text
+    assert "Masking hides" not in page.text
     assert checkboxes(page) == ["metrics", "comparison", "ask_each", "compared"]
     approve(site.url, "study")
     assert states(site) == ["approved", "approved"]
@@ -126,6 +128,14 @@ def test_the_page_lists_what_was_used_sent_and_refused(site, study):
         site.get(study).text,
     )
     assert study in site.get().html
+
+
+@pytest.mark.slow
+def test_the_page_shows_the_epsilon_that_jobs_were_granted(site):
+    plan = PrivacyPlan(epsilon=2, delta=1e-6, clip=1, rounds=5, epochs=1)
+    site.ask_with_code(terms=terms(privacy={"epsilon": 3}), privacy=plan, settings={})
+    assert "epsilon 3 in total" in approve(site.url, "study", "Code Reviewer")
+    assert "Epsilon 2 of 3" in site.get(f"studies/{site.look().study_id}").text
 
 
 def test_a_study_is_paused_resumed_and_left(site, study):
