@@ -134,7 +134,7 @@ spec:
                     pattern: ^[0-9a-f]{64}$
                     maxLength: 64
                   dataset:
-                    description: Name of the dataset in each site's policy. It can be left out if a site has only one, or its rule for the job names one.
+                    description: Name of the dataset in each site's policy. It can be left out if a site offers only one.
                     type: string
                     pattern: ^[a-z][a-z0-9_-]*$
                     maxLength: 63
@@ -193,7 +193,7 @@ spec:
                 type: object
                 properties:
                   title:
-                    description: Title of the request. If empty, the job's name.
+                    description: Title of the request. If empty, the name of the study or job.
                     type: string
                     maxLength: 200
                     default: ''
@@ -213,7 +213,7 @@ spec:
                     maxLength: 200
                     default: ''
                   metrics:
-                    description: Metrics that the sites are asked to share if the task reports them, in addition to ``evaluation.metric``.
+                    description: Metrics that the sites are asked to share if the task reports them. Without ``terms``, ``evaluation.metric`` is added.
                     type: array
                     maxItems: 64
                     default: [loss, accuracy, roc_auc]
@@ -222,6 +222,150 @@ spec:
                       minLength: 1
                       maxLength: 64
                     x-kubernetes-list-type: atomic
+                  terms:
+                    description: If unset, the study consists of this one job, which is approved exactly as it is.
+                    type: object
+                    properties:
+                      name:
+                        description: Name by which the sites recognize the study.
+                        type: string
+                        pattern: ^[a-z]([-a-z0-9]*[a-z0-9])?$
+                        maxLength: 45
+                      dataset:
+                        description: Name of the dataset in each site's policy.
+                        type: string
+                        pattern: ^[a-z][a-z0-9_-]*$
+                        maxLength: 63
+                      columns:
+                        description: Columns that jobs may use. If empty, all that a site offers.
+                        type: array
+                        maxItems: 1000
+                        default: []
+                        items:
+                          type: string
+                          maxLength: 256
+                        x-kubernetes-list-type: atomic
+                      sites:
+                        description: Sites that train.
+                        type: array
+                        maxItems: 1000
+                        items:
+                          type: string
+                          pattern: ^[a-z]([-a-z0-9]*[a-z0-9])?$
+                          maxLength: 45
+                        x-kubernetes-list-type: atomic
+                      validationSites:
+                        description: Sites that only evaluate models. Their metrics are not masked.
+                        type: array
+                        maxItems: 1000
+                        default: []
+                        items:
+                          type: string
+                          pattern: ^[a-z]([-a-z0-9]*[a-z0-9])?$
+                          maxLength: 45
+                        x-kubernetes-list-type: atomic
+                      kinds:
+                        description: Built-in analyses that jobs may run, and ``code`` for code that the sites review.
+                        type: array
+                        minItems: 1
+                        maxItems: 16
+                        items:
+                          type: string
+                          enum: [statistics, regression, boosting, code]
+                        x-kubernetes-list-type: atomic
+                      arguments:
+                        description: Parameters of a task, or options of a script such as ``--lr``, that may vary without a new review. Each has a list of values, or of ranges such as ``0.001..0.1``.
+                        type: object
+                        maxProperties: 64
+                        default: {}
+                        additionalProperties:
+                          type: array
+                          maxItems: 64
+                          items:
+                            type: string
+                            maxLength: 256
+                          x-kubernetes-list-type: atomic
+                      disclosure:
+                        description: Highest disclosure level of a job.
+                        type: string
+                        enum: [noisy, aggregate, detailed]
+                        default: aggregate
+                      secureAggregation:
+                        description: Whether all training jobs must use secure aggregation.
+                        type: boolean
+                        default: true
+                      members:
+                        description: Whether each sum must include all sites of its job.
+                        type: string
+                        enum: [all, quorum]
+                        default: all
+                      minimumCohort:
+                        description: Minimum number of sites in a masked sum.
+                        type: integer
+                        minimum: 3
+                        maximum: 1000
+                        default: 3
+                      workersPerSite:
+                        description: Maximum number of workers at a site. Each answers once per round.
+                        type: integer
+                        minimum: 1
+                        maximum: 1000
+                        default: 1
+                      resultsBySite:
+                        description: Whether jobs may reveal a training site's own results, for example by leaving it out.
+                        type: boolean
+                        default: false
+                      comparison:
+                        description: Whether jobs may compare their model with training alone (``evaluation.baselines``).
+                        type: boolean
+                        default: false
+                      jobs:
+                        description: Maximum number of jobs, including those that a site's data refuses. A job that is changed, for example by adding rounds, counts again.
+                        type: integer
+                        minimum: 1
+                        maximum: 10000
+                      rounds:
+                        description: Maximum number of rounds in a job. The default is enough for statistics and regressions.
+                        type: integer
+                        minimum: 1
+                        maximum: 1000000
+                        default: 50
+                      epochs:
+                        description: Maximum number of epochs in a round.
+                        type: number
+                        default: 1.0
+                        minimum: 0
+                        exclusiveMinimum: true
+                      privacy:
+                        description: One privacy budget for the whole study.
+                        type: object
+                        properties:
+                          epsilon:
+                            description: Maximum sum of the epsilons of all jobs.
+                            type: number
+                            minimum: 0
+                            exclusiveMinimum: true
+                          delta:
+                            description: Maximum delta of each job.
+                            type: number
+                            minimum: 1.0e-10
+                            maximum: 0.01
+                            default: 1.0e-05
+                          unit:
+                            description: What each job must protect.
+                            type: string
+                            enum: [record, patient]
+                            default: record
+                        required: [epsilon]
+                      until:
+                        description: Last day on which jobs may run, as YYYY-MM-DD in UTC.
+                        type: string
+                        pattern: ^2[0-9]{3}-[0-9]{2}-[0-9]{2}$
+                        maxLength: 10
+                    required: [name, dataset, sites, kinds, jobs, until]
+                    x-kubernetes-validations:
+                    - message: 'without secure aggregation, or with members: quorum, a site''s own results can be read; set resultsBySite: true'
+                      rule: self.resultsBySite || (self.secureAggregation && self.members == 'all')
               project:
                 description: A project's files and packages, for pods whose image lacks them (Kubernetes only). ``kubectl fedjob submit`` sets it.
                 type: object

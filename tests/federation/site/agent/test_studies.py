@@ -1,0 +1,270 @@
+"""One approval covers a study, and nothing beyond it."""
+
+from dataclasses import replace
+
+import pytest
+
+from fedcore.federation.site.agent import lifecycle
+from fedcore.federation.site.agent.reconcile import reconcile
+from fedcore.federation.site.pauses import PauseReason
+from tests.federation.site.agent.model import Job, Terms
+from tests.federation.site.agent.world import CAUSE, DAY, World, offer_of
+
+FIRST = Job()
+WAITING = ("waiting", "it is waiting for approval at the site")
+
+
+def approved(job=FIRST, **choices):
+    world = World()
+    world.offer(job)
+    if job.kind == "code":
+        world.review(job)
+    assert not world.runs(job)
+    world.approve(job, **choices)
+    assert world.runs(job)
+    world.notices.clear()
+    return world
+
+
+def manage(world, action):
+    world.steward.manage(world.record(FIRST).study_id, action, "Steward")
+    world.settle()
+
+
+def test_one_notice_one_approval_and_one_copy_serve_all_jobs():
+    jobs = [Job(uid) for uid in range(5)]
+    world = World()
+    world.offer(*jobs)
+    assert not world.copies
+    world.approve(jobs[2])
+    assert all(map(world.runs, jobs))
+    assert world.notices == ["The study heart needs an approval."]
+    assert [copy.columns for copy in world.copies] == [("ill", "age")]
+
+
+def test_a_pass_changes_neither_its_state_nor_its_observation():
+    world = approved()
+    world.jobs["new"] = Job(1)
+    observed = world.observe()
+    before = repr((world.state, observed))
+    plan = reconcile(world.state, observed, world.now)
+    assert plan.state != world.state
+    assert repr((world.state, observed)) == before
+    assert reconcile(world.state, observed, world.now) == plan
+
+
+PRIVATE = Job(kind="code", epsilon=2, terms=Terms(epsilon=3))
+
+
+@pytest.mark.parametrize(
+    ("first", "change", "difference"),
+    [
+        (FIRST, {"column": "chol"}, "columns: chol instead of ill, age"),
+        (FIRST, {"dataset": "labs"}, "dataset: labs instead of stays"),
+        (
+            Job(terms=Terms(kinds=("regression",))),
+            {"kind": "code"},
+            "kinds: code instead of regression",
+        ),
+        (FIRST, {"detailed": True}, "disclosure: detailed instead of aggregate"),
+        (FIRST, {"masks": False}, "secureAggregation: no instead of yes"),
+        (FIRST, {"sites": "abce"}, "sites: e instead of a, b, c, d"),
+        (FIRST, {"sites": "abc"}, "sites: a, b, c instead of a, b, c, d"),
+        (FIRST, {"rounds": 60}, "rounds: 60 instead of 50"),
+        (Job(terms=Terms(jobs=1)), {}, "jobs: 2 instead of 1"),
+        (Job(terms=Terms(last_day=0)), {}, "until: today instead of 2030-01-01"),
+        (PRIVATE, {}, "privacy.epsilon: 4.0 instead of 3.0"),
+        (Job(kind="code"), {"rate": 7}, "arguments.--rate: 7 instead of 0..5"),
+        (Job(kind="code"), {"slots": 2}, "workersPerSite: 2 instead of 1"),
+    ],
+)
+def test_a_job_beyond_a_term_is_refused_and_the_steward_sees_why(first, change, difference):
+    world = approved(first)
+    world.restart()
+    world.now += DAY
+    job = replace(first, uid=1, **change)
+    world.offer(job)
+    assert not world.runs(job)
+    assert world.record(job).data is None
+    assert str(world.record(job).differences[0]) == difference
+    assert "The job job-1 exceeds the terms of the study heart." in world.notices
+    with pytest.raises(ValueError, match="not waiting for approval"):
+        world.approve(job)
+
+
+@pytest.mark.parametrize(
+    ("lies", "term"),
+    [
+        ({"evaluate_only": True, "masked": False, "cohort": None}, "validationSites"),
+        ({"parameters": offer_of(FIRST).parameters | {"heterogeneity": "true"}}, "resultsBySite"),
+        ({"settings": {"baselines": "true"}}, "comparison"),
+        ({"metrics": ("calibration",)}, "metrics"),
+    ],
+)
+def test_a_running_job_that_is_changed_to_expose_the_site_stops(lies, term):
+    world = approved()
+    world.lies = lies
+    world.settle()
+    assert not world.runs(FIRST)
+    assert [difference.term for difference in world.record(FIRST).differences] == [term]
+
+
+def test_workers_join_only_full_sums_even_among_many_sites():
+    world = approved(Job(sites="abcdef", terms=Terms(sites="abcdef")))
+    [workers] = world.plan.workers.values()
+    assert workers.policy.datasets["stays"].members == "all"
+
+
+def test_partners_with_different_terms_see_different_fingerprints():
+    assert offer_of(FIRST).fingerprint == offer_of(Job(1, column="chol")).fingerprint
+    assert offer_of(FIRST).fingerprint != offer_of(Job(terms=Terms(by_site=True))).fingerprint
+
+
+def test_an_amendment_is_shown_as_a_difference_and_keeps_the_count():
+    world = approved(Job(terms=Terms(jobs=1)))
+    jobs = [Job(uid, terms=Terms(jobs=2)) for uid in (1, 2)]
+    world.offer(*jobs)
+    assert list(map(str, world.record(jobs[0]).differences)) == ["jobs: 2 instead of 1"]
+    world.approve(jobs[0])
+    assert list(map(world.runs, [FIRST, *jobs])) == [True, True, False]
+
+
+def test_new_code_needs_a_review_and_a_listed_argument_does_not():
+    world = approved(Job(kind="code"))
+    tuned = Job(1, kind="code", rate=3)
+    rewritten = Job(2, kind="code", code=1)
+    world.offer(tuned, rewritten)
+    assert world.runs(tuned)
+    assert world.record(tuned).trial is None
+    assert not world.runs(rewritten)
+    assert world.notices == ["The code of the study heart needs a review."]
+    world.review(rewritten)
+    assert world.runs(rewritten)
+
+
+@pytest.mark.parametrize(
+    "args", ["--rate 1", "--rate 1 --quiet --rat 9", "--rate=nan --quiet", "--rate '1 --quiet"]
+)
+def test_a_review_covers_no_other_arguments(args):
+    world = approved(Job(kind="code"))
+    world.lies = {"parameters": {"args": args}}
+    world.settle()
+    assert not world.plan.workers
+
+
+def test_a_policy_can_require_two_people():
+    job = Job(kind="code")
+    world = World(separate_reviewer=True)
+    world.offer(job)
+    world.review(job, "Steward")
+    world.approve(job)
+    assert world.record(job).needs == ("review",)
+    world.review(job)
+    assert world.runs(job)
+
+
+def test_a_steward_can_choose_to_be_asked_before_each_job():
+    world = approved(ask_each=True)
+    world.offer(Job(1), Job(2))
+    world.approve(Job(1))
+    assert [world.runs(Job(uid)) for uid in (1, 2)] == [True, False]
+
+
+def test_a_cause_leaves_only_after_the_approval():
+    job = Job(people=5)
+    world = World()
+    world.offer(job)
+    world.steward.request_trial(world.record(job).id)
+    world.settle()
+    assert world.record(job).trial.cause == CAUSE
+    assert world.told(job) == WAITING
+    world.approve(job)
+    assert world.told(job) == ("refused", CAUSE)
+
+
+def test_every_fifth_refusal_pauses_the_study():
+    world = approved()
+    jobs = [Job(uid, people=uid) for uid in range(1, 8)]
+    world.offer(*jobs)
+    assert list(map(world.told, jobs)) == [("refused", CAUSE)] * 5 + [WAITING] * 2
+    assert not world.runs(FIRST)
+    manage(world, "resumed")
+    assert world.runs(FIRST)
+    world.offer(Job(8))
+    assert "jobs: 9 instead of 8" in world.record(Job(8)).why
+
+
+def test_a_subset_that_nearly_equals_an_earlier_one_needs_the_steward_also_in_a_later_study():
+    world = approved()
+    world.steward.decline(world.record(FIRST).study_id, "Steward")
+    far = Job(1, people=90, terms=Terms(name="lung"))
+    near = replace(far, uid=2, people=103)
+    world.offer(far, near)
+    world.approve(far)
+    assert world.runs(far)
+    assert world.told(near) == WAITING
+    with pytest.raises(ValueError, match="by only 3 people"):
+        world.approve(near)
+    world.approve(near, force=True)
+    assert world.runs(near)
+
+
+def test_a_refresh_applies_to_later_jobs_and_the_end_deletes_all_copies():
+    world = approved()
+    [old] = world.copies
+    manage(world, "refreshed")
+    world.offer(Job(1))
+    assert world.record(FIRST).data.frozen == old
+    assert world.record(Job(1)).data.frozen != old
+    world.now += 3 * DAY
+    world.settle()
+    assert not world.copies
+
+
+def test_a_hub_cannot_tell_a_dataset_that_is_not_offered_from_a_missing_one():
+    world = World()
+    hidden = Job(0, hub="second", dataset="stays")
+    missing = Job(1, hub="second", dataset="genes")
+    world.offer(hidden, missing)
+    assert world.told(hidden) == world.told(missing)
+    assert world.told(hidden)[0] == "refused"
+
+
+def test_a_site_with_other_analyses_refuses_and_says_so():
+    world = approved()
+    world.lies = {"analysis_version": "newer"}
+    world.settle()
+    assert not world.runs(FIRST)
+    assert "install the same FedCore" in world.told(FIRST)[1]
+
+
+def test_a_hub_cannot_call_an_arbitrary_function_of_fedcore():
+    world = World()
+    world.lies = {"entrypoint": "fedcore.version:build_version"}
+    world.offer(FIRST)
+    assert world.told(FIRST) == ("refused", "it brings no code, and its entrypoint is not built in")
+
+
+def test_each_hub_has_its_own_quotas(monkeypatch):
+    monkeypatch.setattr(lifecycle, "MAX_OPEN_OFFERS", 2)
+    monkeypatch.setattr(lifecycle, "MAX_CHANGES_PER_DAY", 4)
+    world = World()
+    world.offer(*map(Job, range(5)))
+    assert len(world.state.jobs) == 2
+    for uid in range(5, 15):
+        world.jobs.clear()
+        world.offer(Job(uid))
+    assert len(world.audit) == 4
+    world.offer(Job(hub="second"))
+    assert len(world.state.jobs) == 1
+    world.now += DAY
+    world.settle()
+    assert len(world.state.jobs) == 2
+
+
+def test_nothing_starts_or_is_told_while_the_state_cannot_be_stored():
+    world = approved()
+    world.storage_problem = PauseReason("its disk is full", "")
+    world.offer(Job(1), Job(2, people=5))
+    assert not any(workers.may_start for workers in world.plan.workers.values())
+    assert world.told(Job(1)) == world.told(Job(2)) == ("paused", "its disk is full")
