@@ -1,4 +1,4 @@
-"""Random histories agree with the model of consent, and reveal holes that are put into the agent."""
+"""Random histories agree with the model of consent, and reveal holes put into the agent."""
 
 import inspect
 import sys
@@ -56,7 +56,7 @@ def open_hole(monkeypatch, function, old, new):
     source = dedent(inspect.getsource(function)).removeprefix("@property\n")
     assert old in source
     names = dict(vars(sys.modules[function.__module__]))
-    exec("from __future__ import annotations\n" + source.replace(old, new), names)  # noqa: S102 - our own source
+    exec("from __future__ import annotations\n" + source.replace(old, new), names)
     monkeypatch.setattr(function, "__code__", names[function.__name__].__code__)
 
 
