@@ -181,11 +181,6 @@ class GuardedPath:
             else:
                 os.unlink(self.name, dir_fd=folder)
 
-    def sync(self) -> None:
-        """Flush this folder, so that a power failure cannot undo creating or deleting its files."""
-        with _naming_errors(self), _open_folder(self) as folder:
-            sync_file(folder)
-
     def _list(self) -> list[tuple[str, os.stat_result]]:
         entries = []
         with _naming_errors(self), _open_folder(self) as folder:

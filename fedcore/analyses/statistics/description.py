@@ -1,4 +1,4 @@
-"""Statistics as people read them in the terminal and in the site console."""
+"""Statistics as people read them in the terminal."""
 
 from __future__ import annotations
 

@@ -138,7 +138,7 @@ def stages(*counts):
 def test_nothing_that_a_site_sends_depends_on_a_few_people_outside_the_large_groups(site, by):
     table = stages(200, 200, 9)
     one, other = (
-        site(rows, PARAMETERS | {"by": by}, str(len(rows)))._summary
+        site(rows, PARAMETERS | {"by": by}, str(len(rows))).summary
         for rows in (table, table.head(401))
     )
     assert (one, one.rows) == (other, 400)

@@ -22,7 +22,7 @@ def analysis(entrypoint, **parameters):
         (regression(), {"minCount": 121}, "the job would use too few people"),
         (regression(), {"minSamples": 121}, "the job would use too few people"),
         (regression(), {"maxParameterRatio": 0.01}, "the model has too many parameters"),
-        (regression("ill ~ exp(Weight * 200)"), {}, "a sum depends too much on one person"),
+        (regression("ill ~ I(1 / (id + 0.001))"), {}, "a sum depends too much on one person"),
         (
             regression(parameters={"subset": "id > 4"}),
             {},
