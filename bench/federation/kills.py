@@ -104,7 +104,9 @@ def _work_through(
     kills, ends, down = Counter[str](), dict[str, RunFinished](), dict.fromkeys((HUB, *_SITES), 0.0)
     progressed, next_kill, kill_step = time.monotonic(), math.inf, 1.0
     while not all(
-        job.id in ends and federation.delivered(site, job) and (job.path / REPORT).exists() for job in jobs for site in _SITES
+        job.id in ends and federation.delivered(site, job) and (job.path / REPORT).exists()
+        for job in jobs
+        for site in _SITES
     ):
         time.sleep(0.5)
         now = time.monotonic()

@@ -54,29 +54,26 @@ _ENDING = (
 )
 _SHARED = (
     *_ENDING,
-    *(
-        "metrics",
-        "initial_metrics",
-        "main_metric",
-        "mode",
-        "best",
-        "target_round",
-        "evaluators",
-        "updates",
-        "workers_left_out",
-    ),
+    "metrics",
+    "initial_metrics",
+    "main_metric",
+    "mode",
+    "best",
+    "target_round",
+    "evaluators",
+    "updates",
+    "workers_left_out",
     "metrics_intervals",
-    *(
-        "metrics_pooled",
-        "metrics_noisy",
-        "metrics_server",
-        "metrics_partial",
-        "metrics_resolution",
-        "sites",
-        "validation_sites",
-    ),
+    "metrics_pooled",
+    "metrics_noisy",
+    "metrics_server",
+    "metrics_partial",
+    "metrics_resolution",
+    "sites",
+    "validation_sites",
 )
-_MAX_FILES, _MAX_FILE_BYTES = 100, 5 * 2**20
+_MAX_FILES = 100
+_MAX_FILE_BYTES = 5 * 2**20
 _MAX_PAGE_BYTES = 2 * 2**20
 """With the files and the summary, this stays below
 `fedcore.federation.offers.MAX_RESULTS_BYTES`."""
@@ -109,12 +106,14 @@ def pack_results(run_dir: Path) -> bytes:
     files: list[Path] = []
     if summary["phase"] == Phase.SUCCEEDED:
         files, omitted = _select(result_files(run_dir))
-        summary |= {"files_omitted": omitted[:_MAX_FILES]} if omitted else {}
-        summary |= {"metrics_omitted": sorted(events.omitted)} if events.omitted else {}
+        if omitted:
+            summary["files_omitted"] = omitted[:_MAX_FILES]
+        if events.omitted:
+            summary["metrics_omitted"] = sorted(events.omitted)
         tested = {
-            one.site
-            for one in events
-            if isinstance(one, SiteEvaluated) and one.evaluator and one.metrics
+            event.site
+            for event in events
+            if isinstance(event, SiteEvaluated) and event.evaluator and event.metrics
         }
         if silent := [site for site in summary.get("validation_sites", ()) if site not in tested]:
             summary["validation_sites_left_out"] = silent
@@ -123,9 +122,8 @@ def pack_results(run_dir: Path) -> bytes:
         summary = {key: summary[key] for key in _ENDING}
     html = render(page).encode()
     if len(html) > _MAX_PAGE_BYTES:
-        html = render(
-            replace(page, sections=[replace(one, pictures=()) for one in page.sections])
-        ).encode()
+        sections = [replace(section, pictures=()) for section in page.sections]
+        html = render(replace(page, sections=sections)).encode()
     text = json.dumps(summary, indent=1, ensure_ascii=False) + "\n"
     return pack_files(
         {**{path.name: path.read_bytes() for path in files}, REPORT: html, SUMMARY: text.encode()}
@@ -157,19 +155,19 @@ class _SharedEvents:
                 case RoundOpened():
                     holders = {}
                 case UpdateReceived(result=Result.ACCEPTED):
-                    for name in [
-                        *(event.train_metrics or ()),
-                        *["loss"] * (event.train_loss is not None),
-                    ]:
+                    names = list(event.train_metrics or ())
+                    if event.train_loss is not None:
+                        names.append("loss")
+                    for name in names:
                         holders.setdefault(name, set()).add(sites.get(event.worker, ""))
                 case RoundClosed():
                     names = [
                         name for name, (site, *others) in holders.items() if site and not others
                     ]
                     self.omitted.update(f"training {name}" for name in names)
-                    changes = _without(event, names, "train_metrics") | (
-                        {"train_loss": None} if "loss" in names else {}
-                    )
+                    changes = _without(event, names, "train_metrics")
+                    if "loss" in names:
+                        changes["train_loss"] = None
                 case VersionEvaluated():
                     names = event.single_site or []
                     self.omitted.update(names)
@@ -206,7 +204,8 @@ def _without(event: Event, names: Sequence[str], *fields: str) -> dict[str, Any]
 
 def _select(files: Sequence[Path]) -> tuple[list[Path], list[str]]:
     """Return the files that fit, preferring small ones, and the names of the others."""
-    taken, room = {REPORT, SUMMARY}, _MAX_FILE_BYTES
+    taken = {REPORT, SUMMARY}
+    room = _MAX_FILE_BYTES
     chosen: list[Path] = []
     for size, path in sorted((path.stat().st_size, path) for path in files):
         if (
@@ -228,7 +227,8 @@ def _with_results(
     for event in events:
         builder.feed(event)
     history = replace(builder.history(), sites=(), missing_baselines=())
-    plots, pictures = model_plots(history), {}
+    plots = model_plots(history)
+    pictures = {}
     if plots and find_spec("matplotlib"):
         from fedcore.reporting.plots import draw_models
 

@@ -2,8 +2,10 @@
 
 from fedcore.protocol.events import Event, parse_event
 from fedcore.runs.summary import RunSummary
+from fedcore.spec import field_schema
 
-# These build their validators on first use.
+# These build their validators and schemas on first use.
 for _model in (RunSummary, *Event.__subclasses__()):
     _model.model_rebuild()
 parse_event(b"{}")
+field_schema.at(())

@@ -104,6 +104,9 @@ def final_message(job: JobHandle, summary: RunSummary, *next_commands: str) -> s
         next_commands = (job.command("report"),)
     page = Path(summary.run_dir, REPORT)
     has_page = summary.run_dir and page.exists()
+    # A hub draws the report only after it has returned the result.
+    if job.place == "hub" and not has_page:
+        next_commands = next_commands or (job.command("report"),)
     return "\n".join(final_lines(summary, next_commands, page if has_page else None))
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -350,10 +351,11 @@ def _submit(
     as_json: bool,
 ) -> int:
     """Send a job to a hub or a cluster, follow it unless detached, and return the exit code."""
-    from fedcore.cli.job_output import print_detached, watch_job
+    with ExitStack() as stack:
+        with importing():  # most of a submission's time goes to imports
+            from fedcore.cli.job_output import print_detached, watch_job
 
-    with open_backend(context, view_options.log_format) as backend:
-        with importing():  # most of its time goes to imports
+            backend = stack.enter_context(open_backend(context, view_options.log_format))
             job = backend.submit(request)
         if detach:
             return print_detached(job)

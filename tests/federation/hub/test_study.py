@@ -15,6 +15,7 @@ from safetensors.numpy import load_file, save_file
 from bench.federation.processes import HUB, STEWARD, LocalFederation, write_project
 from bench.resume import BreakingLink
 from fedcore.federation.hub.jobs import list_jobs
+from fedcore.version import build_version
 from support.coordinator import until
 
 PLAIN = {"security": {"secureAggregation": {"mode": "off"}}}
@@ -132,6 +133,9 @@ def test_everyone_gets_the_table_of_a_regression(federation, fedcore, submit):
     assert job.read_request().project is None
     approve(federation, job)
     assert "Intercept" in fedcore("watch", "fit")
+    fedcore("report", "fit", "--title", "Study")
+    versions = Path("study.html").read_text().partition("Versions at the sites")[2]
+    assert versions.partition("</table>")[0].count(build_version()) == 3
     for site in "abc":
         assert (delivered(federation, site, job) / "results/coefficients.csv").read_text() == (
             job.path / "results/coefficients.csv"

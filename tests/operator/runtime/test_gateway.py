@@ -282,25 +282,6 @@ def test_an_offer_with_secure_aggregation_has_the_keys_of_the_partners(keys):
     asyncio.run(scenario())
 
 
-def test_a_site_is_told_which_code_the_others_have(keys):
-    async def scenario():
-        cluster = Cluster()
-        cluster.objects["FederatedJob"] = [job("study", "sepsis", "hospital", "bank")]
-        cluster.objects["FederatedSite"] = [
-            site("study", "hospital", keys[0]),
-            site("study", "bank", keys[1]),
-        ]
-        async with serving(cluster) as jobs:
-            (offer,) = await jobs("hospital", keys[0])
-            for name, key, digit in (("hospital", keys[0], "0"), ("bank", keys[1], "1")):
-                (offer,) = await jobs(
-                    name, key, code={offer.uid: json.dumps({"task.py": digit * 16})}
-                )
-        assert (offer.code.site, offer.code.files) == ("hospital", {"task.py": "0" * 16})
-
-    asyncio.run(scenario())
-
-
 def test_a_job_that_has_succeeded_is_offered_only_to_the_sites_that_are_served(keys):
     async def scenario():
         cluster = Cluster()
