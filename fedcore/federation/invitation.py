@@ -16,7 +16,6 @@ from pydantic import AfterValidator, Field, ValidationError
 from fedcore._util.files.strict_model import Model
 from fedcore._util.text import printable
 from fedcore.client.options import check_public, check_url
-from fedcore.protocol.auth.certificates import only_certificates
 from fedcore.protocol.auth.keys import is_signed, public_text, show_fingerprint, sign
 from fedcore.version import build_version
 
@@ -91,21 +90,15 @@ class _Letter(Model):
             letter = cls.model_validate(content)
             letter._check()  # noqa: SLF001 - of this class
         except ValueError as error:
-            first = error.errors()[0] if isinstance(error, ValidationError) else None
-            problem = (
-                str(error)
-                if first is None
-                else f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
-            )
-            theirs = str(content.get("fedcore"))[:64]
-            versions = (
-                ""
-                if theirs == build_version()
-                else f" (written by FedCore {theirs}; this is {build_version()})"
-            )
-            raise ValueError(
-                printable(f"{path} cannot be used: {' '.join(problem.splitlines())}{versions}")
-            ) from None
+            problem = str(error)
+            if isinstance(error, ValidationError):
+                first = error.errors()[0]
+                problem = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+            message = f"{path} cannot be used: {' '.join(problem.splitlines())}"
+            sender_version = str(content.get("fedcore"))[:64]
+            if sender_version != build_version():
+                message += f" (written by FedCore {sender_version}; this is {build_version()})"
+            raise ValueError(printable(message)) from None
         return letter
 
     def _check(self) -> None:
@@ -129,6 +122,8 @@ class Invitation(_Letter):
     """Names of the sites that may reply."""
 
     def _check(self) -> None:
+        from fedcore.protocol.auth.certificates import only_certificates  # slow to import
+
         if self.certificate_authority:
             only_certificates(self.certificate_authority.encode())
 

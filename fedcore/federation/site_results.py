@@ -155,10 +155,7 @@ class _SharedEvents:
                 case RoundOpened():
                     holders = {}
                 case UpdateReceived(result=Result.ACCEPTED):
-                    names = list(event.train_metrics or ())
-                    if event.train_loss is not None:
-                        names.append("loss")
-                    for name in names:
+                    for name in _training_metrics(event):
                         holders.setdefault(name, set()).add(sites.get(event.worker, ""))
                 case RoundClosed():
                     names = [
@@ -166,8 +163,7 @@ class _SharedEvents:
                     ]
                     self.omitted.update(f"training {name}" for name in names)
                     changes = _without(event, names, "train_metrics")
-                    if "loss" in names:
-                        changes["train_loss"] = None
+                    changes["train_loss"] = None if "loss" in names else event.train_loss
                 case VersionEvaluated():
                     names = event.single_site or []
                     self.omitted.update(names)
@@ -186,9 +182,14 @@ class _SharedEvents:
                         changes |= dict.fromkeys(
                             ("main_metric", "mode", "best_version", "reached_target")
                         )
-                case _:
-                    pass
             yield event.model_copy(update=changes) if changes else event
+
+
+def _training_metrics(update: UpdateReceived) -> list[str]:
+    names = list(update.train_metrics or ())
+    if update.train_loss is not None:
+        names.append("loss")
+    return names
 
 
 def _without(event: Event, names: Sequence[str], *fields: str) -> dict[str, Any]:

@@ -19,7 +19,6 @@ from fedcore._util.files.lock import lock_file
 from fedcore._util.files.strict_model import Model
 from fedcore._util.files.sync import write_atomically
 from fedcore.federation.invitation import Invitation, Reply, check_address
-from fedcore.protocol.auth.certificates import authority, issue
 from fedcore.protocol.auth.keys import coordinator_key, public_text
 from fedcore.protocol.auth.tokens import create_key, read_key
 from fedcore.protocol.run_files import HUB_JOBS
@@ -291,6 +290,8 @@ class HubDirectory:
 
         The key of the certificate authority is dropped, so it can never sign another.
         """
+        from fedcore.protocol.auth.certificates import authority, issue  # slow to import
+
         host = urlsplit(address).hostname or ""
         names = []
         addresses = []

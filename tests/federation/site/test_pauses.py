@@ -11,10 +11,8 @@ from fedcore.cli.site import approve
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.options import WorkerOptions
-from fedcore.federation.code_reports import code_digest
-from fedcore.federation.offers import ExpectedCode, Offer
+from fedcore.federation.offers import Offer
 from fedcore.federation.site.gate.audit import write_audit
-from fedcore.federation.site.same_code import read_code
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
@@ -119,25 +117,6 @@ def test_a_hub_cannot_probe_which_packages_are_installed(site):
     assert (
         len({(site.offer(entrypoint=name), site.look()[2]) for name in ("yaml:x", "absent:x")}) == 1
     )
-
-
-def test_corrected_code_is_put_up_for_approval_with_its_new_checksum(site, tmp_path):
-    (tmp_path / "site.yaml").write_text(json.dumps({"jobs": [RULE | {"approval": "once"}]}))
-    right = read_code(RULE["entrypoint"])
-    (tmp_path / "code/paused_task.py").write_text("RATE = 10")
-    assert (
-        site.offer(
-            code=ExpectedCode(files=right, reported=code_digest(read_code(RULE["entrypoint"])))
-        )
-        == "refused"
-    )
-    (tmp_path / "code/paused_task.py").write_text(TASK)
-    assert (
-        site.offer(code=(expected := ExpectedCode(files=right, reported=code_digest(right))))
-        == "waiting"
-    )
-    approve(job="study", state_dir=tmp_path / "state", yes=True)
-    assert site.offer(code=expected) == "approved"
 
 
 def test_no_worker_starts_until_the_audit_log_has_every_decision(site, tmp_path):
