@@ -466,7 +466,7 @@ def _find(steward: Steward, name: str) -> tuple[StudyStatus, JobRequest | None]:
 
     study_id, job = steward.find(name)
     overview = SiteOverview(steward)
-    return overview.studies[study_id], job and overview.requests[job.id]
+    return overview.studies[study_id], overview.requests[job.id] if job else None
 
 
 def _only(requests: list[JobRequest], question: str) -> JobRequest:

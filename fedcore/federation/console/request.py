@@ -129,7 +129,9 @@ class JobRequest:
     def plain(self) -> PlainTerms | None:
         """The terms in plain words. None if the policy gives the job no dataset."""
         use = self.job.use
-        return use and PlainTerms(self.job.offer, use.level, use.columns is not None)
+        if use is None:
+            return None
+        return PlainTerms(self.job.offer, use.level, use.columns is not None)
 
     @property
     def needs_consent(self) -> bool:
