@@ -537,7 +537,7 @@ spec:
                           minLength: 1
                           maxLength: 256
                         publicKey:
-                          description: Public key of the site, as printed by ``fedcore site init``. On a cluster, it comes from the FederatedSite with this name.
+                          description: Public key of the site, from its reply to the invitation. On a cluster, it comes from the FederatedSite with this name.
                           type: string
                           pattern: ^ed25519:[A-Za-z0-9+/]{43}=$
                           maxLength: 52

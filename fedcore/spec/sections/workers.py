@@ -123,7 +123,7 @@ class Site(Model):
     """Indexes of the site's workers, for example ``0-3,7``. These slots are reserved for the
     site."""
     public_key: PublicKey | None = None
-    """Public key of the site, as printed by ``fedcore site init``. On a cluster, it comes from the
+    """Public key of the site, from its reply to the invitation. On a cluster, it comes from the
     FederatedSite with this name."""
     suspended: bool = False
     """Exclude the site. If the job is running, the site's workers are removed immediately."""
