@@ -44,15 +44,14 @@ def pod(objects):
     return objects["Deployment"]["spec"]["template"]["spec"]
 
 
-def test_a_hub_and_a_policy_are_enough(install, helm):
-    objects = install("--set=hub=https://fl.example.org")
+def test_a_policy_is_enough(install):
+    objects = install()
     assert set(objects) == {"ConfigMap", "PersistentVolumeClaim", "NetworkPolicy", "Deployment"}
     assert objects["ConfigMap"]["data"] == {"site.yaml": POLICY}
     assert objects["NetworkPolicy"]["spec"]["ingress"] == []
     (container,) = pod(objects)["containers"]
     assert container["image"] == f"fedcore-worker:{RELEASE}"
     given = {one["name"]: one["value"] for one in container["env"]}
-    assert given["FEDCORE_HUB"] == "https://fl.example.org"
     known = {parameter.envvar for parameter in get_command(app).commands["run"].params}
     assert {name for name in given if name.startswith("FEDCORE_")} <= known
     mounted = tuple(one["mountPath"] for one in container["volumeMounts"])
@@ -60,6 +59,13 @@ def test_a_hub_and_a_policy_are_enough(install, helm):
         given[name].startswith(mounted)
         for name in ("FEDCORE_SITE_KEY", "FEDCORE_POLICY", "FEDCORE_STATE_DIR")
     )
+
+
+@pytest.mark.parametrize("name", ["ca.pem", "hub-0123456789abcdef.pem"])
+def test_the_certificates_lie_where_the_policy_expects_them(install, tmp_path, name):
+    policy = POLICY.replace("}", f", caFile: {name}}}")
+    (tmp_path / "site.yaml").write_text(policy)
+    assert install("--set=ca=text")["ConfigMap"]["data"] == {"site.yaml": policy, name: "text"}
 
 
 def test_the_pod_passes_the_restricted_level(install):
@@ -79,7 +85,7 @@ def test_the_pod_passes_the_restricted_level(install):
 
 def test_data_gpu_and_own_claims(install):
     objects = install(
-        "--set=data.claimName=patients,state.claimName=mine,gpus=2,ca=x,env.HTTPS_PROXY=http://proxy:3128"
+        "--set=data.claimName=patients,state.claimName=mine,gpus=2,env.HTTPS_PROXY=http://proxy:3128"
     )
     assert "PersistentVolumeClaim" not in objects
     (container,) = pod(objects)["containers"]
@@ -102,7 +108,7 @@ def test_data_gpu_and_own_claims(install):
 
 @pytest.mark.parametrize(
     ("value", "named"),
-    [("keySecret=", "keySecret"), ("hubKey=ssh-rsa", "hubKey"), ("replicas=2", "replicas")],
+    [("keySecret=", "keySecret"), ("ca=unused", "caFile"), ("replicas=2", "replicas")],
 )
 def test_wrong_values_are_refused(install, value, named):
     assert named in install(f"--set={value}", check=False)

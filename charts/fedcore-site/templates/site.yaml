@@ -3,10 +3,12 @@ kind: ConfigMap
 metadata: {{- include "site.metadata" . | nindent 2 }}
 data:
   site.yaml: {{ .Values.policy | quote }}
-  {{- with .Values.ca }}
-  ca.pem: {{ . | quote }}
-  {{- /* `fedcore site join` refers to the hub's authority by this name. */}}
-  {{- range regexFindAll "hub-[0-9a-f]{16}[.]pem" $.Values.policy -1 | uniq }}
+  {{- if .Values.ca }}
+  {{- $names := regexFindAll "\\b(ca|hub-[0-9a-f]{16})[.]pem" .Values.policy -1 | uniq }}
+  {{- if not $names }}
+  {{- fail "ca would have no effect; set the hub's caFile in the policy to ca.pem" }}
+  {{- end }}
+  {{- range $names }}
   {{ . }}: {{ $.Values.ca | quote }}
   {{- end }}
   {{- end }}
@@ -84,15 +86,6 @@ spec:
             - {name: FEDCORE_POLICY, value: /etc/fedcore/site/site.yaml}
             - {name: FEDCORE_STATE_DIR, value: /var/lib/fedcore/site}
             - {name: FEDCORE_CONSOLE_PORT, value: "8471"}     # on loopback, which only `kubectl port-forward` reaches
-            {{- with .Values.hub }}
-            - {name: FEDCORE_HUB, value: {{ . | quote }}}
-            {{- end }}
-            {{- with .Values.hubKey }}
-            - {name: FEDCORE_HUB_KEY, value: {{ . | quote }}}
-            {{- end }}
-            {{- if .Values.ca }}
-            - {name: FEDCORE_CA_FILE, value: /etc/fedcore/site/ca.pem}
-            {{- end }}
             {{- range $name, $value := .Values.env }}
             - {name: {{ $name | quote }}, value: {{ $value | quote }}}
             {{- end }}
