@@ -14,6 +14,6 @@ spec:
         admitted: date
   security:
     secureAggregation: {mode: required}  # "off" if there are only two sites
-  startupDeadlineSeconds: 0           # wait as long as the sites need to approve their releases
+  startupDeadlineSeconds: 0           # wait as long as the sites need to approve
   workers:
     replicas: 3

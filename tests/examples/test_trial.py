@@ -88,12 +88,13 @@ class Reader(ExitStack):
         until(lambda: all((site := store.read_site()) and condition(site) for store in stores))
 
     def follow(self, block):
-        if approval := re.search(r"site approve (\S+)", block.text):
+        if approval := re.search(r"site (?:approve|review) (\S+)", block.text):
             names = [name for name in CLINICS if name in block.text]
             self._until_sites(
                 names,
                 lambda site: any(
-                    job.offer.name == approval[1] and "archive" not in job.needs
+                    approval[1] in {job.offer.name, job.offer.study.terms.name}
+                    and "archive" not in job.needs
                     for job in site.jobs
                 ),
             )
@@ -165,8 +166,12 @@ def test_the_page_shows_the_numbers_that_its_commands_print(study):
             )
 
 
-def test_the_page_quotes_the_jobs():
-    excerpts = [yaml.safe_load(block.text) for block in PAGE.blocks if block.language == "yaml"]
+def test_the_page_quotes_the_study_and_its_jobs():
+    terms, *excerpts = [
+        yaml.safe_load(block.text) for block in PAGE.blocks if block.language == "yaml"
+    ]
+    study = yaml.safe_load((REPOSITORY / "examples/trial/study.yaml").read_text())
+    assert terms.items() <= study.items()
     for name, excerpt in zip(("statistics", "regression", "network"), excerpts, strict=True):
         spec = yaml.safe_load((REPOSITORY / f"examples/trial/{name}/job.yaml").read_text())["spec"]
         assert excerpt.items() <= (spec | spec["task"]).items()

@@ -4,14 +4,8 @@ kind: FederatedJob
 metadata:
   name: heart-table-1
 spec:
-  study:
-    title: Compare the patients with and without heart disease
-    purpose: Describe the study population by outcome, for the first table of the paper.
-    contact: Study office, study@example.org
-    ethicsReference: EXAMPLE-001
   task:
     analysis: statistics
-    dataset: heart
     parameters:
       by: "num: {no disease: [0], disease: [1, 2, 3, 4]}"
       columns: |

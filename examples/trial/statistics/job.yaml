@@ -4,13 +4,8 @@ kind: FederatedJob
 metadata:
   name: gum-statistics
 spec:
-  study:
-    title: Describe the patients
-    purpose: Compare the arms of the trial at enrollment.
-    contact: Study office, study@example.org
   task:
     analysis: statistics
-    dataset: gums
     parameters:
       by: "arm: [control, treated]"
       columns: "{age: number, bleeding: number, pocket_depth: number, plaque: number}"

@@ -14,6 +14,8 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
+import yaml
+
 ROOT = Path(__file__).parents[3]
 sys.path[:0] = [str(ROOT / "tests"), str(ROOT)]  # as pytest does
 
@@ -38,21 +40,23 @@ FORMAT = [f"columns=[{COLUMNS}]", "missing=[-9]", "missingIn={chol: [0]}"]
 SETTINGS = {
     "table-1": [],
     "regression": ["spec.task.parameters.heterogeneity=true"],
-    "network": [
-        "spec.evaluation.metric=roc_auc",
-        (
-            "spec.study.metrics=[loss, accuracy, roc_auc, brier_score, calibration, "
-            "calibration_slope, calibration_intercept]"
-        ),
-    ],
+    "network": ["spec.evaluation.metric=roc_auc"],
 }
 
 
-def has_request(steward, job):
+def has_arrived(steward, name):
     site = steward.store.read_site()
-    return site is not None and any(
-        (one.offer.name, one.state) == (job, "waiting") for one in site.jobs
-    )
+    jobs = site.jobs if site else ()
+    return any(job.offer.name == name and "archive" not in job.needs for job in jobs)
+
+
+def copy_example(folder):
+    """Return a copy of the example for these hospitals, which allows testing for heterogeneity."""
+    shutil.copytree(ROOT / "examples/heart-study", folder)
+    study = yaml.safe_load((folder / "study.yaml").read_text())
+    study["terms"] |= {"sites": TRAINING, "validationSites": [VALIDATION], "resultsBySite": True}
+    (folder / "study.yaml").write_text(yaml.safe_dump(study))
+    return folder
 
 
 class HeartStudy(ExitStack):
@@ -103,19 +107,14 @@ class HeartStudy(ExitStack):
 
     def complete(self, job, sites, *words):
         submitted = self.start("organizer", *words, f"--sites={','.join(sites)}")
-        approval = [
-            "site",
-            "approve",
-            job,
-            "--yes",
-            "--by=Data Steward",
-            *["--share-comparison"] * (job == "heart-network"),
-        ]
         for site in sites:
             steward = Steward(self.folder / site / "site")
-            until(lambda steward=steward: submitted.poll() is not None or has_request(steward, job))
-            self.run(site, *approval)
-            if job.startswith("heart-network"):
+            until(lambda steward=steward: submitted.poll() is not None or has_arrived(steward, job))
+            needs = steward.job(job).needs
+            if "study" in needs:
+                choices = ["--share-comparison"] if site in TRAINING else []
+                self.run(site, "site", "approve", job, "--yes", "--by=Data Steward", *choices)
+            if "review" in needs:
                 self.run(site, "site", "review", job, "--yes", "--by=Data Steward")
         assert submitted.wait(HANG_SECONDS) == 0, job
         return job
@@ -124,13 +123,14 @@ class HeartStudy(ExitStack):
 def run_jobs(folder, data):
     with HeartStudy(folder) as study:
         study.set_up(data)
+        example = copy_example(folder / "example")
         jobs = [
             study.complete(
                 f"heart-{kind}",
                 TRAINING,
                 "run",
                 "--on=hub",
-                ROOT / "examples/heart-study" / kind,
+                example / kind,
                 *(f"--set={one}" for one in settings),
             )
             for kind, settings in SETTINGS.items()

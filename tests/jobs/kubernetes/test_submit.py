@@ -5,6 +5,7 @@ creates them.
 import base64
 import json
 import random
+import shutil
 
 import pytest
 import yaml
@@ -211,21 +212,22 @@ def test_a_job_from_python_gets_a_free_name_unless_it_has_one(
 
 
 STUDY = REPOSITORY / "examples/heart-study"
+HOSPITALS = ["hospital-a", "hospital-b", "hospital-c", "hospital-d"]
 
 
 @pytest.mark.parametrize(
     ("folder", "files"),
     [pytest.param("statistics", None, marks=pytest.mark.slow), ("network", ["task.py"])],
 )
-def test_a_study_goes_to_all_sites_which_get_only_the_code_that_they_run(folder, files):
+def test_a_study_goes_to_its_sites_which_get_only_the_code_that_they_run(folder, files):
     submission = prepare(
-        RunRequest(STUDY / folder, validation_sites=("b",)),
-        lambda _: ["d", "c", "b", "a"],
+        RunRequest(STUDY / folder, validation_sites=("hospital-d",)),
+        lambda _: ["bank", *reversed(HOSPITALS)],
         Transcript(),
     )
     spec = parse_job(submission.job, "job").spec
     assert ([site.name for site in spec.workers.sites], spec.workers.evaluators) == (
-        ["a", "c", "d", "b"],
+        HOSPITALS,
         1,
     )
     assert (
@@ -239,12 +241,23 @@ def test_a_study_goes_to_all_sites_which_get_only_the_code_that_they_run(folder,
     [
         ({}, [], "has no admitted sites"),
         ({"sites": ("a", "b", "x")}, ["a", "b", "c"], "x has not joined"),
-        ({"assignments": (("spec.study.purpose", " "),)}, ["a", "b", "c"], "purpose"),
+        ({"assignments": (("spec.rounds", "51"),)}, HOSPITALS, "rounds: 51 instead of 50"),
     ],
 )
 def test_a_study_is_checked_before_any_site_is_asked(options, members, message):
     with pytest.raises(JobError, match=message):
         prepare(RunRequest(STUDY / "network", **options), lambda _: members, Transcript())
+
+
+def test_a_study_without_terms_goes_to_all_sites_and_needs_a_purpose(tmp_path):
+    folder = shutil.copytree(STUDY / "network", tmp_path / "network")
+    request = RunRequest(folder, validation_sites=("b",))
+    (tmp_path / "study.yaml").write_text("{purpose: Testing, contact: Study office}")
+    job = prepare(request, lambda _: ["d", "c", "b", "a"], Transcript()).job
+    assert [site["name"] for site in job["spec"]["workers"]["sites"]] == ["a", "c", "d", "b"]
+    (tmp_path / "study.yaml").write_text("{purpose: ' ', contact: Study office}")
+    with pytest.raises(JobError, match=r"study\.purpose"):
+        prepare(request, lambda _: ["a", "b", "c"], Transcript())
 
 
 def test_a_dry_run_of_a_study_needs_the_names_of_the_sites():
