@@ -3,15 +3,12 @@ cluster.
 """
 
 import base64
-import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import yaml
-
 from fedcore.protocol.auth.certificates import authority, issue
+from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
 from support.proxies import FRONT
-from tests.cluster.commands import run
 from tests.cluster.kubernetes import Kubernetes
 from tests.e2e.conftest import CHART, own_images
 
@@ -86,10 +83,9 @@ class Gateway:
         """Make a site's key ``NAME.key`` in a folder, and let the site take part in the jobs of
         `STUDY`.
         """
-        (entry,) = yaml.safe_load(
-            run([sys.executable, "-m", "fedcore.cli.main", "site", "init", name], directory=folder)
-        )
-        spec = {"publicKey": entry["publicKey"]}
+        key = folder / f"{name}.key"
+        create_site_key(key)
+        spec = {"publicKey": public_text(read_site_key(key))}
         site = {
             "apiVersion": "fedcore.dev/v1alpha1",
             "kind": "FederatedSite",

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import polars as pl
+import yaml
 
 from fedcore.analyses.tables import read_table
 from tests.cluster.commands import run, wait_until
@@ -32,6 +33,15 @@ def _environment():
     return {
         name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")
     } | {"PYTHONPATH": str(REPOSITORY)}
+
+
+def copy_example(folder):
+    """Return a copy of the example in which the sites that train may also validate."""
+    shutil.copytree(EXAMPLE, folder)
+    study = yaml.safe_load((folder / "study.yaml").read_text())
+    study["terms"]["resultsBySite"] = True
+    (folder / "study.yaml").write_text(yaml.safe_dump(study))
+    return folder
 
 
 def write_tables(folder):

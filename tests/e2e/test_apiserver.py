@@ -9,6 +9,7 @@ import pytest
 
 from fedcore.spec import Status
 from fedcore.spec.crd import definition_yaml
+from fedcore.spec.sections.study import StudyTerms
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.controller.api_responses import ApiStatus, dry_run_result
 from fedcore_operator.resources.disruption_budget import worker_budget
@@ -316,6 +317,26 @@ def test_pods_may_be_corrected_while_the_job_has_none(fresh, status):
         assert "is immutable" in fresh.refused(
             "replace", "-f", "-", given=job({**corrected, path: value})
         )
+
+
+@pytest.mark.parametrize("exposing", [{"secureAggregation": False}, {"members": "quorum"}])
+def test_terms_that_expose_a_site_have_to_allow_results_by_site(fresh, exposing):
+    terms = {
+        "name": "heart",
+        "dataset": "heart",
+        "sites": ["a", "b", "c"],
+        "kinds": ["code"],
+        "jobs": 2,
+        "until": "2999-01-01",
+    }
+    fresh.done("create", "-f", "-", given=job({"study.terms": terms}))
+    # A site would take any other default for an amendment.
+    assert fresh.job().spec.study.terms == StudyTerms.model_validate(terms)
+
+    exposed = job({"study.terms": terms | exposing}, name="exposed")
+    assert "set resultsBySite: true" in fresh.refused("create", "-f", "-", given=exposed)
+    exposed["spec"]["study"]["terms"]["resultsBySite"] = True
+    fresh.done("create", "-f", "-", given=exposed)
 
 
 def test_three_sites_get_masks_and_keep_them(fresh):

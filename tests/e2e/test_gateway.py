@@ -2,6 +2,7 @@
 keys of their own.
 """
 
+import base64
 import csv
 import json
 import os
@@ -21,6 +22,8 @@ from fedcore import __version__
 from fedcore._util.process.addresses import host_port
 from fedcore.analyses.prediction import load_model
 from fedcore.analyses.tables import read_table
+from fedcore.federation.site.steward import Steward
+from fedcore.shipping.archive import pack
 from support.console import approve
 from support.proxies import forwarding, running
 from tests.cluster.commands import wait_until
@@ -32,13 +35,16 @@ from tests.e2e.fedjob import Fedjob
 from tests.e2e.figures import record_figure
 from tests.e2e.gateway import STUDY, SYSTEM, Gateway
 from tests.e2e.history import checked_statuses
-from tests.e2e.jobs import ENDLESS_ROUNDS, SLOW_ROUNDS, Job, apply_slow_job
+from tests.e2e.jobs import ENDLESS_ROUNDS, Job, apply_slow_job
 from tests.e2e.nodes import kill_container
 from tests.e2e.runs import CLAIM, read_run
 
 pytestmark = pytest.mark.e2e
 
 SITES = ("hospital", "bank")
+STEWARD = "Data Steward"
+SHIPPED = "from drift_task import task\nfrom held_task import Held\n"
+"""A site runs only code that it was sent. This imports what both sites and pods have installed."""
 
 
 class Outside:
@@ -53,6 +59,8 @@ class Outside:
         # Where the task is.
         self.environment["PYTHONPATH"] = f"{REPOSITORY}:{REPOSITORY / 'tests/support'}"
         (folder / "ca.pem").write_bytes(gateway.ca)
+        hub = {"url": self.url, "key": gateway.key, "caFile": "ca.pem"}
+        (folder / "site.yaml").write_text(json.dumps({"hubs": [hub], "codeReviewers": [STEWARD]}))
 
     def start(self, *words, **variables):
         command = [sys.executable, "-m", "fedcore.cli.main", *map(str, words)]
@@ -66,26 +74,46 @@ class Outside:
         self.started.append(process)
         return process
 
-    def site(self, name, state=None, entrypoint="drift_task:task", **variables):
-        """Start the side of an organization that allows everything; it has to find its
-        jobs itself.
-        """
-        hub = ["--hub", self.url, "--hub-key", self.gateway.key, "--ca-file", "ca.pem"]
-        parameters = dict.fromkeys(("seconds", "values", "held", "heldFrom"), "any")
-        allowed = {"parameters": parameters, "limits": {"epochs": 1, "rounds": SLOW_ROUNDS}}
-        rule = {"name": "*", "approval": "none", "entrypoint": entrypoint, **allowed}
-        (self.folder / "site.yaml").write_text(json.dumps({"jobs": [rule]}))
+    def site(self, name, state=None, **variables):
+        """Start the side of an organization; it has to find its jobs itself."""
+        state_dir = f"--state-dir={state or name}"
         return self.start(
-            "site",
-            "run",
-            "--key",
-            f"{name}.key",
-            "--state-dir",
-            state or name,
-            *hub,
-            "--console-port=0",
-            **variables,
+            "site", "run", f"--key={name}.key", state_dir, "--console-port=0", **variables
         )
+
+    def approve(self, job, state):
+        """Review and approve a job at the site with this state directory, once it has the code."""
+        steward = Steward(self.folder / state)
+
+        def has_code():
+            site = steward.store.read_site()
+            records = site.jobs if site else ()
+            return any(
+                record.offer.name == job.name and "review" in record.needs for record in records
+            )
+
+        wait_until(f"the code of {job.name} at {state}", has_code, seconds=400)
+        record = steward.job(job.name)
+        steward.review(record.id, record.version, STEWARD)
+        steward.approve(record.id, record.version, STEWARD)
+
+    def ship(self, task="task", **parameters):
+        """Upload `SHIPPED` as a project, and return the fields of a job that runs its ``task``."""
+        source = self.folder / "shipped.py"
+        source.write_text(SHIPPED)
+        archive = pack(self.folder, [source])
+        config_map = {
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": "shipped"},
+            "binaryData": {"archive": base64.b64encode(archive.data).decode()},
+        }
+        self.gateway.cluster.apply(config_map, namespace=STUDY)
+        parameters = {"seconds": "0.4", "values": "100"} | parameters
+        return {
+            "project": {"configMaps": ["shipped"], "sha256": archive.sha256, "forSites": True},
+            "task": {"entrypoint": f"shipped:{task}", "parameters": parameters},
+        }
 
     def worker(self, job, site, index):
         """Start a worker of a site, without the rest of its side."""
@@ -126,14 +154,15 @@ def outside(cluster, tmp_path_factory):
         made.stop()
 
 
-def apply_study(cluster, name, rounds=ENDLESS_ROUNDS, masks="off", **quorum):
+def apply_study(cluster, name, rounds=ENDLESS_ROUNDS, masks="off", *, percent, **more):
     """Apply a job with a worker for each site, and one of its own."""
     sites = [{"name": site, "indexes": str(index)} for index, site in enumerate(SITES)]
     spec = {
         "rounds": rounds,
-        "quorum": quorum,
+        "quorum": {"percent": percent},
         "workers": {"replicas": 3, "sites": sites},
         "security": {"secureAggregation": {"mode": masks}},
+        **more,
     }
     return apply_slow_job(cluster, STUDY, name, spec)
 
@@ -177,8 +206,9 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
             Job(cluster, namespace, f"heart-{folder}")
             for folder in ("statistics", "regression", "network")
         ]
+        example = study.copy_example(tmp_path / "example")
         for job in jobs:
-            fedjob("submit", str(study.EXAMPLE / job.name.removeprefix("heart-")), "--detach")
+            fedjob("submit", str(example / job.name.removeprefix("heart-")), "--detach")
         waiting = ("hospital-a, hospital-b, hospital-c", "each is waiting for approval at the site")
         jobs[0].wait(
             "the reports",
@@ -190,13 +220,11 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
         assert f"{waiting[0]}: each is waiting for approval at the site" in " ".join(
             fedjob("why", jobs[0].name).split()
         )
+        # The only decision for all four jobs. The network's request includes the review.
+        approve_study = partial(approve, job="heart-network", comparison=True)
         with ThreadPoolExecutor() as stewards:
-            for job in jobs:
-                pages = stewards.map(
-                    partial(approve, job=job.name, comparison=True),
-                    [console for console, _ in sites],
-                )
-                assert all("Study office" in page for page in pages)
+            pages = stewards.map(approve_study, [console for console, _ in sites])
+            assert all("Study office" in page for page in pages)
         for job in jobs:
             job.wait_end(seconds=400)
             assert job.status().phase == "Succeeded", fedjob("why", job.name)
@@ -220,8 +248,6 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
         fedjob("report", "heart-regression", f"--run-dir={tmp_path / 'fit'}")
         fedjob("evaluate", str(tmp_path / "fit"), "--sites=hospital-a,hospital-b", "--detach")
         job = Job(cluster, namespace, "heart-regression-validation")
-        for console, _ in sites[:2]:
-            approve(console, job=job.name)
         job.wait_end(seconds=400)
         assert job.status().phase == "Succeeded", fedjob("why", job.name)
         job.wait(
@@ -243,7 +269,9 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
 @pytest.mark.long
 def test_two_organisations_and_the_cluster_train_one_model(cluster, outside):
     sites = [outside.site(name) for name in SITES]
-    job = apply_study(cluster, "sepsis", rounds=4, masks="required", percent=100)
+    job = apply_study(cluster, "sepsis", rounds=4, masks="required", percent=100, **outside.ship())
+    for name in SITES:
+        outside.approve(job, name)
     assert job.wait_end() == "Completed"
     reports = [f"{name}/sepsis-*/report.json" for name in SITES]
     wait_until(
@@ -286,14 +314,16 @@ def test_a_site_that_is_suspended_is_out_and_the_others_go_on(cluster, outside):
 
 @pytest.mark.long
 def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside):
-    site, state = outside.site("hospital", "away", "held_task:Held"), outside.folder / "away"
+    site, state = outside.site("hospital", "away"), outside.folder / "away"
     workers = {"replicas": 2, "sites": [{"name": "hospital", "indexes": "0"}]}
     spec = {"rounds": 4, "quorum": {"percent": 50}, "workers": workers, "cleanPodPolicy": "All"}
     spec |= {
         "security": {"secureAggregation": {"mode": "off"}},
         "coordinator": {"checkpoint": {"volumeClaimTemplate": CLAIM}},
     }
-    job = apply_slow_job(cluster, STUDY, "away", spec, hold=3)
+    spec |= outside.ship("Held", held="drift_task:task", heldFrom="3")
+    job = apply_slow_job(cluster, STUDY, "away", spec)
+    outside.approve(job, "away")
     job.wait("both workers", lambda status: status.workers.ready == 2, seconds=400)
     site.terminate()
     assert site.wait(timeout=60) == 0
@@ -305,7 +335,7 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside)
     job.kubectl("delete", "service", "away")
     job.kubectl("delete", "pods", "--selector=fedcore.dev/job=away")
 
-    site = outside.site("hospital", "away", "held_task:Held")
+    site = outside.site("hospital", "away")
     after = job.wait("delivery", lambda status: not status.delivery.sites, seconds=400)
     wait_until("what the site keeps", lambda: any(state.glob("away-*/report.json")))
     site.terminate()
@@ -352,9 +382,9 @@ def apply_large(cluster, name, megabytes, replicas, places, **more):
         "rounds": 4,
         "quorum": {"percent": 100},
         "evaluation": {"everyRounds": 0},
-        "task": task,
         "workers": workers,
         **more,
+        "task": more.get("task", {}) | task,
     }
     spec["security"] = {"secureAggregation": {"mode": "off"}}
     return apply_slow_job(cluster, STUDY, name, spec)
@@ -425,7 +455,9 @@ def test_whatever_dies_during_an_upload_costs_no_round(cluster, outside):
             2,
             "0",
             coordinator={"checkpoint": {"volumeClaimTemplate": CLAIM}},
+            **outside.ship(),
         )
+        outside.approve(job, "faults")
         with halted_in_upload(site, audit, 1) as worker:
             worker.kill()
         with halted_in_upload(site, audit, 2):

@@ -34,7 +34,7 @@ def test_a_job_with_a_site_succeeds(tmp_path):
                 "workers": workers,
                 "security": {"secureAggregation": {"mode": "off"}},
             }
-            job = apply_slow_job(cluster, STUDY, "six", spec)
+            job = apply_slow_job(cluster, STUDY, "six", spec | outside.ship())
             job.wait(
                 "a poll with both pods registered",
                 lambda status: status.progress is not None and status.progress.registered == 2,
@@ -42,6 +42,7 @@ def test_a_job_with_a_site_succeeds(tmp_path):
             addresses = [one["ip"] for pod in job.pods() for one in pod["status"]["podIPs"]]
             assert [":" in address for address in addresses] == [True, True, True]
             outside.site("hospital")
+            outside.approve(job, "hospital")
             assert job.wait_end() == "Completed"
             assert (job.status().result.rounds, job.status().restarts) == (4, 0)
             wait_until(

@@ -77,24 +77,15 @@ def write_data(folder, name):
 
 
 def write_policy(folder, gateway, data):
-    """Write what a site allows: this job alone, and after somebody there has said yes."""
-    hub = {"url": f"https://{FRONT}:{gateway.port}", "key": gateway.key}
-    rule = {
-        "name": "digits",
-        "entrypoint": "fedcore.tasks.mnist:task",
-        "parameters": {"dataset": "full"},
+    """Write a site's policy, which expects the certificates to trust in ca.pem."""
+    hub = {"url": f"https://{FRONT}:{gateway.port}", "key": gateway.key, "caFile": "ca.pem"}
+    policy = {
+        "hubs": [hub],
+        "datasets": {"digits": {"path": str(data)}},
+        "limits": {"epochs": 1, "rounds": 10},
+        "reveal": {"metrics": ["accuracy"]},
     }
-    job = {**rule, "limits": {"epochs": 1, "rounds": 10}}
-    (folder / "site.yaml").write_text(
-        json.dumps(
-            {
-                "hubs": [hub],
-                "datasets": {"digits": {"path": str(data)}},
-                "jobs": [job],
-                "reveal": {"metrics": ["accuracy"]},
-            }
-        )
-    )
+    (folder / "site.yaml").write_text(json.dumps(policy))
 
 
 def squid(gateway, address):
@@ -187,7 +178,6 @@ def site_on_a_machine(name, folder, gateway, *, reads_tls=False):
             "SITE_KEY": f"{name}.key",
             "POLICY": "site.yaml",
             "STATE_DIR": "state",
-            "CA_FILE": "ca.pem",
         }
         settings = [f"FEDCORE_{variable}={folder / file}" for variable, file in files.items()]
         path = f"PATH={Path(sys.executable).parent}:{os.environ['PATH']}"
