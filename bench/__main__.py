@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from bench.against import measure_against
 from bench.analysis import measure_analysis
 from bench.codec_memory import measure_codec_memory
+from bench.federation.approvals import measure_approvals
 from bench.federation.kills import measure_federation
 from bench.heart import measure_heart
 from bench.latency import measure_latency
@@ -93,6 +94,11 @@ def parser() -> argparse.ArgumentParser:
     federation.add_argument(
         "--keep", type=Path, metavar="FOLDER", help="work in this new folder, and keep it"
     )
+
+    approvals = benches.add_parser(
+        "approvals", help="the approvals that Table 1, twenty regressions and a validation need"
+    )
+    approvals.add_argument("folder", type=Path, help="folder with the UCI heart disease data")
 
     scale = benches.add_parser(
         "scale", help="cost per worker with many simulated workers, relative to 100 workers"
@@ -480,6 +486,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_study(given.sites, given.rounds, given.faults, given.seed, given.keep)
         case "federation":
             return measure_federation(given.jobs, given.seed, given.keep)
+        case "approvals":
+            return measure_approvals(given.folder)
         case "scale":
             return measure_scale(
                 given.workers, given.mb, rounds=given.rounds, repeats=given.repeats

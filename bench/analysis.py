@@ -1,6 +1,6 @@
 """Time a small analysis at a running hub: ``python -m bench analysis ../before``.
 
-Three sites with 2,000 made-up patients each need not be asked. The time is that of the whole
+Three sites with 2,000 made-up patients each have approved the study. The time is that of the whole
 command, for a logistic regression with four predictors, with TLS and secure aggregation on
 loopback. The control is a checkout of commit 58fa525b, which runs the same jobs in turn.
 """
@@ -15,7 +15,7 @@ import tempfile
 import time
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 import psutil
@@ -24,11 +24,21 @@ import yaml
 from bench.figures import machine, spread, tell
 from bench.job import FEDCORE
 from bench.ports import free_port
+from fedcore.federation.site.records import SiteStore
 from fedcore.spec import API_VERSION, KIND
 
 _HERE = Path(__file__).parents[1]
 _SITES = ("a", "b", "c")
 _PARAMETERS = {"model": "logistic", "formula": "y ~ x1 + x2 + x3 + x4"}
+_STUDY = {"purpose": "A made-up study.", "contact": "office@example.org"}
+_TERMS = {
+    "name": "fits",
+    "dataset": "cohort",
+    "sites": _SITES,
+    "kinds": ["regression"],
+    "jobs": 1000,
+    "until": "2999-01-01",
+}
 _IDLE_SECONDS = 30.0
 
 
@@ -37,6 +47,7 @@ class RunningFederation:
 
     admit: tuple[str, ...] = ("admit",)
     submit: tuple[str, ...] = ("run", "--on", "hub")
+    study: ClassVar[dict[str, Any]] = {**_STUDY, "terms": _TERMS}
 
     def __init__(self, checkout: Path, stack: ExitStack) -> None:
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -60,7 +71,17 @@ class RunningFederation:
 
     def approve(self) -> None:
         """Make the running sites take part in all jobs without a question."""
-        _approve_by_rule(self.folder, "fedcore.analyses.regression:task")
+        self._write_job("first")
+        self.run(*self.submit, "first", "--detach")
+        deadline = time.monotonic() + 300
+        for site in _SITES:
+            while "first" not in self._list_jobs(site) and time.monotonic() < deadline:
+                time.sleep(0.1)
+            self.run("site", "approve", "first", "--yes", site=site)
+
+    def _list_jobs(self, site: str) -> list[str]:
+        record = SiteStore(self.folder / site / "site").read_site()
+        return [job.offer.name for job in record.jobs] if record else []
 
     def run(self, *words: str, site: str = "") -> str:
         """Run a command of the organizer or of a site, and return its output."""
@@ -91,16 +112,19 @@ class RunningFederation:
         self._stack.callback(process.terminate)
         self.processes[site or "hub"] = psutil.Process(process.pid)
 
-    def time_job(self, name: str) -> float:
-        """Run the regression, and return the seconds that the command takes."""
+    def _write_job(self, name: str) -> None:
         spec = {
-            "study": {"purpose": "A made-up study.", "contact": "office@example.org"},
+            "study": self.study,
             "workers": {"replicas": len(_SITES)},
             "task": {"analysis": "regression", "dataset": "cohort", "parameters": _PARAMETERS},
         }
         job = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": name}, "spec": spec}
         (self.folder / name).mkdir()
         (self.folder / name / "job.yaml").write_text(json.dumps(job))
+
+    def time_job(self, name: str) -> float:
+        """Run the regression, and return the seconds that the command takes."""
+        self._write_job(name)
         began = time.monotonic()
         output = self.run(*self.submit, name)
         seconds = time.monotonic() - began
@@ -120,6 +144,7 @@ class ControlFederation(RunningFederation):
 
     admit = ("hub", "admit")
     submit = ("submit",)
+    study = _STUDY
 
     def approve(self) -> None:
         _approve_by_rule(self.folder, "fedcore.models.regression:task")

@@ -1,10 +1,11 @@
 """Kill a hub and its sites at random while they work through a queue of jobs, and check that
 nothing is lost or repeated.
 
-All jobs use TLS and secure aggregation, and bring their code. Each site approves each job exactly
-once, so a lost approval would leave a job waiting. Every fourth job lacks one approval until all
-others have ended. Kills follow the progress rather than the clock, so that a slow machine gets as
-many as a fast one.
+All jobs use TLS and secure aggregation, and bring their code. Three in four belong to one study,
+which each site approves exactly once, so a lost approval would leave them waiting. The study allows
+exactly these jobs, and one more has to be refused. Every fourth job is a study of its own, and
+lacks one approval until the large study is over. Kills follow the progress rather than the clock,
+so that a slow machine gets as many as a fast one.
 """
 
 from __future__ import annotations
@@ -40,7 +41,6 @@ _SITES, _ROUNDS, _SIZE = ("a", "b", "c"), 4, 1000
 _STALL_SECONDS = 900
 _STEPS_PER_KILL = 4
 """On average. A step is an approval, a checkpoint or the end of a job."""
-_APPROVED_AHEAD = 4
 _TASK = """
 import time
 import numpy as np
@@ -49,6 +49,7 @@ from fedcore.tasks import Trained
 class task:
     def __init__(self, context):
         self.index = context.index
+        self.number = int(context.parameters["number"])
 
     def samples(self):
         return 100 * (self.index + 1)
@@ -58,7 +59,7 @@ class task:
 
     def train(self, weights, work):
         time.sleep(0.5)
-        target = np.random.default_rng([{number}, self.index]).random({size}, "f4")
+        target = np.random.default_rng([self.number, self.index]).random({size}, "f4")
         return Trained({{"w": (weights["w"] + target) / 2}}, self.samples())
 
     def finish(self, weights):
@@ -72,19 +73,31 @@ def measure_federation(count: int, seed: int, keep: Path | None) -> dict[str, An
         TemporaryDirectory() as temporary,
         closing(LocalFederation((keep or Path(temporary)).absolute(), _SITES)) as federation,
     ):
-        started, jobs = time.monotonic(), []
-        for number in range(count):
-            files = {"task.py": _TASK.format(number=number, size=_SIZE)}
-            jobs.append(
-                federation.add_job(
-                    write_project(federation.folder / f"job-{number}", {"rounds": _ROUNDS}, files),
-                )
-            )
-        kills, ends = _work_through(federation, jobs, random.Random(seed))
+        started = time.monotonic()
+        held_numbers = range(3, count, 4)
+        terms = {
+            "name": "soak",
+            "dataset": "default",
+            "sites": _SITES,
+            "kinds": ["code"],
+            "arguments": {"number": [f"0..{count}"]},
+            "jobs": count - len(held_numbers),
+            "rounds": _ROUNDS,
+            "until": "2999-01-01",
+        }
+        jobs = [
+            _add_job(federation, number, None if number in held_numbers else terms)
+            for number in range(count)
+        ]
+        held_jobs = [jobs[number] for number in held_numbers]
+        excess = _add_job(federation, count, terms)
+        kills, ends = _work_through(federation, jobs, held_jobs, random.Random(seed))
+        _check_refused(federation, excess)
         errors = [_check(federation, job, number, ends[job.id]) for number, job in enumerate(jobs)]
         return {
             "jobs": count,
-            "held_for_approval": len(jobs[::4]),
+            "jobs_on_one_approval": terms["jobs"],
+            "held_for_approval": len(held_jobs),
             "kills": dict(sorted(kills.items())),
             "coordinator_restarts": sum(end.resume for end in ends.values()),
             "late_deliveries": sum(
@@ -95,12 +108,35 @@ def measure_federation(count: int, seed: int, keep: Path | None) -> dict[str, An
         }
 
 
+def _add_job(federation: LocalFederation, number: int, terms: dict[str, Any] | None) -> HubJob:
+    study: dict[str, Any] = {"purpose": "Try the hub.", "contact": "Study office"}
+    if terms is not None:
+        study["terms"] = terms
+    task = {"entrypoint": "task:task", "parameters": {"number": str(number)}}
+    spec = {"study": study, "rounds": _ROUNDS, "task": task}
+    files = {"task.py": _TASK.format(size=_SIZE)}
+    return federation.add_job(write_project(federation.folder / f"job-{number}", spec, files))
+
+
+def _check_refused(federation: LocalFederation, excess: HubJob) -> None:
+    """Check that no crash has made a site forget how many jobs the study has had."""
+    for site in _SITES:
+        record = federation.record(site, excess)
+        assert record is not None
+        exceeded = [difference.term for difference in record.differences]
+        _require(
+            record.started_at is None and exceeded == ["jobs"],
+            f"{site} has not refused {excess.id}, which exceeds the study's allowance",
+        )
+
+
 def _work_through(
-    federation: LocalFederation, jobs: list[HubJob], draw: random.Random
+    federation: LocalFederation, jobs: list[HubJob], held_jobs: list[HubJob], draw: random.Random
 ) -> tuple[Counter[str], dict[str, RunFinished]]:
     """Return the number of kills by process, and each job's end as it was first seen."""
-    held = {job.id: draw.choice(_SITES) for job in jobs[::4]}
-    approvals = [(site, job) for job in jobs for site in _SITES]
+    held = {job.id: draw.choice(_SITES) for job in held_jobs}
+    approvals = [(site, job) for job in (jobs[0], *held_jobs) for site in _SITES]
+    approved = 0
     kills, ends, down = Counter[str](), dict[str, RunFinished](), dict.fromkeys((HUB, *_SITES), 0.0)
     progressed, next_kill, kill_step = time.monotonic(), math.inf, 1.0
     while not all(
@@ -118,7 +154,6 @@ def _work_through(
         for name in [name for name, until in down.items() if now >= until]:
             federation.start(name)
             del down[name]
-        approved = len(jobs) * len(_SITES) - len(approvals)
         steps = (
             approved
             + len(ends)
@@ -140,9 +175,9 @@ def _work_through(
         due = next(
             ((site, job) for site, job in approvals if is_late or held.get(job.id) != site), None
         )
-        ahead = len(jobs) - len({job.id for _, job in approvals}) - len(ends)
-        if due is not None and ahead < _APPROVED_AHEAD and federation.approve(*due):
+        if due is not None and federation.approve(*due):
             approvals.remove(due)
+            approved += 1
         for job in [job for job in jobs if job.id not in ends]:
             _require(
                 is_late or job.id not in held or not (job.path / EVENTS).stat().st_size,

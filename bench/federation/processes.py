@@ -119,9 +119,11 @@ class LocalFederation:
         )
 
     def approve(self, site: str, job: HubJob, *, metrics: bool = True) -> bool:
-        """Review and approve a job at a site. Return False if the site is not asking for that."""
+        """Review and approve a job or its study. Return False if the site is not asking."""
         record, steward = self.record(site, job), self.steward(site)
-        if record is None or "approval" not in record.needs or "archive" in record.needs:
+        if record is None or "archive" in record.needs:
+            return False
+        if {"study", "approval"}.isdisjoint(record.needs):
             return False
         try:
             if "review" in record.needs:

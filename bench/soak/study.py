@@ -1,7 +1,7 @@
-"""Run the study as administrators would: a coordinator and ``fedcore site run`` at each site,
+"""Run the study as administrators would: a hub, and ``fedcore site run`` at each site,
 restarted like services of systemd.
 
-Each has a small disk of its own, and each site reaches the coordinator over a link that can break.
+Each has a small disk of its own, and each site reaches the hub over a link that can break.
 """
 
 from __future__ import annotations
@@ -27,8 +27,18 @@ import psutil
 import yaml
 from safetensors.numpy import load_file
 
+from bench.federation.processes import STEWARD, write_project
+from bench.ports import free_port
 from bench.soak import task
+from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.site.gate.audit import read_audit
+from fedcore.federation.site.joining import join_federation
+from fedcore.federation.site.steward import Steward
+from fedcore.jobs.hub.add_job import add_job
+from fedcore.jobs.interface import RunRequest
+from fedcore.jobs.messenger import TerminalMessenger
+from fedcore.runs.event_reader import read_end
+from fedcore.runs.locks import find_process
 
 _FEDCORE = [sys.executable, "-m", "fedcore.cli.main"]
 _ENTRYPOINT = "task:SoakTask"
@@ -54,7 +64,7 @@ class Link:
 
     def __init__(self, target: int) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
-        self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
+        self.url = f"https://127.0.0.1:{self._listener.getsockname()[1]}"
         self._target, self._broken_until = target, 0.0
         self._open: set[socket.socket] = set()
         threading.Thread(target=self._accept, daemon=True).start()
@@ -104,11 +114,9 @@ class Service:
             environment,
         )
         self._restart_at: float | None = None
-        self.starts = 0
         self.process = self._start()
 
     def _start(self) -> psutil.Popen:
-        self.starts += 1
         with self._log.open("ab") as log:
             return psutil.Popen(
                 [*_FEDCORE, *self._arguments],
@@ -136,15 +144,17 @@ class Service:
         self.process.wait()
 
 
+def _has_code(steward: Steward) -> bool:
+    site = steward.store.read_site()
+    return site is not None and any(job.files for job in site.jobs)
+
+
 class Study:
     """The processes, disks and links."""
 
     def __init__(self, folder: Path, names: str, rounds: int, stack: ExitStack) -> None:
         self.folder, self.names = folder, names
-        (folder / "code").mkdir()
-        shutil.copy(task.__file__, folder / "code")
         self._environment = os.environ | {
-            "PYTHONPATH": str(folder / "code"),
             "SOAK_FOLDER": str(folder),
             "OMP_NUM_THREADS": "1",
         }
@@ -163,55 +173,31 @@ class Study:
                 check=True,
             )
             stack.callback(subprocess.check_call, ["umount", "--lazy", str(folder / name)])
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
+        port = free_port()
         self.links = [Link(port) for _ in names]
-        key, sites = self._ask("hub", "site", "coordinator", "token.key").strip(), []
-        rule = {
-            "name": "soak",
-            "approval": "once",
-            "members": "quorum",
-            "entrypoint": _ENTRYPOINT,
-            "limits": {"epochs": 1, "rounds": rounds},
-        }
-        for index, name in enumerate(names):
-            sites.append(
-                yaml.safe_load(self._ask(name, "site", "init", name))[0] | {"indexes": str(index)}
-            )
-            (folder / name / "site.yaml").write_text(
-                json.dumps({"hubs": [{"url": self.links[index].url, "key": key}], "jobs": [rule]})
-            )
+        hub = HubDirectory(folder / "hub")
+        invitation = hub.create(f"https://127.0.0.1:{port}", list(names), folder / "invitation")
+        for name, link in zip(names, self.links, strict=True):
+            file = folder / name / "site.yaml"
+            join_federation(invitation, name, file, [STEWARD])
+            policy = yaml.safe_load(file.read_text())
+            policy["hubs"][0]["url"] = link.url
+            policy["datasets"] = {"default": {"members": "quorum"}}
+            file.write_text(json.dumps(policy))
+        hub.admit([folder / name / f"{name}.reply" for name in names])
+
         spec = {
             "rounds": rounds,
             "task": {"entrypoint": _ENTRYPOINT, "stallSeconds": 3},
             "workload": {"policy": "fixed"},
             "quorum": {"percent": 75, "graceSeconds": 1},
             "security": {"secureAggregation": {"mode": "required"}},
-            "workers": {"replicas": len(names), "sites": sites},
         }
-        job = {
-            "apiVersion": "fedcore.dev/v1alpha1",
-            "kind": "FederatedJob",
-            "metadata": {"name": "soak"},
-            "spec": spec,
-        }
-        (folder / "hub/job.yaml").write_text(json.dumps(job))
-        options = (
-            f"--job job.yaml --run-dir run --token-key token.key --host 127.0.0.1 --port {port} "
-            "--metrics-port 0"
-        )
-        self.hub = self._start("hub", f"coordinator {options}", stack)
-        self.sites = [self._start(name, "site run", stack) for name in names]
+        project = write_project(folder / "soak", spec, {"task.py": Path(task.__file__).read_text()})
+        self.job = add_job(hub, RunRequest(project), TerminalMessenger())
+        self.hub = self._start("hub", f"hub serve --hub-dir={hub.path} --page-port=0", stack)
+        self.sites = [self._start(name, "site run --console-port=0", stack) for name in names]
         self._ballast: dict[Path, float] = {}
-
-    def _ask(self, name: str, *arguments: str) -> str:
-        return subprocess.run(
-            [*_FEDCORE, *arguments],
-            cwd=self.folder / name,
-            capture_output=True,
-            text=True,
-            check=True,
-        ).stdout
 
     def _start(self, name: str, command: str, stack: ExitStack) -> Service:
         service = Service(
@@ -224,19 +210,29 @@ class Study:
         """Approve the job at each site. Nobody is there to approve anything later."""
         deadline = time.monotonic() + _STUCK_SECONDS
         for name in self.names:
-            file = self.folder / name / "site/private/jobs.json"
-            while (
-                not (file.exists() and json.loads(file.read_bytes())["jobs"])
-                and time.monotonic() < deadline
-            ):
+            steward = Steward(self.folder / name / "site")
+            while not _has_code(steward) and time.monotonic() < deadline:
                 time.sleep(0.1)
-            self._ask(name, "site", "approve", "soak", "--yes")
+            job = steward.job("soak")
+            steward.review(job.id, job.version, STEWARD)
+            steward.approve(job.id, job.version, STEWARD)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the job has ended, and all sites have its results."""
+        status = self.job.current_status()
+        return status.has_ended and all(map(status.is_done, self.names))
+
+    def coordinators(self) -> list[psutil.Process]:
+        """Return the job's coordinator, if it is running."""
+        pid = find_process(self.job.path)
+        return [process for process in self.hub.descendants() if process.pid == pid]
 
     @property
     def version(self) -> int:
         """Number of the latest global model."""
         return max(
-            (int(path.stem) for path in self.folder.glob("hub/run/versions/[0-9]*.json")), default=0
+            (int(path.stem) for path in self.job.path.glob("versions/[0-9]*.json")), default=0
         )
 
     def watch(self) -> None:
@@ -262,18 +258,20 @@ class Study:
         elif fault == "link":
             self.links[index].break_for(seconds)
         else:
-            for process in (
-                site.descendants()
-                if fault == "worker dies"
-                else [(site if fault == "site dies" else self.hub).process]
-            ):
+            victims = {
+                "worker dies": site.descendants(),
+                "site dies": [site.process],
+                "coordinator dies": self.coordinators(),
+            }
+            for process in victims[fault]:
                 with suppress(psutil.Error):
                     process.kill()
 
     def memory(self) -> dict[str, float]:
         """Return the resident MB of the largest process of each kind."""
         kinds: dict[str, list[psutil.Process]] = {
-            "coordinator": [self.hub.process],
+            "hub": [self.hub.process],
+            "coordinator": self.coordinators(),
             "site": [site.process for site in self.sites],
             "worker": [process for site in self.sites for process in site.descendants()],
         }
@@ -321,7 +319,7 @@ def measure_study(
             line.split() for path in folder.glob("seen-*") for line in path.read_text().splitlines()
         ]
         finals = [
-            *folder.glob("hub/run/model.safetensors"),
+            *study.job.path.glob("model.safetensors"),
             *folder.glob("?/site/*/model.safetensors"),
         ]
         seen += [[str(rounds), task.digest(load_file(path)["model"])] for path in finals]
@@ -329,16 +327,16 @@ def measure_study(
             {kind: median(values) for kind, values in memory[tenth].items()}
             for tenth in (min(memory), max(memory))
         )
+        end = read_end(study.job.path)
         return {
             "rounds": study.version,
-            "completed": study.hub.process.poll() == 0,
+            "completed": study.job.current_status().phase == "Succeeded",
             "seconds": round(time.monotonic() - began),
             "faults": dict(Counter(fault for _, fault in plan)),
-            "coordinator_starts": study.hub.starts,
+            "coordinator_restarts": end.resume if end else None,
             "further_approvals_needed": sum(
-                line["event"] == "waiting" and "trial" not in line["problem"] for line in audit
-            )
-            - sites,
+                Steward(folder / name / "site").job("soak").held_at > 0 for name in study.names
+            ),
             "requests_repeated": sum("repeated" in line for line in audit),
             "stragglers_canceled": sum(
                 log.read_bytes().count(b" superseded ")
@@ -358,13 +356,13 @@ def measure_study(
 def _run(
     study: Study, plan: list[tuple[int, str]], generator: random.Random, rounds: int
 ) -> dict[int, dict[str, list[float]]]:
-    """Inject each fault when its round has come, until the coordinator has succeeded.
+    """Inject each fault when its round has come, until the job is over.
 
     Return samples of memory by tenth of the rounds.
     """
     memory: dict[int, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     version, moved_at = 0, time.monotonic()
-    while study.hub.process.poll() != 0 and time.monotonic() < moved_at + _STUCK_SECONDS:
+    while not study.is_over and time.monotonic() < moved_at + _STUCK_SECONDS:
         time.sleep(generator.uniform(0.02, 0.1))
         study.watch()
         if (now := study.version) != version:
