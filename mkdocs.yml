@@ -50,7 +50,7 @@ nav:
           - Handle outliers and hung workers: guides/unreliable-workers.md
       - For study organizers:
           - Invite sites to a federation: guides/federation.md
-          - Run more jobs with the same sites: guides/hub.md
+          - Run and maintain a hub: guides/hub.md
           - Compute descriptive statistics: guides/statistics.md
           - Fit a regression or survival model: guides/regression.md
           - Train gradient-boosted trees: guides/boosting.md

@@ -58,7 +58,7 @@ REHEARSED = {
         "tests/examples/test_foreign_worker.py"
     ),
     "fedcore worker": "as its coordinator",
-    "fedcore site run": "as a worker; tests/faults/test_sites.py runs all of `fedcore site`",
+    "fedcore site run": "as a worker; tests/faults/test_hub_and_sites.py runs it",
     "pip": "changes the environment",
     "ssh": (
         "needs another machine; tests/federation/console/test_access.py sends what a port forward "

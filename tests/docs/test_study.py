@@ -17,7 +17,9 @@ import numpy as np
 import pytest
 
 from support.coordinator import FEDCORE
-from tests.docs.study import SITES, VALIDATOR, TutorialStudy, commands
+from tests.cluster.places import REPOSITORY
+from tests.docs.pages import Page
+from tests.docs.study import PROJECTS, SITES, TEXT, VALIDATOR, TutorialStudy, commands
 from tests.e2e.figures import record_figure
 
 JOBS = ("statistics", "regression", "network")
@@ -35,6 +37,11 @@ def test_the_setup_takes_at_most_three_commands_for_each_party_and_a_job_takes_o
     assert [len(commands(step)) for step in steps] == [1, 1, 3, len(JOBS), 1]
     assert len(commands("")) == 12
     assert not any(re.search("[;&|`$]", line) for line in commands(""))
+
+
+def test_the_guide_quotes_the_study_of_the_example():
+    (quoted,) = (block.text for block in Page("", TEXT).blocks if block.language == "yaml")
+    assert (REPOSITORY / PROJECTS / "study.yaml").read_text().endswith(quoted)
 
 
 def pooled_rows(study, sites=SITES):
@@ -117,7 +124,7 @@ def test_three_jobs_give_everyone_the_results_of_the_pooled_rows(tmp_path):
         assert study.typed == {"organizer": 2, **dict.fromkeys(SITES, 3)}
         requests = {kind: study.complete(kind, study.submit(kind)) for kind in JOBS}
         assert study.typed == {"organizer": 2 + len(JOBS), **dict.fromkeys(SITES, 3)}
-        assert study.approvals == dict.fromkeys(SITES, len(JOBS))
+        assert study.approvals == study.reviews == dict.fromkeys(SITES, 1)
         for kind in JOBS:
             rounds = json.loads((run_directory(study, kind) / "summary.json").read_text())[
                 "rounds_completed"
@@ -132,7 +139,7 @@ def test_three_jobs_give_everyone_the_results_of_the_pooled_rows(tmp_path):
                     in receipt
                 )
                 assert (
-                    ("Quality measures, masked: accuracy, loss, roc_auc." in receipt)
+                    ("Quality measures, masked: accuracy, brier_score, " in receipt)
                     == ("pay off?" in receipt)
                     == (kind == "network")
                 )
@@ -149,6 +156,7 @@ def test_three_jobs_give_everyone_the_results_of_the_pooled_rows(tmp_path):
             study.complete(f"{kind}-validation", evaluating, [VALIDATOR])
             assert "Result on your records" in study.open_receipt(VALIDATOR, f"{kind}-validation")
             check_validation(study, kind)
+        assert study.approvals[VALIDATOR] == study.reviews[VALIDATOR] == 1
 
     assert (
         len({re.search(r"Fingerprint\s+(.*)", text)[1] for text in requests["statistics"].values()})

@@ -27,13 +27,13 @@ def main():
             tab.run(f"document.body.innerHTML = document.body.innerHTML{documented}")
             tab.picture(REPOSITORY / f"docs/assets/console/{name}-1400.png", 1400, "light")
 
-        study.complete("statistics", study.submit("statistics"))
-        submitted = {kind: study.submit(kind) for kind in ("regression", "network")}
+        submitted = study.submit("regression")
         draw("requests", "")
         study.open_request(site, "regression")
         draw("request")
-        for kind, process in submitted.items():
-            study.complete(kind, process)
+        study.complete("regression", submitted)
+        for kind in "statistics", "network":
+            study.complete(kind, study.submit(kind))
         draw("datasets", "datasets")
         draw("history", "history")
         study.open_receipt(site, "regression")
