@@ -87,6 +87,8 @@ class LongLivedFederation(WarmFederation):
     def submit(self, name, **amendments):
         study = {"purpose": "Testing", "contact": "Study office", "terms": TERMS | amendments}
         spec = {"study": study, "rounds": 50, "task": TASK}
+        if len(self.sites) < 3:
+            spec["security"] = {"secureAggregation": {"mode": "off"}}
         return self.add_job(write_project(self.folder / name, spec, {}))
 
     def approve_study(self, job):

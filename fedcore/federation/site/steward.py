@@ -138,6 +138,9 @@ class Steward:
         if not studies:
             job = self.job(name)
             return job.study_id, job
+        # After a hub has replaced its key, its studies exist under the old key too.
+        current = [study_id for study_id in studies if site.studies[study_id].hub in site.hub_keys]
+        studies = current or studies
         matches = studies + [job.id for job in site.jobs if job.offer.name == name]
         if len(matches) > 1:
             raise ValueError(f"{name} is ambiguous; use one of the IDs {', '.join(matches)}")

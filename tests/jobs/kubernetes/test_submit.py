@@ -257,7 +257,7 @@ def test_a_study_without_terms_goes_to_all_sites_and_needs_a_purpose(tmp_path):
     assert [site["name"] for site in job["spec"]["workers"]["sites"]] == ["a", "c", "d", "b"]
     (tmp_path / "study.yaml").write_text("{purpose: ' ', contact: Study office}")
     with pytest.raises(JobError, match=r"study\.purpose"):
-        prepare(request, lambda _: ["a", "b", "c"], Transcript())
+        prepare(request, lambda _: ["a", "b", "c", "d"], Transcript())
 
 
 def test_a_dry_run_of_a_study_needs_the_names_of_the_sites():

@@ -217,6 +217,7 @@ def _keep_copies(plan: SitePlan, observed: SiteObservation) -> None:
         decisions = observed.decisions_on(study.id)
         terms = decisions.approval.offer.study.terms if decisions.approval else None
         goes_on = study.id in open_ids if terms is None else plan.now < terms.ends_at
+        goes_on &= study.hub in state.hub_keys
         # A damaged record of approvals may be restored.
         if (goes_on and not decisions.declined) or observed.decisions is None:
             lasting.add(study.id)
