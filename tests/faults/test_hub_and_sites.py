@@ -23,7 +23,7 @@ from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
 
 SUPPORT = Path(__file__).parents[1] / "support"
-THREE = ("hospital", "bank", "clinic")
+THREE = ("hospital", "insurer", "lab")
 MASKED = {"secureAggregation": {"mode": "required"}}
 SPEC = {
     "rounds": 3,
@@ -121,14 +121,14 @@ def test_three_sites_mask_their_updates_and_keep_the_model_despite_a_wrong_clock
     (tmp_path / "clock/sitecustomize.py").write_text(
         "import time\nright = time.time\ntime.time = lambda: right() - 600\n"
     )
-    study.start("bank", PYTHONPATH=str(tmp_path / "clock"))
+    study.start("insurer", PYTHONPATH=str(tmp_path / "clock"))
     study.begin()
     study.finish()
 
     # The partners are those that the steward was shown.
     keys = study.hub.read().keys
     shown = {text for _, text in study.at().terms}
-    assert shown >= {f"bank {keys['bank']}", f"clinic {keys['clinic']}", "all 3 organizations"}
+    assert shown >= {f"insurer {keys['insurer']}", f"lab {keys['lab']}", "all 3 organizations"}
     roster = json.loads((study.folder_at() / "roster.json").read_text())
     assert list(roster.values()) == list(keys.values())
     log = (study.folder_at() / "worker-0.log").read_text()
@@ -177,7 +177,7 @@ def test_three_sites_mask_their_updates_and_keep_the_model_despite_a_wrong_clock
         assert site.wait(timeout=HANG_SECONDS) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_site_takes_part_again_when_a_job_is_resumed_after_its_strategy_failed(submit):
     source = source_of("momentum_strategy")
     study = submit(
