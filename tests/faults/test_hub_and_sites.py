@@ -219,20 +219,39 @@ def test_sites_continue_a_run_and_repeat_a_masked_round_after_their_approval(sub
 @pytest.mark.long
 @pytest.mark.parametrize("security", [MASKED, SPEC["security"]], ids=["masked", "plain"])
 def test_a_sampled_job_asks_for_approval_only_at_its_start_when_continued_and_when_restored(
-    submit, security
+    submit, security, tmp_path
 ):
-    # Any two samples have a site in common, which is asked for the same round twice.
-    quorum = SPEC["quorum"] | {"workersPerRound": 4}
-    study = submit((*THREE, "d", "e", "f"), security=security, quorum=quorum)
+    waits = f"""
+import os, time
+def task(context):
+    while os.path.exists({str(tmp_path / "hold-")!r} + str(context.index)):
+        time.sleep(0.1)
+    return Drift(context)
+"""
+    study = submit(
+        tuple("abcdef"),
+        {"drift_task.py": source_of("drift_task") + waits},
+        security=security,
+        quorum=SPEC["quorum"] | {"workersPerRound": 3},
+    )
     study.begin()
     study.finish()
     fedcore("resume", "study", "--rounds=5", "--detach")
     study.approve_at(study.sites, study.job)
     study.finish()
 
+    # The last sample returns first. Otherwise the other three could repeat the round, and no site
+    # would be asked for it twice.
+    sample = {event["worker"] for event in study.events("update") if event["round"] == 5}
+    holds = [Path(f"hold-{index}") for index in range(6) if f"worker-{index}" not in sample]
+    for hold in holds:
+        hold.touch()
     (study.job.path / "versions/000005.json").write_text("{")
     fedcore("resume", "study", "--rounds=6", "--detach")
     study.approve_at(study.sites, study.job)
+    until(lambda: any(study.at(site).held for site in study.sites))
+    for hold in holds:
+        hold.unlink()
     questions = {}
 
     def approve_repetitions():
