@@ -72,7 +72,7 @@ def _is_dense(tensor: Tensor) -> bool:
 
 
 def _is_constant(tensor: Tensor) -> bool:
-    return len(sample_values([tensor]).unique()) <= 1
+    return len(set(sample_values([tensor]).tolist())) <= 1
 
 
 def _values(tensor: Tensor) -> bytes:
