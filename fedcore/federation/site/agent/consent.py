@@ -89,8 +89,6 @@ class Consent:
             return []
         if offer.study.terms is None:
             return find_amendments(offer.terms, self.approval.offer.terms)
-        if self.is_booked:
-            return []
         return find_amendments(list_terms(offer.study), list_terms(self.approval.offer.study))
 
     def find_needs(self) -> dict[Step, str]:
@@ -116,7 +114,8 @@ class Consent:
             yield "nobody has approved it yet"
             return
         amended = [difference.term for difference in self.find_amendments()]
-        if amended:
+        outlasts_amendment = self.is_booked and job.offer.study.terms is not None
+        if amended and not outlasts_amendment:
             names = ", ".join(amended).replace("cohort", "partners")
             yield f"its terms differ from those that were approved: {names}"
         if job.use is not None and job.use.name != approval.use.name:

@@ -30,6 +30,8 @@ MAX_OPEN_OFFERS = 100
 limited size, so this bounds the space that they take."""
 MAX_CHANGES_PER_DAY = 1000
 """How many offers one hub may make or change in a day. Each adds lines to the audit log."""
+KEPT_EXCESSES = 20
+"""How many jobs beyond their terms a site keeps for its steward once they are no longer offered."""
 _DAY_SECONDS = 86_400
 _PRIVATE_ATTEMPTS = 3
 """How often a worker may spend privacy budget on one round before a steward is asked."""
@@ -137,6 +139,7 @@ def take_offers(plan: SitePlan, observed: SiteObservation) -> None:
     for hub in hubs.values():
         _take_hub(plan, observed, hub)
 
+    excesses = [job.id for job in state.jobs if job.differences and not job.is_approvable]
     for job in list(state.jobs):
         is_unknown = job.hub.key in hubs and job.hub.key not in observed.offers
         if is_unknown:
@@ -144,7 +147,7 @@ def take_offers(plan: SitePlan, observed: SiteObservation) -> None:
         if job.id in observed.running:
             continue
         if job.id not in plan.offers:
-            if _can_forget(job, observed):
+            if _can_forget(job, observed) and job.id not in excesses[-KEPT_EXCESSES:]:
                 state.jobs.remove(job)
                 continue
             job.end = job.end or JobEnd(message="the hub no longer offers it")

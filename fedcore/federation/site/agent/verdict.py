@@ -155,12 +155,13 @@ class _AdmittedJob:
             job.differences = excess
             why = f"it exceeds the terms of its study: {'; '.join(map(str, excess))}"
             return _declined(consent) or JobVerdict("refused", why, why)
-        job.differences = tuple(consent.find_amendments())
         job.is_approvable = True
 
         # 2. The site's people. They may try a built-in analysis before they decide.
         obstacle = _declined(consent) or self._refusal_by_data() or self._ask_people()
         if obstacle is not None:
+            if obstacle.state != "refused":
+                job.differences = tuple(consent.find_amendments())
             if job.source == "built-in" and consent.on_job.trial_requested_at:
                 self._try()
             return obstacle

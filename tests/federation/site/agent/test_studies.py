@@ -268,3 +268,23 @@ def test_nothing_starts_or_is_told_while_the_state_cannot_be_stored():
     world.offer(Job(1), Job(2, people=5))
     assert not any(workers.may_start for workers in world.plan.workers.values())
     assert world.told(Job(1)) == world.told(Job(2)) == ("paused", "its disk is full")
+
+
+def test_a_hub_cannot_erase_the_latest_jobs_beyond_the_terms(monkeypatch):
+    monkeypatch.setattr(lifecycle, "KEPT_EXCESSES", 2)
+    world = approved()
+    world.offer(*(Job(uid, column="chol") for uid in (1, 2, 3)))
+    world.jobs.clear()
+    world.settle()
+    assert [job.offer.uid for job in world.state.jobs if job.differences] == ["2", "3"]
+
+
+def test_an_old_job_that_would_undo_an_amendment_shows_the_difference():
+    world = approved()
+    narrower = Job(1, terms=Terms(jobs=2))
+    world.offer(narrower)
+    world.approve(narrower)
+    assert not world.record(FIRST).differences
+    world.steward.decline(world.record(FIRST).study_id, "Steward")
+    world.settle()
+    assert list(map(str, world.record(FIRST).differences)) == ["jobs: 8 instead of 2"]
