@@ -5,7 +5,8 @@ from fedcore.runs.summary import RunSummary
 from fedcore.spec import field_schema
 
 # These build their validators and schemas on first use.
-for _model in (RunSummary, *Event.__subclasses__()):
-    _model.model_rebuild()
+RunSummary.model_rebuild()
+for _event in Event.__subclasses__():
+    _event.model_rebuild()
 parse_event(b"{}")
 field_schema.at(())

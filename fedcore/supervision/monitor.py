@@ -129,7 +129,7 @@ class ProcessMonitor:
             process.send(number)
         return process is not None
 
-    def watch(self, descriptor: int, on_readable: Callable[[], None]) -> None:
+    def watch(self, descriptor: int, on_readable: Callable[[], object]) -> None:
         """Let `wait` call a function, and return, when a file descriptor is readable."""
         self._selector.register(descriptor, selectors.EVENT_READ, on_readable)
 

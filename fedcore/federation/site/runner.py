@@ -346,7 +346,7 @@ class SiteRunner:
         self._processes = SiteProcesses(self._store)
         self._monitor = self._processes.monitor
         woken, self._waking = os.pipe()
-        self._monitor.watch(woken, lambda: os.read(woken, 4096) and None)
+        self._monitor.watch(woken, lambda: os.read(woken, 4096))
         self._trials = Trials(self._processes, self._shared / "trials")
         for record in known.jobs:
             self._trials.cancel(record)
@@ -432,7 +432,7 @@ class SiteRunner:
                 hub,
                 self._settings.key,
                 self._settings.ca_file,
-                lambda: os.write(self._waking, b".") and None,
+                lambda: os.write(self._waking, b"."),
             )
             self._watchers[hub].start()
         for watcher in self._watchers.values():

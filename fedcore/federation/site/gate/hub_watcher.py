@@ -58,7 +58,7 @@ class HubWatcher(threading.Thread):
     """
 
     def __init__(
-        self, hub: HubAddress, key: Path, ca_file: Path | None, wake: Callable[[], None]
+        self, hub: HubAddress, key: Path, ca_file: Path | None, wake: Callable[[], object]
     ) -> None:
         super().__init__(name="hub", daemon=True)
         self.hub = hub
