@@ -2,7 +2,8 @@
 
 Three sites with 2,000 made-up patients each need not be asked. The time is that of the whole
 command, for a logistic regression with four predictors, with TLS and secure aggregation on
-loopback. The control is a checkout of commit 58fa525b, which runs the same jobs in turn.
+loopback. The control is a checkout of commit 58fa525b, which runs the same jobs in turn. It
+needs one more package: ``pip install --target ../before httptools``.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import subprocess
 import tempfile
 import time
 from contextlib import ExitStack
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -159,6 +161,8 @@ def _idle_percent(federation: RunningFederation) -> dict[str, float]:
 
 def measure_analysis(checkout: Path, pairs: int) -> dict[str, Any]:
     """Alternate between this checkout and the control, and return the results."""
+    if not (find_spec("httptools") or (checkout / "httptools").exists()):
+        raise SystemExit(f"the control needs: pip install --target {checkout} httptools")
     ours: list[float] = []
     controls: list[float] = []
     with ExitStack() as stack:
