@@ -51,7 +51,7 @@ spec:
             type: object
             properties:
               publicKey:
-                description: Public key of the site, as printed by ``fedcore site init``.
+                description: Public key of the site, from its reply to the invitation.
                 type: string
                 pattern: ^ed25519:[A-Za-z0-9+/]{43}=$
                 maxLength: 52

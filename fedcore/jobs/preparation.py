@@ -353,7 +353,7 @@ def assign_sites(
 def _check_offer(project: PreparedProject, folder: Path) -> None:
     """Refuse a job that every site would refuse, or could not run."""
     spec = project.spec
-    raise_problems(project.draft, find_site_objections(spec, ships_code=project.for_sites))
+    raise_problems(project.draft, find_site_objections(spec))
     entrypoint = spec.task.worker_entrypoint
     shipped: Sequence[str] = ()
     if project.archive is not None and project.for_sites:
@@ -393,7 +393,7 @@ def _find_study_excess(spec: Spec) -> Iterator[tuple[str, str]]:
         yield "study.terms.until", "the study has ended; amend it with a later date"
 
 
-def find_site_objections(spec: Spec, *, ships_code: bool) -> Iterator[tuple[str, str]]:
+def find_site_objections(spec: Spec) -> Iterator[tuple[str, str]]:
     """Yield each field of a spec that every site would refuse, with the reason."""
     entrypoint = spec.task.worker_entrypoint
     if spec.study is None or not spec.study.purpose.strip():
@@ -421,11 +421,6 @@ def find_site_objections(spec: Spec, *, ships_code: bool) -> Iterator[tuple[str,
     package = re.split("[.:]", entrypoint)[0]
     if ":" in entrypoint and package in sys.stdlib_module_names:
         yield "task.entrypoint", f"{package} is a module of Python's standard library; rename yours"
-    if ships_code and spec.workers.code.may_differ:
-        yield (
-            "workers.code.mayDiffer",
-            "remove it, since all sites run exactly the submitted files",
-        )
 
 
 # -- files -----------------------------------------------------------------------------------------

@@ -29,7 +29,7 @@ class SiteSpec(Model):
     """The organization's identity, and whether it may participate."""
 
     public_key: PublicKey
-    """Public key of the site, as printed by ``fedcore site init``."""
+    """Public key of the site, from its reply to the invitation."""
     suspended: bool = False
     """Exclude the site from all jobs. Its workers are removed immediately."""
     # A `date` is no JSON type, so it is parsed from text.

@@ -46,7 +46,7 @@ def test_the_job_keeps_the_task_and_asks_only_the_named_sites():
         ["d"],
     )
     spec = check_draft(draft).spec
-    assert not list(find_site_objections(spec, ships_code=False))
+    assert not list(find_site_objections(spec))
     assert (spec.only_evaluates, spec.masking, [site.name for site in spec.workers.sites]) == (
         True,
         None,

@@ -117,7 +117,7 @@ NOT_DRAWN = {
         "they decide whether a job is admitted; see tests/federation/site",
     ),
     **dict.fromkeys(
-        ["workers.code.mayDiffer", "project.forSites"],
+        ["project.forSites"],
         "they decide whether a site starts its workers; see tests/federation/site",
     ),
     "workers.maxInitialBytes": "a size limit: it can fail a job, but changes no result",

@@ -313,8 +313,8 @@ def test_a_file_that_is_not_there(write, tmp_path):
             id="too many",
         ),
         pytest.param(
-            "workers: {replicas: 1, code: {mayDiffer: [a, 300]}}",
-            "spec.workers.code.mayDiffer[1]: 300 is read as a number",
+            "workers: {replicas: 1}\n  study: {metrics: [a, 300]}",
+            "spec.study.metrics[1]: 300 is read as a number",
             id="in a list",
         ),
         pytest.param(
@@ -606,9 +606,9 @@ def test_data_that_no_json_can_hold_is_an_invalid_job(value):
             "spec.quorum.graceSeconds", "", "quorum.grace_seconds", None, id="nothing means not set"
         ),
         pytest.param(
-            "spec.workers.code.mayDiffer",
+            "spec.study.metrics",
             "[a, b]",
-            "workers.code.may_differ",
+            "study.metrics",
             ("a", "b"),
             id="a list",
         ),

@@ -106,7 +106,6 @@ def test_every_default_is_the_documented_one():
             "stateClaimTemplate": None,
             "stateClaimName": None,
             "sites": [],
-            "code": {"mayDiffer": []},
             "maxSamples": None,
             "maxInitialBytes": None,
             "maxRestartsPerWorker": 3,

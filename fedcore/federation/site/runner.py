@@ -7,8 +7,8 @@ elsewhere.
 
 from __future__ import annotations
 
+import io
 import os
-import socket
 import subprocess
 import threading
 import time
@@ -113,9 +113,11 @@ class SiteRunner:
 
         # What carries out its plan.
         self._processes = SiteProcesses(self._store)
-        self._wake_reader, self._wake_writer = socket.socketpair()
-        self._wake_writer.settimeout(0)
-        drain = partial(self._wake_reader.recv, 4096)
+        reader, writer = os.pipe()
+        os.set_blocking(writer, False)
+        self._wake_reader = io.FileIO(reader)
+        self._wake_writer = io.FileIO(writer, "w")
+        drain = partial(self._wake_reader.read, 4096)
         self._processes.monitor.watch(self._wake_reader.fileno(), drain)
         self._workers: dict[str, JobWorkers] = {}
         self._trials = Trials(
@@ -173,8 +175,8 @@ class SiteRunner:
             self._log_problem("site_stuck", "")
 
     def _wake(self) -> None:
-        with suppress(OSError):  # the loop is about to wake up anyway, or has ended
-            self._wake_writer.send(b"\0")
+        with suppress(OSError, ValueError):  # the loop has ended
+            self._wake_writer.write(b"\0")
 
     def _emit(self, event: SiteEvent) -> None:
         self._events.append(event)

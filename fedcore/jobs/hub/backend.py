@@ -212,7 +212,7 @@ class HubJobHandle(DirectoryJob):
             problems.pop("workers.sites", None)
             if spec.workers.sites != request.parse().spec.workers.sites:
                 problems["workers.sites"] = "cannot change; run a new job"
-            problems.update(find_site_objections(spec, ships_code=request.project is not None))
+            problems.update(find_site_objections(spec))
             raise_problems(draft, problems.items())
         try:
             check_same_run(changed, self._run_dir)

@@ -123,7 +123,7 @@ class Site(Model):
     """Indexes of the site's workers, for example ``0-3,7``. These slots are reserved for the
     site."""
     public_key: PublicKey | None = None
-    """Public key of the site, as printed by ``fedcore site init``. On a cluster, it comes from the
+    """Public key of the site, from its reply to the invitation. On a cluster, it comes from the
     FederatedSite with this name."""
     suspended: bool = False
     """Exclude the site. If the job is running, the site's workers are removed immediately."""
@@ -135,18 +135,6 @@ class Site(Model):
     def slots(self) -> frozenset[int]:
         """The indexes as numbers."""
         return parse_indexes(self.indexes)
-
-
-class SiteCode(Model):
-    """How the code that sites have installed is compared. A site whose code differs from that of
-    most does not train.
-    """
-
-    may_differ: tuple[Annotated[str, Field(min_length=1, max_length=128)], ...] = Field(
-        (), max_length=64, strict=False
-    )
-    """Files that may differ between sites, such as ``loader.py``. ``*`` matches any characters, so
-    ``["*"]`` allows any code."""
 
 
 class Workers(Model):
@@ -194,8 +182,6 @@ class Workers(Model):
     """Organizations that run their own workers. No pods are created for their slots.
     ``fedcore run`` starts all workers locally, to test the job.
     """
-    code: SiteCode = SiteCode()
-    """The code that the sites must have. Can be changed while the job runs."""
     max_samples: int | None = Field(None, ge=1, lt=2**29)
     """Maximum number of samples per worker. A worker that registers with more is refused. This
     limits each worker's weight in the mean, which a dishonest worker could otherwise dominate. If

@@ -57,12 +57,6 @@ def test_the_sites_get_a_snapshot_with_its_data_files(federation, fedcore):
         ({}, {}, ["--set", "spec.workers.replicas=8"], "each site gets one worker"),
         ({"workers": {"evaluators": 1}}, {}, [], "name the validation sites"),
         ({"aggregation": {"maxNorm": 1}}, {}, [], "use spec.aggregation.clipNorm"),
-        (
-            {"workers": {"code": {"mayDiffer": ["load.py"]}}},
-            {},
-            [],
-            "run exactly the submitted files",
-        ),
         ({"security": {"tls": False}}, {}, [], "always uses TLS"),
         ({"suspend": True}, {}, [], "only to a cluster"),
         ({}, {}, ["--set", "spec.task.initialWeights=none.safetensors"], "No such file"),

@@ -537,7 +537,7 @@ spec:
                           minLength: 1
                           maxLength: 256
                         publicKey:
-                          description: Public key of the site, as printed by ``fedcore site init``. On a cluster, it comes from the FederatedSite with this name.
+                          description: Public key of the site, from its reply to the invitation. On a cluster, it comes from the FederatedSite with this name.
                           type: string
                           pattern: ^ed25519:[A-Za-z0-9+/]{43}=$
                           maxLength: 52
@@ -553,22 +553,6 @@ spec:
                           exclusiveMaximum: true
                       required: [name, indexes]
                     x-kubernetes-list-type: atomic
-                  code:
-                    description: The code that the sites must have. Can be changed while the job runs.
-                    type: object
-                    default:
-                      mayDiffer: []
-                    properties:
-                      mayDiffer:
-                        description: Files that may differ between sites, such as ``loader.py``. ``*`` matches any characters, so ``["*"]`` allows any code.
-                        type: array
-                        maxItems: 64
-                        default: []
-                        items:
-                          type: string
-                          minLength: 1
-                          maxLength: 128
-                        x-kubernetes-list-type: atomic
                   maxSamples:
                     description: Maximum number of samples per worker. A worker that registers with more is refused. This limits each worker's weight in the mean, which a dishonest worker could otherwise dominate. If unset, a worker is refused if it claims more than 1,000 times the samples of all others together, unless the mean is not weighted by samples.
                     type: integer
