@@ -137,18 +137,6 @@ class Site(Model):
         return parse_indexes(self.indexes)
 
 
-class SiteCode(Model):
-    """How the code that sites have installed is compared. A site whose code differs from that of
-    most does not train.
-    """
-
-    may_differ: tuple[Annotated[str, Field(min_length=1, max_length=128)], ...] = Field(
-        (), max_length=64, strict=False
-    )
-    """Files that may differ between sites, such as ``loader.py``. ``*`` matches any characters, so
-    ``["*"]`` allows any code."""
-
-
 class Workers(Model):
     """Number and pods of the workers."""
 
@@ -194,8 +182,6 @@ class Workers(Model):
     """Organizations that run their own workers. No pods are created for their slots.
     ``fedcore run`` starts all workers locally, to test the job.
     """
-    code: SiteCode = SiteCode()
-    """The code that the sites must have. Can be changed while the job runs."""
     max_samples: int | None = Field(None, ge=1, lt=2**29)
     """Maximum number of samples per worker. A worker that registers with more is refused. This
     limits each worker's weight in the mean, which a dishonest worker could otherwise dominate. If
