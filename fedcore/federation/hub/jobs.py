@@ -81,6 +81,8 @@ class HubJobStatus(BaseModel):
     """A job counts as ended once all its files but the report are written."""
     continuations: int = 0
     """The `HubJobRequest.continuations` that this status belongs to."""
+    lost_ends: int = 0
+    """How often a coordinator has failed without recording an end, in all continuations."""
     answers: dict[str, SiteAnswer] = {}
     yields: int = 0
     """How often the job was stuck, and has made way for another."""

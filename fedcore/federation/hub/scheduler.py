@@ -20,7 +20,7 @@ from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.ports import LOOPBACK
 from fedcore._util.text import first_names, one_line
-from fedcore.coordinator.main import EXIT_TERMINATED, EXIT_USAGE
+from fedcore.coordinator.main import EXIT_FAILED, EXIT_TERMINATED, EXIT_USAGE
 from fedcore.federation.final_model import FinalModel
 from fedcore.federation.hub.directory import HubDirectory, HubSite, ServerState
 from fedcore.federation.hub.jobs import HubJobStatus, SiteAnswer, list_jobs
@@ -273,7 +273,7 @@ class HubRunner:
             submitted=request.submitted,
             phase=DELIVERING if site in status.undelivered else status.phase,
             stopped=request.stopped and status.phase == "Failed",
-            restarts=status.continuations,
+            restarts=status.continuations + status.lost_ends,
         )
 
     def _spec(self, job: ServedJob, skipped: Collection[str] = ()) -> Spec:
@@ -486,7 +486,9 @@ class HubRunner:
         job.final_model = None
         job.drawing = None
         job.done_since.clear()
-        job.status = HubJobStatus(continuations=continuations, since=time.time())
+        job.status = HubJobStatus(
+            continuations=continuations, lost_ends=job.status.lost_ends, since=time.time()
+        )
 
     def _conclude(self, job: ServedJob) -> None:
         end = _STOPPED if job.request.stopped else job.failure
@@ -612,3 +614,6 @@ class HubRunner:
             )
         else:
             job.not_before = self._clock() + policy.backoff(job.crashes)
+            # On a full disk, it has told its workers of the end. Their sites must start them again.
+            if exited.exit_code == EXIT_FAILED:
+                job.status.lost_ends += 1

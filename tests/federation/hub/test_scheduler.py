@@ -16,6 +16,7 @@ from fedcore.federation.offers import SiteReport
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.summary import End, end_event
+from fedcore.supervision.supervisor import Exited
 from support.coordinator import until
 
 
@@ -148,6 +149,19 @@ def test_a_coordinator_that_cannot_start_fails_its_job(hub, fedcore):
     hub.poll(one="ready")
     hub.wait_for(job, "Failed")
     assert "CoordinatorFailed" in fedcore("watch", code=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("exit_code", "restarts"), [(1, 1), (137, 0)], ids=["full disk", "killed"])
+def test_sites_are_called_back_if_an_end_could_not_be_recorded(hub, exit_code, restarts):
+    """``python -m bench soak`` really fills the disk."""
+    job = hub.submit("one")
+    hub.poll(one="ready")
+    hub.runner._take_exit(hub.runner.jobs[job.id], Exited("coordinator", exit_code))
+    hub.runner.step()
+    hub.restart()
+    offer = hub.poll()["one"]
+    assert (offer.phase, offer.restarts) == ("Running", restarts)
 
 
 def test_a_restored_hub_ends_a_job_that_its_sites_have_finished(hub, fedcore):
