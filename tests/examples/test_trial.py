@@ -51,7 +51,6 @@ class Reader(ExitStack):
         environment = {
             **os.environ,
             "PATH": path,
-            "FEDCORE_METRICS_PORT": "0",
             "FEDCORE_CONSOLE_PORT": "0",
             "COLUMNS": "160",
         }

@@ -6,7 +6,6 @@ Three hospitals describe their patients and fit two models, and the fourth valid
 """
 
 import base64
-import os
 import shutil
 import subprocess
 import sys
@@ -66,9 +65,8 @@ class HeartStudy(ExitStack):
 
     def start(self, party, *words):
         (self.folder / party).mkdir(parents=True, exist_ok=True)
-        environment = os.environ | {"FEDCORE_METRICS_PORT": "0"}
         process = subprocess.Popen(
-            [FEDCORE, *words], cwd=self.folder / party, env=environment, stdin=subprocess.DEVNULL
+            [FEDCORE, *words], cwd=self.folder / party, stdin=subprocess.DEVNULL
         )
         self.callback(process.wait)
         self.callback(process.terminate)
