@@ -258,7 +258,7 @@ class Study:
         elif fault == "link":
             self.links[index].break_for(seconds)
         else:
-            victims = {
+            victims: dict[str, list[psutil.Process]] = {
                 "worker dies": site.descendants(),
                 "site dies": [site.process],
                 "coordinator dies": self.coordinators(),
