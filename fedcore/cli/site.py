@@ -410,7 +410,7 @@ def _settings(key: Path, policy: Path, state_dir: Path, *, insecure: bool) -> Si
         key = _find_only_key(key)
     read_site_key(key)  # refuses an unusable key
     settings = SiteSettings(key.absolute(), policy.absolute(), state_dir.absolute(), insecure)
-    settings.read_policy()
+    settings.read_public_keys(settings.read_policy())
     return settings
 
 

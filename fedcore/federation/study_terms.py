@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from fedcore.spec.sections.study import Study, StudyTerms
     from fedcore.tasks.job_disclosure_level import Disclosure
 
-_KINDS = {analysis.task: name for name, analysis in BUILT_IN_ANALYSES.items()}
+ANALYSIS_NAMES = {analysis.task: name for name, analysis in BUILT_IN_ANALYSES.items()}
+"""By entrypoint. No other name for the same function counts as built in."""
 
 
 class TermDifference(NamedTuple):
@@ -73,11 +74,20 @@ def find_excess(
     if terms is None:
         return
 
+    # After an amendment, a job may still carry earlier terms. Those chose its copy of the table,
+    # which other code can read in full, and the sums that its workers join.
+    carried = offer.study.terms or terms
+    columns = disclosure.columns
+    if columns is None:
+        columns = carried.columns or ("all",)
+    if terms.members == "all" and carried.members != "all":
+        yield TermDifference("members", carried.members, terms.members)
+
     # Names that must be listed.
     listed = {
         "dataset": ([offer.dataset], [terms.dataset]),
-        "columns": (disclosure.columns or (), terms.columns or disclosure.columns or ()),
-        "kinds": ([_KINDS.get(offer.entrypoint, "code")], terms.kinds),
+        "columns": (columns, terms.columns or columns),
+        "kinds": ([ANALYSIS_NAMES.get(offer.entrypoint, "code")], terms.kinds),
         "metrics": (offer.metrics, study.metrics),
         "sites": (offer.partners, terms.sites),
     }
@@ -87,11 +97,12 @@ def find_excess(
             yield TermDifference(term, unlisted, list(allowed))
 
     # Numbers that have a limit.
+    workers = max(offer.replicas, offer.cohort.workers if offer.cohort else 0)
     limited = {
         "rounds": (offer.rounds, terms.rounds),
         "epochs": (offer.epochs, terms.epochs),
         "workersPerSite": (len(offer.indexes), terms.workers_per_site),
-        "workers": (offer.replicas, len(terms.sites) * terms.workers_per_site),
+        "workers": (workers, len(terms.sites) * terms.workers_per_site),
     }
     for term, (number, limit) in limited.items():
         if number > limit:
@@ -101,10 +112,15 @@ def find_excess(
         yield TermDifference("disclosure", disclosure.level, terms.disclosure)
     if offer.has_baselines and not terms.comparison:
         yield TermDifference("comparison", asked=True, agreed=False)
-    for name, value in split_arguments(offer).varying:
-        if not any(_matches(value, allowed) for allowed in terms.arguments[name]):
-            yield TermDifference(f"arguments.{name}", value, list(terms.arguments[name]))
     yield from _check_role(terms, offer, disclosure, site)
+    yield from _check_arguments(terms, offer)
+
+
+def _check_arguments(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
+    for name, value in split_arguments(offer).varying:
+        choices = terms.arguments.get(name, ())
+        if not any(_matches(value, choice) for choice in choices):
+            yield TermDifference(f"arguments.{name}", value, list(choices))
 
 
 def _check_role(
@@ -140,6 +156,9 @@ def _check_masks(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
         return
     if cohort.organizations > len(cohort.sites):
         yield TermDifference("sites", "the organizer's own workers", list(terms.sites))
+    # The updates of partners that hardly train do not hide this site's.
+    if cohort.min_epochs < offer.epochs / 2 and not terms.results_by_site:
+        yield TermDifference("minEpochs", cohort.min_epochs, offer.epochs / 2)
     members = cohort.members(terms.members)
     if members.problem:
         yield TermDifference("members", "sums of some sites", terms.members)
@@ -154,7 +173,7 @@ def _check_noise(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
     if budget is None:
         return
     # A built-in analysis adds no noise, whatever its offer says.
-    if plan is None or offer.entrypoint in _KINDS:
+    if plan is None or offer.entrypoint in ANALYSIS_NAMES:
         yield TermDifference("privacy", None, budget.model_dump())
         return
     if plan.delta > budget.delta:

@@ -6,12 +6,15 @@ Nothing here reads the site's data.
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from fedcore._util.text import count
+from fedcore.federation.study_terms import ANALYSIS_NAMES
 from fedcore.tasks.errors import InvalidParameterError
-from fedcore.tasks.job_disclosure_level import ANALYSES, Disclosure, find_disclosure
+from fedcore.tasks.job_disclosure_level import Disclosure, find_disclosure
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -22,6 +25,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import Welcome
 
 CodeSource: TypeAlias = Literal["built-in", "example", "hub"]
+_MAX_NESTING = 16
 _EXAMPLES = {"fedcore.tasks.mnist:task", "fedcore.tasks.mnist:numpy_task"}
 """The tasks that come with FedCore. A hub must not be able to call any other function in it."""
 
@@ -45,7 +49,7 @@ class Grant:
 
 def find_source(entrypoint: str) -> CodeSource:
     """Return where the code of an entrypoint has to come from."""
-    if entrypoint.startswith(ANALYSES):
+    if entrypoint in ANALYSIS_NAMES:
         return "built-in"
     return "example" if entrypoint in _EXAMPLES else "hub"
 
@@ -59,6 +63,8 @@ def refuse(problems: Iterable[str]) -> None:
 
 def admit_offer(policy: SitePolicy, hub: HubAddress | None, offer: Offer) -> Grant:
     """Return what an offered job may do with the site's data, or raise ValueError."""
+    if offer.entrypoint in ANALYSIS_NAMES and any(map(_is_too_deep, offer.parameters.values())):
+        raise ValueError("one of its parameters is nested too deeply")
     grant = grant_data(
         policy.offered_to(hub),
         offer.entrypoint,
@@ -67,7 +73,7 @@ def admit_offer(policy: SitePolicy, hub: HubAddress | None, offer: Offer) -> Gra
         trains=not offer.evaluate_only,
     )
     problems = [*policy.limits.check_work(offer.epochs, offer.rounds)]
-    if offer.masked != (offer.cohort is not None):
+    if offer.masked != (offer.cohort is not None) or (offer.masked and offer.evaluate_only):
         problems.append("its terms contradict each other in secure aggregation")
     elif offer.cohort is not None:
         problems += _check_cohort(offer, offer.cohort, grant.dataset)
@@ -82,6 +88,14 @@ def admit_offer(policy: SitePolicy, hub: HubAddress | None, offer: Offer) -> Gra
         )
     refuse(dict.fromkeys(problems))
     return grant
+
+
+def _is_too_deep(text: str) -> bool:
+    """Return whether parsing a parameter could hold up the site."""
+    steps = ((character in "[{") - (character in "]}") for character in text)
+    # A closing bracket may be quoted, so it must not make room for further opening ones.
+    depths = accumulate(steps, lambda depth, step: max(depth + step, 0), initial=0)
+    return max(depths) > _MAX_NESTING
 
 
 def grant_data(
@@ -106,6 +120,9 @@ def grant_data(
         )
     except InvalidParameterError as error:
         raise ValueError(str(error)) from None
+    # YAML can spell half of a character, which the site's records could not store.
+    if re.search(r"[\ud800-\udfff]", "".join(disclosure.columns or ())):
+        raise ValueError("the name of a column is not valid Unicode")
     if not trains:
         disclosure = replace(disclosure, has_metrics=True)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import json
+import secrets
 import shutil
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -70,6 +71,9 @@ def join_federation(
         if reviewers:
             policy["codeReviewers"] = _tidy(reviewers)
         _check(policy, file)
+        if hub.get("siteKey"):
+            key = folder / hub["siteKey"]
+            key.parent.mkdir(mode=0o700, exist_ok=True)
         create_site_key(key)
         reply = Reply.to(invitation, name, read_site_key(key))
         if invitation.certificate_authority:
@@ -84,8 +88,7 @@ def _add_hub(policy: dict[str, Any], hub: dict[str, Any], *, replace: bool) -> N
     for position, entry in enumerate(hubs):
         if entry["url"] != hub["url"] and entry["key"] != hub["key"]:
             continue
-        if "datasets" in entry:
-            hub["datasets"] = entry["datasets"]
+        hub |= {name: entry[name] for name in ("datasets", "siteKey") if name in entry}
         if entry != hub and not replace:
             raise ValueError(
                 f"the policy has a different key, address or certificate for {entry['url']}; "
@@ -94,10 +97,11 @@ def _add_hub(policy: dict[str, Any], hub: dict[str, Any], *, replace: bool) -> N
         hubs[position] = hub
         return
 
-    # The datasets so far were added for the first hub.
+    # The site's key and its datasets so far were meant for the first hub.
     if hubs:
         hubs[0].setdefault("datasets", list(policy.get("datasets") or [DEFAULT_DATASET]))
         hub["datasets"] = []
+        hub["siteKey"] = f"keys/{secrets.token_hex(4)}.key"
     hubs.append(hub)
 
 

@@ -35,6 +35,8 @@ class HubAddress(Model):
     """Public key of the hub. Approvals belong to this key, whatever the address."""
     ca_file: Path | None = None
     """CA certificates to trust for this hub instead of the system's."""
+    site_key: Path | None = None
+    """The site's private key for this hub, if it is not the one that the site is started with."""
     datasets: tuple[str, ...] | None = None
     """The datasets that it may ask about. If unset, all; only a site's sole hub may leave it so."""
 
@@ -189,7 +191,10 @@ def locate_policy(policy: _Policy, file: Path) -> _Policy:
                 f"{file}: the datasets {inner} and {outer} share {paths[inner]}; the same data "
                 "must have one set of rules"
             )
-    hubs = tuple(hub.model_copy(update={"ca_file": located(hub.ca_file)}) for hub in policy.hubs)
+    hubs = tuple(
+        hub.model_copy(update={"ca_file": located(hub.ca_file), "site_key": located(hub.site_key)})
+        for hub in policy.hubs
+    )
     return policy.model_copy(
         update={"hubs": hubs, "datasets": datasets, "audit": located(policy.audit)}
     )

@@ -225,6 +225,7 @@ class JobRecord(_Record):
     """What the organizer has asked for and will not get."""
     note: str = ""
     """That, and the steward's message, as they were last sent."""
+    is_study_declined: bool = False
     is_approvable: bool = False
     """Whether it is within the policy, and within the terms that it carries."""
     needs: tuple[Step, ...] = ()
@@ -304,7 +305,7 @@ class JobRecord(_Record):
     def version(self) -> str:
         """Checksum of what a person decides on. A decision on an earlier version is refused."""
         people = self.data.people if self.data and self.risk else None
-        is_for_study = "study" in self.needs
+        is_for_study = ["study" in self.needs, self.is_study_declined]
         shown = [self.use, self.warnings, self.held_at, self.new_partners, people, is_for_study]
         return checksum(self.study_id, self.offer.spec_sha256, shown)
 

@@ -22,6 +22,7 @@ from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.files.lock import lock_file
 from fedcore._util.process.log import log_event, log_failure
+from fedcore._util.text import printable
 from fedcore.client.exit_status import PublicCause
 from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.site.agent.lifecycle import job_id
@@ -38,7 +39,6 @@ from fedcore.federation.site.pauses import PauseReason
 from fedcore.federation.site.records import JobData, SiteRecord, SiteStore
 from fedcore.federation.site.trials import TRIAL, Trials
 from fedcore.federation.site.workers import JobWorkers
-from fedcore.protocol.auth.keys import public_text, read_site_key
 from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT
 from fedcore.shipping.errors import ProjectError
 
@@ -99,7 +99,7 @@ class SiteRunner:
         """Jobs whose folder may lack a report or a receipt."""
 
         # Its inputs.
-        self._public_key = public_text(read_site_key(settings.key))
+        self._public_keys: dict[str, str] = {}
         self._policy: SitePolicy | None = settings.read_policy()
         self._decisions: dict[str, Decisions] | None = self._store.read_decisions()
         self._files_seen: object = None
@@ -218,7 +218,7 @@ class SiteRunner:
         problems = {name: workers.find_problem() for name, workers in self._workers.items()}
         with_results = {name for name in offered if (self._shared / name / RESULTS).exists()}
         return SiteObservation(
-            public_key=self._public_key,
+            public_keys=self._public_keys,
             analysis_version=analysis_version(),
             policy=self._policy,
             decisions=self._decisions,
@@ -244,6 +244,7 @@ class SiteRunner:
         self._files_seen = seen
         try:
             self._policy = self._settings.read_policy()
+            self._public_keys = self._settings.read_public_keys(self._policy)
             self._log_problem("policy_unusable", "")
         except ValueError as error:
             self._policy = None
@@ -418,7 +419,7 @@ def prepare_data(vault: DataVault, request: DataRequest) -> DataPrepared:
                 use.name, use.dataset, data.frozen, offer.entrypoint, offer.parameters
             )
     except Exception as error:  # noqa: BLE001 - it evaluates the hub's subset, and other jobs wait for it
-        data.problem = str(error) or repr(error)
+        data.problem = printable(str(error) or repr(error))
     return DataPrepared(request.job.id, request, data, has_drifted)
 
 

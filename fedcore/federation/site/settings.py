@@ -9,6 +9,7 @@ from pathlib import Path
 from fedcore.client.options import check_encrypted
 from fedcore.federation.site.gate.audit import AUDIT
 from fedcore.federation.site.policy import SitePolicy
+from fedcore.protocol.auth.keys import public_text, read_site_key
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +26,19 @@ class SiteSettings:
     def site(self) -> str:
         """Name of the site."""
         return self.key.stem
+
+    def read_public_keys(self, policy: SitePolicy) -> dict[str, str]:
+        """Return the site's public key at each hub, by the hub's key, or raise ValueError."""
+        keys = {
+            hub.key: public_text(read_site_key(hub.site_key or self.key)) for hub in policy.hubs
+        }
+        # A hub can have the site answer any challenge, including one that it relays from another.
+        if len(set(keys.values())) < len(keys):
+            raise ValueError(
+                "two hubs know this site by the same key, so one could pose as the site to the "
+                "other; remove one from the policy, and join it again"
+            )
+        return keys
 
     def read_policy(self) -> SitePolicy:
         """Return the policy with the default paths filled in, or raise ValueError."""

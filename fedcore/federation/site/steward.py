@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from fedcore.federation.site.records import Action, JobRecord, SiteRecord, StudyRecord
 
+_CHANGED = "the request has changed since it was shown to you; read it again"
 _MAX_NAME_CHARS = 200
 _MAX_DIFF_LINES = 5000
 """Comparing takes quadratic time, so longer files are only shown whole."""
@@ -256,6 +257,9 @@ class Steward:
         entry.partner_keys = offer.partner_keys
         subjects = {job.id, job.study_id} if is_for_study else {job.id}
         with self.store.deciding() as decisions:
+            # The site may not have noticed a withdrawal yet.
+            if decisions[job.study_id].declined and not job.is_study_declined:
+                raise ValueError(_CHANGED)
             for subject in sorted(subjects):
                 decisions[subject].approval = approval
                 decisions[subject].declined = False
@@ -315,7 +319,7 @@ class Steward:
         if job.state == "ended":
             raise ValueError(f"{job.offer.name} has ended")
         if version not in {None, job.version}:
-            raise ValueError("the request has changed since it was shown to you; read it again")
+            raise ValueError(_CHANGED)
         return job
 
     def _read_code(self, sha256: str) -> dict[str, bytes]:

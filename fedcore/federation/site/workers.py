@@ -157,7 +157,7 @@ class JobWorkers:
             "coordinator-key": offer.coordinator_key,
             "ca-file": job.hub.ca_file,
             "site": settings.site,
-            "site-key": settings.key,
+            "site-key": job.hub.site_key or settings.key,
             "index": slot,
             "job": offer.name,
             "entrypoint": offer.entrypoint,

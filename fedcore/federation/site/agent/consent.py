@@ -44,7 +44,7 @@ class Consent:
         """The approval of the study."""
         self.job_approval = self._unless_void(self.on_job.approval)
         """The approval of exactly this job, which is needed only if there is a question."""
-        if self.job_approval and not _is_same_job(self.job_approval.offer, job.offer):
+        if self.job_approval and self.job_approval.offer.terms != job.offer.terms:
             self.job_approval = None
         self.is_booked = job.booking in self.study.bookings
         self.accepted_keys = find_accepted_keys(self._histories_of_hub())
@@ -150,10 +150,6 @@ class Consent:
             yield "no reviewer has approved this code"
         elif needs_two_people and self.approval and reviewers == {self.approval.by.casefold()}:
             yield "its code needs a reviewer other than the person who approved the study"
-
-
-def _is_same_job(approved: Offer, offer: Offer) -> bool:
-    return (approved.namespace, approved.terms) == (offer.namespace, offer.terms)
 
 
 def runs_same_code(reviewed: Offer, offer: Offer) -> bool:

@@ -44,8 +44,9 @@ _FAILED = (
 
 
 def job_id(hub_key: str, offer: Offer) -> str:
-    """Return a job's ID at this site. A hub cannot forge the ID of another hub's job."""
-    return f"{offer.name}-{checksum(hub_key, offer.uid)[:16]}"
+    """Return a job's ID at this site. In another study, or from another hub, it is another job."""
+    study = offer.study.terms and offer.study.terms.name
+    return f"{offer.name}-{checksum(hub_key, offer.namespace, study, offer.uid)[:16]}"
 
 
 # -- what the site's processes report --------------------------------------------------------------

@@ -64,7 +64,8 @@ SiteEvent: TypeAlias = DataPrepared | TrialEnded | SiteWorkerEnded | ReportWritt
 class SiteObservation:
     """A site's files, hubs and processes at one moment. Jobs are named by ID, and hubs by key."""
 
-    public_key: str
+    public_keys: Mapping[str, str]
+    """The site's own key at each hub."""
     analysis_version: str
     policy: SitePolicy | None
     """None if it cannot be used."""

@@ -81,7 +81,7 @@ def _describe_site(state: SiteRecord, observed: SiteObservation) -> None:
     for hub in policy.hubs:
         problem = observed.hub_problems.get(hub.key, "")
         if problem or hub.key in observed.offers:
-            state.hubs[hub.url] = problem[:MAX_MESSAGE_CHARS]
+            state.hubs[hub.url] = printable(problem)[:MAX_MESSAGE_CHARS]
 
 
 def _log_decisions(plan: SitePlan, observed: SiteObservation) -> None:
@@ -161,7 +161,8 @@ def _record_start(plan: SitePlan, job: JobRecord) -> None:
     job.started_at = job.started_at or plan.now
     plan.state.studies[job.study_id].has_started = True
     if not job.runs or job.runs[-1].terms != job.offer.terms:
-        job.runs += (job.offer,)
+        others = [offer for offer in job.runs if offer.terms != job.offer.terms]
+        job.runs = (*others, job.offer)
     if job.use is not None and job.data is not None:
         version = job.data.frozen.version if job.data.frozen else ""
         job.used_data = tuple(dict.fromkeys([*job.used_data, (job.use.name, version)]))
@@ -178,7 +179,7 @@ def _set_state(
     elif is_busy:
         verdict = verdict._replace(why=_BUSY, told=_BUSY)
 
-    why = verdict.why[:MAX_MESSAGE_CHARS]
+    why = printable(verdict.why)[:MAX_MESSAGE_CHARS]
     is_new = (verdict.state, why) != (job.state, job.why)
     job.state = verdict.state
     job.why = why

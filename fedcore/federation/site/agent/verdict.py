@@ -72,6 +72,7 @@ def judge(plan: SitePlan, observed: SiteObservation, job: JobRecord) -> JobVerdi
         return JobVerdict("refused", f"the {file} cannot be used", "its policy file cannot be used")
 
     consent = Consent(plan.state, observed, job)
+    job.is_study_declined = consent.on_study.declined
     refusal = _check_code(observed, observed.policy, job)
     if refusal is None:
         try:
@@ -119,7 +120,7 @@ def _check_code(observed: SiteObservation, policy: SitePolicy, job: JobRecord) -
 def _admit(plan: SitePlan, observed: SiteObservation, policy: SitePolicy, job: JobRecord) -> Grant:
     hub = next(hub for hub in policy.hubs if hub.key == job.hub.key)
     grant = admit_offer(policy, hub, job.offer)
-    if not job.offer.lists(plan.state.site, observed.public_key):
+    if not job.offer.lists(plan.state.site, observed.public_keys[hub.key]):
         raise ValueError(
             "its list of partners has a different key or different slots for this site"
         )

@@ -75,7 +75,8 @@ class HubWatcher(threading.Thread):
         self._news = threading.Event()
         self._stopped = threading.Event()
         self._wake = wake
-        self._key = key
+        self._site = key.stem
+        self._key = hub.site_key or key
         self._ca_file = hub.ca_file
         self._lock = threading.Lock()
         """Keeps `update` and `stop` from missing a client that is just being replaced."""
@@ -164,7 +165,7 @@ class HubWatcher(threading.Thread):
                     self._report_to_coordinator(offer)
 
     def _fetch_offers(self, *, is_long: bool) -> tuple[Offer, ...]:
-        token = prove_identity(self._client, self._key, self._key.stem, 0, 0, self.hub.key)
+        token = prove_identity(self._client, self._key, self._site, 0, 0, self.hub.key)
         params = (token, self._dump(), self._seen if is_long else "")
         answer = self._client.call(
             "fedcore.jobs", params, interruptible=is_long, max_bytes=MAX_RESULTS_BYTES
@@ -220,7 +221,7 @@ class HubWatcher(threading.Thread):
                 raise TransientError("stopped")
             self._job_client = client
         try:
-            token = prove_identity(client, self._key, self._key.stem, 0, 0, offer.coordinator_key)
+            token = prove_identity(client, self._key, self._site, 0, 0, offer.coordinator_key)
             # base64 adds a third
             return token, client.call(method, (token, *params), max_bytes=2 * MAX_RESULTS_BYTES)
         finally:

@@ -134,7 +134,7 @@ class History:
         force = bool(record.risk) and self.random.random() < 0.5
         steward.approve(record.id, record.version, "Steward", ask_each=ask_each, force=force)
         self.model.approved_jobs.add(job)
-        self.model.declined_jobs.discard((job.hub, job.uid))
+        self.model.declined_jobs.discard((job.study, job.uid))
         if force:
             self.risks_accepted.add(job)
         if is_for_study:
@@ -158,12 +158,12 @@ class History:
         self.model.withdraw(job)
         self.has_withdrawn = True
         if job.terms is None:
-            self.model.declined_jobs.add((job.hub, job.uid))
+            self.model.declined_jobs.add((job.study, job.uid))
 
     def decline(self, job, record):
         if job.terms is not None:
             self.world.steward.decline(record.id, "Steward")
-            self.model.declined_jobs.add((job.hub, job.uid))
+            self.model.declined_jobs.add((job.study, job.uid))
 
     def try_out(self, _, record):
         self.world.steward.request_trial(record.id)

@@ -46,7 +46,7 @@ class Job:
 
     @property
     def study(self):
-        return (self.hub, self.namespace, self.terms.name) if self.terms else (self.hub, self.uid)
+        return self.hub, self.namespace, self.terms.name if self.terms else self.uid
 
     @property
     def program(self):
@@ -119,7 +119,7 @@ class Consent:
 
     def permits(self, job):
         study = self.study(job)
-        if study.approved is None or study.paused or (job.hub, job.uid) in self.declined_jobs:
+        if study.approved is None or study.paused or (job.study, job.uid) in self.declined_jobs:
             return False
         return (
             job.dataset in self.datasets.get(job.hub, ())

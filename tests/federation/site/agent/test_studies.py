@@ -7,6 +7,7 @@ import pytest
 from fedcore.federation.site.agent import lifecycle
 from fedcore.federation.site.agent.reconcile import reconcile
 from fedcore.federation.site.pauses import PauseReason
+from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from tests.federation.site.agent.model import Job, Terms
 from tests.federation.site.agent.world import CAUSE, DAY, World, offer_of
 
@@ -288,3 +289,84 @@ def test_an_old_job_that_would_undo_an_amendment_shows_the_difference():
     world.steward.decline(world.record(FIRST).study_id, "Steward")
     world.settle()
     assert list(map(str, world.record(FIRST).differences)) == ["jobs: 8 instead of 2"]
+
+
+def cohort(**changes):
+    return {"cohort": offer_of(FIRST).cohort.model_copy(update=changes)}
+
+
+def statistics(columns):
+    return {"entrypoint": BUILT_IN_ANALYSES["statistics"].task, "parameters": {"columns": columns}}
+
+
+@pytest.mark.parametrize(
+    ("lies", "why"),
+    [
+        ({"entrypoint": "fedcore.analyses.regression:task.__call__.__self__"}, "brings no code"),
+        (cohort(min_epochs=0.1), "minEpochs: 0.1 instead of 0.5"),
+        ({"evaluate_only": True}, "contradict each other"),
+        (statistics('{"\\ud800": number}'), "name of a column"),
+        (statistics("[" * 40), "nested too deeply"),
+    ],
+)
+def test_an_offer_that_no_honest_hub_makes_is_refused_and_can_be_stored(lies, why):
+    world = approved()
+    world.lies = lies
+    world.settle()
+    assert not world.runs(FIRST)
+    assert why in world.record(FIRST).why
+    world.restart()
+
+
+def test_the_limit_on_workers_applies_to_partners_too():
+    world = approved()
+    *others, last = offer_of(FIRST).cohort.sites
+    world.lies = cohort(workers=5, sites=(*others, last.model_copy(update={"indexes": (3, 4)})))
+    world.settle()
+    assert "workers: 5 instead of 4" in world.record(FIRST).why
+
+
+@pytest.mark.parametrize("looser", [{"members": "quorum"}, {"columns": ()}])
+def test_a_stricter_amendment_reaches_a_job_that_is_under_way(looser):
+    job = Job(kind="code", terms=Terms(by_site=True))
+    study = offer_of(job).study
+    loose = {"study": study.model_copy(update={"terms": study.terms.model_copy(update=looser)})}
+    world = World()
+    world.offer(job)
+    world.review(job)
+    for lies in loose, {}:
+        world.lies = lies
+        world.settle()
+        world.approve(job)
+        assert world.runs(job)
+    world.lies = loose
+    world.settle()
+    assert [difference.term for difference in world.record(job).differences] == list(looser)
+
+
+def test_a_hub_cannot_move_a_job_out_of_its_study():
+    world = approved()
+    study_id = world.record(FIRST).study_id
+    world.lies = {"namespace": "elsewhere"}
+    world.settle()
+    assert world.record(FIRST).study_id == study_id
+
+
+def test_a_job_that_changes_back_and_forth_does_not_grow():
+    world = approved()
+    for rounds in (40, 50, 40, 50):
+        world.offer(Job(rounds=rounds))
+    assert [offer.rounds for offer in world.record(FIRST).runs] == [40, 50]
+
+
+@pytest.mark.parametrize("is_site_running", [True, False])
+def test_an_old_page_for_one_job_cannot_undo_a_withdrawal(is_site_running):
+    first = Job(masks=False, terms=Terms(masks=False, by_site=True))
+    world = approved(first, ask_each=True)
+    world.offer(replace(first, uid=1))
+    shown = world.record(replace(first, uid=1))
+    world.steward.decline(shown.study_id, "Steward")
+    if is_site_running:
+        world.settle()
+    with pytest.raises(ValueError, match="has changed since"):
+        world.steward.approve(shown.id, shown.version, "Steward")

@@ -192,7 +192,7 @@ class World:
         for job in self.jobs.values():
             offers.get(key(job.hub), []).append(offer_of(job).model_copy(update=self.lies))
         return SiteObservation(
-            public_key=key("a"),
+            public_keys=dict.fromkeys(offers, key("a")),
             analysis_version="",
             policy=_policy(tuple(self.datasets.items()), **self.settings),
             decisions=self.read_decisions(),
