@@ -316,10 +316,16 @@ def test_a_job_is_not_accepted_and_says_why(jobs, operator, fedjob, name, reason
     assert (status, condition_reason) == ("False", reason), operator.log()
     assert message in said
     assert message in job.wait_event("NotAccepted")
-    told = fedjob("why", name)
+    # While a busy machine holds up the operator, `why` rightly begins by saying so.
+    told = wait_until("an up-to-date status", lambda: explain_if_current(fedjob, name))
     assert told.startswith(f"Job {name} has not started. ")
     for word in (f"({reason})", message, *words):
         assert word in told, told
+
+
+def explain_if_current(fedjob, name):
+    told = fedjob("why", name)
+    return None if told.startswith("No operator has updated the status") else told
 
 
 def test_the_logs_that_why_advises_show_the_error(jobs, fedjob):

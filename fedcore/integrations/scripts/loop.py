@@ -148,7 +148,7 @@ class Loop:
         assert _process.connection is not None
         if _process.loop is not None:
             raise TaskRefusedError(
-                "a script can have only one federated training loop; run a job for each training"
+                "a script can have only one federated training loop; run one job for each"
             )
         self.job = _process.job
         self.model = wrap_model(model, share, objects)
