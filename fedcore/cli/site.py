@@ -160,9 +160,7 @@ def join(
         invitation = Invitation.read(file)
         reply = join_federation(invitation, name, _POLICY, code_reviewer or (), replace=replace)
     print(
-        printable(
-            f"{_POLICY} names the hub at {invitation.address}; {name}.key is your private key"
-        )
+        printable(f"{_POLICY} names the hub at {invitation.address}; keep the .key files private")
     )
     print(
         f"fingerprint of the invitation: {invitation.fingerprint}\n"

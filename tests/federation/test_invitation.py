@@ -13,8 +13,10 @@ from typer.testing import CliRunner
 from bench.federation.processes import write_project
 from fedcore.cli.main import app
 from fedcore.federation.hub.directory import HubDirectory
+from fedcore.federation.invitation import Reply
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.policy import SitePolicy
+from fedcore.federation.site.settings import SiteSettings
 from fedcore.protocol.auth.keys import Challenger, public_text, read_site_key, show_fingerprint
 from fedcore.protocol.auth.tokens import read_or_create_key
 from fedcore.spec.loading import load_job
@@ -148,6 +150,22 @@ def test_a_dataset_stays_with_its_hub(replies):
     edit("federation.invitation", address="https://moved.example.org")
     fedcore(*JOIN, "a", "--replace", folder="a")
     assert offered() == {"https://moved.example.org": ["scans"], "https://other.example.org": []}
+
+
+@pytest.mark.slow
+def test_each_hub_knows_a_site_by_a_different_key(replies):
+    """Otherwise one hub could relay the other's challenge, and use the answer there."""
+    first = Reply.read(Path("a/a.reply")).public_key
+    fedcore("hub", "init", "--address", "https://other.example.org", "--sites", "a", folder="other")
+    fedcore("site", "join", "../other/federation.invitation", "a", folder="a")
+    second = Reply.read(Path("a/a.reply")).public_key
+    settings = SiteSettings(Path("a/a.key"), Path("a/site.yaml"), Path("a/site"))
+    policy = settings.read_policy()
+    assert first != second
+    assert list(settings.read_public_keys(policy).values()) == [first, second]
+
+    shutil.copy(settings.key, policy.hubs[1].site_key)
+    assert "the same key" in fedcore("site", "run", folder="a", code=2)
 
 
 @pytest.mark.slow

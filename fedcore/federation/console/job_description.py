@@ -14,7 +14,7 @@ from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase
 
 if TYPE_CHECKING:
     from fedcore.federation.offers import Offer
-    from fedcore.federation.site.records import JobEnd
+    from fedcore.federation.site.records import RecordedEnd
     from fedcore.protocol.disclosure import Level
 
 
@@ -26,7 +26,7 @@ class Tag(NamedTuple):
     detail: str = ""
 
 
-def describe_end(end: JobEnd | None) -> Tag:
+def describe_end(end: RecordedEnd | None) -> Tag:
     """Return how a job has ended."""
     assert end is not None
     reason = end.reason

@@ -191,7 +191,7 @@ class JobData(_Record):
     """Why the table could not be copied, or its people not identified."""
 
 
-class JobEnd(_Record):
+class RecordedEnd(_Record):
     """How a job has ended."""
 
     message: str
@@ -277,7 +277,7 @@ class JobRecord(_Record):
     these, whatever the hub offers later."""
     used_data: tuple[tuple[str, str], ...] = ()
     """Each dataset that its workers were given, with the version of its copy if there was one."""
-    end: JobEnd | None = None
+    end: RecordedEnd | None = None
     """Set as soon as the end is known. The state follows when the last worker has exited."""
     ended_at: float | None = None
     has_asked_for_model: bool = False

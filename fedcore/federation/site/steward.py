@@ -260,8 +260,9 @@ class Steward:
         entry.partner_keys = offer.partner_keys
         subjects = {job.id, job.study_id} if is_for_study else {job.id}
         with self.store.deciding() as decisions:
-            # The site may not have noticed a withdrawal yet.
-            if decisions[job.study_id].declined and not job.is_study_declined:
+            # A page about one job must not undo a withdrawal that the site has yet to notice.
+            is_unnoticed = decisions[job.study_id].declined and not job.is_study_declined
+            if is_unnoticed and job.study_id != job.id:
                 raise ValueError(_CHANGED)
             for subject in sorted(subjects):
                 decisions[subject].approval = approval

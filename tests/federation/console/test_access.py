@@ -16,7 +16,7 @@ from fedcore.federation.console.pages import Pages
 from fedcore.federation.console.receipt import receipt_text, write_receipt
 from fedcore.federation.console.server import start_console
 from fedcore.federation.offers import Offer
-from fedcore.federation.site.records import Finding, JobEnd, TrialOutcome
+from fedcore.federation.site.records import Finding, RecordedEnd, TrialOutcome
 from fedcore.protocol.messages import MetricBounds, PrivacyPlan
 from support.console import fetch
 from tests.federation.console.served import RECEIPT, REQUEST
@@ -178,7 +178,7 @@ def test_markup_in_every_field_of_an_offer_and_in_file_names_is_shown_as_text(si
         job.terms = ((MARKUP, MARKUP),)
         job.state = state
         job.started_at = job.ended_at = 1.0
-        job.end = JobEnd(message=MARKUP)
+        job.end = RecordedEnd(message=MARKUP)
         job.used_data = (("stays", ""),)
         job.why = job.risk = job.error = MARKUP
         job.warnings, job.trial, job.use.columns = (

@@ -15,7 +15,7 @@ from fedcore.federation.site.agent.observation import (
     SiteWorkerEnded,
     TrialEnded,
 )
-from fedcore.federation.site.records import MAX_MESSAGE_CHARS, JobEnd, JobRecord, checksum
+from fedcore.federation.site.records import MAX_MESSAGE_CHARS, JobRecord, RecordedEnd, checksum
 from fedcore.protocol.reasons import Phase
 
 if TYPE_CHECKING:
@@ -86,7 +86,9 @@ def _take_data(plan: SitePlan, job: JobRecord, event: DataPrepared) -> None:
 def _take_exit(job: JobRecord, event: SiteWorkerEnded, now: float) -> None:
     exited = event.exited
     if exited.reason == ExitReason.STOPPED:
-        job.end = JobEnd(message=exited.message, reason=exited.end_reason, restarts=event.restarts)
+        job.end = RecordedEnd(
+            message=exited.message, reason=exited.end_reason, restarts=event.restarts
+        )
     if job.end is not None:
         return
 
@@ -151,7 +153,7 @@ def take_offers(plan: SitePlan, observed: SiteObservation) -> None:
             if _can_forget(job, observed) and job.id not in excesses[-KEPT_EXCESSES:]:
                 state.jobs.remove(job)
                 continue
-            job.end = job.end or JobEnd(message="the hub no longer offers it")
+            job.end = job.end or RecordedEnd(message="the hub no longer offers it")
         if job.end is not None and job.state != "ended":
             _close(plan, job, job.end)
 
@@ -230,12 +232,14 @@ def _follow(plan: SitePlan, observed: SiteObservation, job: JobRecord, offer: Of
     # A worker that has learned of the end knows its reason. The hub gives only the phase.
     if job.end is None or not job.end.reason:
         status = after_stop(Phase.INTERRUPTED if offer.stopped else offer.phase)
-        job.end = JobEnd(message=status.message, reason=status.end_reason, restarts=offer.restarts)
+        job.end = RecordedEnd(
+            message=status.message, reason=status.end_reason, restarts=offer.restarts
+        )
         _close(plan, job, job.end)
     job.end = job.end.model_copy(update={"is_confirmed": True})
 
 
-def _close(plan: SitePlan, job: JobRecord, end: JobEnd) -> None:
+def _close(plan: SitePlan, job: JobRecord, end: RecordedEnd) -> None:
     job.state = "ended"
     job.why = end.message
     job.told = ""
