@@ -160,9 +160,7 @@ def join(
         invitation = Invitation.read(file)
         reply = join_federation(invitation, name, _POLICY, code_reviewer or (), replace=replace)
     print(
-        printable(
-            f"{_POLICY} names the hub at {invitation.address}; {name}.key is your private key"
-        )
+        printable(f"{_POLICY} names the hub at {invitation.address}; keep the .key files private")
     )
     print(
         f"fingerprint of the invitation: {invitation.fingerprint}\n"
@@ -410,7 +408,7 @@ def _settings(key: Path, policy: Path, state_dir: Path, *, insecure: bool) -> Si
         key = _find_only_key(key)
     read_site_key(key)  # refuses an unusable key
     settings = SiteSettings(key.absolute(), policy.absolute(), state_dir.absolute(), insecure)
-    settings.read_policy()
+    settings.read_public_keys(settings.read_policy())
     return settings
 
 

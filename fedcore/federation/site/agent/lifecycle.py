@@ -15,7 +15,7 @@ from fedcore.federation.site.agent.observation import (
     SiteWorkerEnded,
     TrialEnded,
 )
-from fedcore.federation.site.records import MAX_MESSAGE_CHARS, JobEnd, JobRecord, checksum
+from fedcore.federation.site.records import MAX_MESSAGE_CHARS, JobRecord, RecordedEnd, checksum
 from fedcore.protocol.reasons import Phase
 
 if TYPE_CHECKING:
@@ -44,8 +44,9 @@ _FAILED = (
 
 
 def job_id(hub_key: str, offer: Offer) -> str:
-    """Return a job's ID at this site. A hub cannot forge the ID of another hub's job."""
-    return f"{offer.name}-{checksum(hub_key, offer.uid)[:16]}"
+    """Return a job's ID at this site. In another study, or from another hub, it is another job."""
+    study = offer.study.terms and offer.study.terms.name
+    return f"{offer.name}-{checksum(hub_key, offer.namespace, study, offer.uid)[:16]}"
 
 
 # -- what the site's processes report --------------------------------------------------------------
@@ -85,7 +86,9 @@ def _take_data(plan: SitePlan, job: JobRecord, event: DataPrepared) -> None:
 def _take_exit(job: JobRecord, event: SiteWorkerEnded, now: float) -> None:
     exited = event.exited
     if exited.reason == ExitReason.STOPPED:
-        job.end = JobEnd(message=exited.message, reason=exited.end_reason, restarts=event.restarts)
+        job.end = RecordedEnd(
+            message=exited.message, reason=exited.end_reason, restarts=event.restarts
+        )
     if job.end is not None:
         return
 
@@ -150,7 +153,7 @@ def take_offers(plan: SitePlan, observed: SiteObservation) -> None:
             if _can_forget(job, observed) and job.id not in excesses[-KEPT_EXCESSES:]:
                 state.jobs.remove(job)
                 continue
-            job.end = job.end or JobEnd(message="the hub no longer offers it")
+            job.end = job.end or RecordedEnd(message="the hub no longer offers it")
         if job.end is not None and job.state != "ended":
             _close(plan, job, job.end)
 
@@ -229,12 +232,14 @@ def _follow(plan: SitePlan, observed: SiteObservation, job: JobRecord, offer: Of
     # A worker that has learned of the end knows its reason. The hub gives only the phase.
     if job.end is None or not job.end.reason:
         status = after_stop(Phase.INTERRUPTED if offer.stopped else offer.phase)
-        job.end = JobEnd(message=status.message, reason=status.end_reason, restarts=offer.restarts)
+        job.end = RecordedEnd(
+            message=status.message, reason=status.end_reason, restarts=offer.restarts
+        )
         _close(plan, job, job.end)
     job.end = job.end.model_copy(update={"is_confirmed": True})
 
 
-def _close(plan: SitePlan, job: JobRecord, end: JobEnd) -> None:
+def _close(plan: SitePlan, job: JobRecord, end: RecordedEnd) -> None:
     job.state = "ended"
     job.why = end.message
     job.told = ""
