@@ -6,12 +6,14 @@ All jobs are applied at once, in one namespace, and end beside each other.
 
 import json
 import signal
+from datetime import UTC, datetime
 from urllib.error import URLError
 from urllib.request import urlopen
 
 import pytest
 
 from fedcore.reporting.views.explanations import AdvisedCommand
+from fedcore.spec.status import HEARTBEAT_SECONDS
 from support.advice import advised
 from tests.cluster.commands import wait_until
 from tests.cluster.errors import ClusterError
@@ -317,15 +319,16 @@ def test_a_job_is_not_accepted_and_says_why(jobs, operator, fedjob, name, reason
     assert message in said
     assert message in job.wait_event("NotAccepted")
     # While a busy machine holds up the operator, `why` rightly begins by saying so.
-    told = wait_until("an up-to-date status", lambda: explain_if_current(fedjob, name))
+    job.wait("a fresh heartbeat", has_fresh_heartbeat)
+    told = fedjob("why", name)
     assert told.startswith(f"Job {name} has not started. ")
     for word in (f"({reason})", message, *words):
         assert word in told, told
 
 
-def explain_if_current(fedjob, name):
-    told = fedjob("why", name)
-    return None if told.startswith("No operator has updated the status") else told
+def has_fresh_heartbeat(status):
+    age = datetime.now(UTC) - status.last_heartbeat_time
+    return age.total_seconds() < HEARTBEAT_SECONDS / 2
 
 
 def test_the_logs_that_why_advises_show_the_error(jobs, fedjob):
