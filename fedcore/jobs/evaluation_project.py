@@ -21,7 +21,8 @@ from fedcore.shipping.errors import ProjectError
 from fedcore.spec import Study
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
-from fedcore.spec.loading import InvalidJobError, dump_yaml, load_job
+from fedcore.spec.loading import InvalidJobError, dump_yaml, load_job, load_settings
+from fedcore.spec.sections.study import STUDY_FILE
 from fedcore.tasks.job_disclosure_level import ANALYSES
 from fedcore.tasks.project_lookup import FLOWER_ENTRYPOINTS
 
@@ -47,7 +48,7 @@ _INHERITED: dict[str, Any] = {
     "task": True,
     "seed": True,
     "profile": True,
-    "workers": {"image", "template", "code"},
+    "workers": {"image", "template"},
     "coordinator": {"image": True, "template": True, "checkpoint": {"ephemeral"}},
     "quorum": {"round_timeout_seconds"},
 }
@@ -105,6 +106,7 @@ def evaluation_project(
         if ships:
             if code != folder:
                 _copy_code(code, folder)
+                (folder / STUDY_FILE).unlink(missing_ok=True)  # the job has its study already
             shutil.copyfile(model, folder / MODEL)
             code = folder
         (folder / JOB).write_text(dump_yaml(data), "utf-8")
@@ -157,7 +159,12 @@ def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -
 def _validation_study(job: FederatedJob) -> dict[str, Any]:
     """Return the study that tells the sites what the validation of a job's model is for."""
     study = job.spec.study or Study()
-    if study.terms is not None:  # any change would be an amendment
+    if study.terms is not None:
+        # The terms may have been amended since that job. Any other change would be an amendment.
+        if Path(STUDY_FILE).is_file():
+            current = load_settings(Path(STUDY_FILE), Study)
+            if current.terms is not None and current.terms.name == study.terms.name:
+                study = current
         return study.model_dump(mode="json", by_alias=True, exclude_none=True)
     purpose = (
         f"Measure how well the finished model of {job.name} predicts on this site's data. "

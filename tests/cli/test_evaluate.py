@@ -149,3 +149,15 @@ def test_sites_get_the_code_and_the_model_but_not_the_training_tables(fedcore, t
             assert (project.code / file.partition("/")[2]).read_bytes() == (
                 tmp_path / file
             ).read_bytes()
+
+
+@pytest.mark.parametrize(("name", "sites"), [("heart", ["d"]), ("another", [])])
+def test_a_validation_carries_the_amendments_of_its_own_study(tmp_path, monkeypatch, name, sites):
+    terms = {"name": "heart", "dataset": "stays", "sites": ["a"], "kinds": ["regression"]}
+    terms |= {"jobs": 9, "until": "2999-01-01"}
+    job = trained({"analysis": "regression"}, study={"terms": terms})
+    amended = {"terms": terms | {"name": name, "validationSites": ["d"]}}
+    (tmp_path / "study.yaml").write_text(json.dumps(amended))
+    monkeypatch.chdir(tmp_path)
+    validation = evaluation_job(job, "model", "0" * 64, ships=True)
+    assert validation["spec"]["study"]["terms"]["validationSites"] == sites
