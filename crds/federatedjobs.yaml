@@ -216,7 +216,7 @@ spec:
                     description: Metrics that the sites are asked to share if the task reports them. Without ``terms``, ``evaluation.metric`` is added.
                     type: array
                     maxItems: 64
-                    default: [loss, accuracy, roc_auc]
+                    default: [loss, accuracy, roc_auc, concordance]
                     items:
                       type: string
                       minLength: 1

@@ -22,7 +22,7 @@ from fedcore._util.files.project import project_files
 from fedcore._util.text import count, first_names
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.admission import find_source
-from fedcore.federation.study_terms import find_excess
+from fedcore.federation.study_terms import find_excess, show_term
 from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.jobs.errors import JobError
 from fedcore.protocol.run_files import EVENTS, JOB, MODEL
@@ -386,9 +386,12 @@ def _find_study_excess(spec: Spec) -> Iterator[tuple[str, str]]:
     excess: set[str] = set()
     for site in spec.workers.sites:
         offer = Offer.of(spec, site, uid="new", name="new", coordinator_key="")
-        excess.update(map(str, find_excess(spec.study, offer, disclosure, site.name)))
+        for term, asked, agreed in find_excess(spec.study, offer, disclosure, site.name):
+            excess.add(
+                f"{term}: the job needs {show_term(asked)}, the terms say {show_term(agreed)}"
+            )
     for difference in sorted(excess):
-        yield "study.terms", f"the job asks for {difference}; change the job, or amend the study"
+        yield "study.terms", f"{difference}; change the job, or amend the study"
     if time.time() >= spec.study.terms.ends_at:
         yield "study.terms.until", "the study has ended; amend it with a later date"
 

@@ -117,7 +117,8 @@ def _describe_delivery(name: str, status: HubJobStatus) -> str:
 def _describe_wait(readiness: Readiness, status: HubJobStatus) -> JobWait:
     if readiness.obstacle:
         advice = (
-            "It will wait in case that changes; you can also stop it, and run it with other --sites"
+            "It will wait in case that changes; you can also stop it, and change the job or its "
+            "sites"
         )
         headline = f"The job cannot run without {first_names(readiness.out, _NAMED)}"
         return JobWait(headline, f"{readiness.obstacle}. {advice}")

@@ -25,7 +25,7 @@ class Standing(StrEnum):
     """Where a site stands on a job. The values follow the site's name in a sentence."""
 
     READY = "is ready"
-    WAITING = "has yet to approve"
+    WAITING = "has yet to approve, or is checking its data"
     UNREACHED = "has yet to approve, and is not connected"
     AWAY = "has approved, but is not connected"
     PAUSED = "has paused the job"

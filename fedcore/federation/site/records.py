@@ -273,8 +273,8 @@ class JobRecord(_Record):
     started_at: float | None = None
     """When its first worker was started. If None, nothing has left the site."""
     runs: tuple[Offer, ...] = ()
-    """The terms under which its workers have run, oldest first. Reports and receipts describe
-    these, whatever the hub offers later."""
+    """The distinct terms under which its workers have run, the latest last. Reports and receipts
+    describe these, whatever the hub offers later."""
     used_data: tuple[tuple[str, str], ...] = ()
     """Each dataset that its workers were given, with the version of its copy if there was one."""
     end: RecordedEnd | None = None

@@ -129,7 +129,9 @@ class Study(Model):
     """Who is asking, and how to reach them."""
     ethics_reference: str = Field("", max_length=200)
     """Reference number of the ethics approval."""
-    metrics: tuple[Name, ...] = Field(("loss", "accuracy", "roc_auc"), max_length=64, strict=False)
+    metrics: tuple[Name, ...] = Field(
+        ("loss", "accuracy", "roc_auc", "concordance"), max_length=64, strict=False
+    )
     """Metrics that the sites are asked to share if the task reports them. Without ``terms``,
     ``evaluation.metric`` is added."""
     terms: StudyTerms | None = None

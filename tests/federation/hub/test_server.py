@@ -171,7 +171,7 @@ def test_the_organizer_sees_who_has_yet_to_approve(hub, fedcore):
         f" {line}." in why
         for line in (
             "a is ready",
-            "b has yet to approve",
+            "b has yet to approve, or is checking its data",
             "c has declined",
             r'c says: "<script>Not now\x9b"',
         )

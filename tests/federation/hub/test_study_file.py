@@ -43,7 +43,7 @@ def test_a_job_carries_the_terms_of_the_folder_above_it(federation, fedcore):
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("[ill, age]", "[ill]", "columns: age instead of ill"),
+        ("[ill, age]", "[ill]", "columns: the job needs age, the terms say ill"),
         ("2999", "2001", "the study has ended"),
         ("01-01", "02-30", "terms.until"),
         ("jobs: 5", "job: 5", "study.yaml:10"),

@@ -4,7 +4,6 @@ the hub learns meanwhile.
 
 import hashlib
 import io
-import itertools
 import json
 import random
 import shutil
@@ -750,7 +749,7 @@ def test_whatever_a_hub_offers_only_approved_terms_run_and_no_result_is_lost(sit
         ran += [offer.parameters] * (len(site.started) - starts)
         assert offer.parameters == approved or not (site.running or len(site.started) > starts)
         assert [one.parameters for one in site.steward.job("study").runs] == [
-            parameters for parameters, _ in itertools.groupby(ran)
+            parameters for place, parameters in enumerate(ran) if parameters not in ran[place + 1 :]
         ]
         assert kept <= (kept := {file.read_text() for file in folder.rglob("result.txt")})
         assert len(kept) <= len(ran)
