@@ -8,9 +8,10 @@ import yaml
 from pydantic import BaseModel, ConfigDict, Field
 from typer.testing import CliRunner
 
+from docs.site import job_page
 from fedcore.cli.main import app
 from fedcore.spec import FederatedJob, Status
-from fedcore.spec.crd import JOBS, SITES, definition, definition_yaml, reference, structural
+from fedcore.spec.crd import JOBS, SITES, definition, definition_yaml, structural
 
 ROOT = Path(__file__).parents[2]
 SCHEMA, SITE_SCHEMA = (
@@ -45,7 +46,7 @@ def test_a_committed_crd_is_what_the_models_say(plural):
 
 
 def test_the_committed_reference_is_what_the_models_say():
-    assert (ROOT / "docs/reference/job.md").read_text() == reference(), "run `make crd`"
+    assert (ROOT / "docs/reference/job.md").read_text() == job_page.page(), "run `make crd`"
 
 
 def test_exclusive_bounds_reach_the_api_server_and_the_reference():
@@ -58,7 +59,7 @@ def test_exclusive_bounds_reach_the_api_server_and_the_reference():
         fields["job.spec.workers.maxSamples"].items()
         >= {"maximum": 2**29, "exclusiveMaximum": True}.items()
     )
-    assert "| `privacy.epsilon` | a number above 0 and at most 50.0 |" in reference()
+    assert "| `privacy.epsilon` | a number above 0 and at most 50.0 |" in job_page.page()
 
 
 def test_no_rule_compares_optional_values():
@@ -72,7 +73,6 @@ def test_no_rule_compares_optional_values():
 def test_the_commands_print_both():
     assert CliRunner().invoke(app, ["crd"]).stdout == definition_yaml()
     assert CliRunner().invoke(app, ["crd", "federatedsites"]).stdout == definition_yaml(SITES)
-    assert CliRunner().invoke(app, ["crd", "--reference"]).stdout == reference()
 
 
 def test_each_crd_fits_into_the_annotation_of_kubectl_apply():

@@ -79,22 +79,15 @@ def crd(
     kind: Annotated[
         str, typer.Argument(metavar="KIND", help="federatedjobs or federatedsites. Default: both.")
     ] = "",
-    *,
-    reference: Annotated[
-        bool, typer.Option(help="Print the field reference as Markdown instead.")
-    ] = False,
 ) -> None:
     """Print the CustomResourceDefinitions for Kubernetes."""
     from fedcore.spec.crd import JOBS, SITES, definition_yaml
-    from fedcore.spec.crd import reference as field_reference
 
     if kind not in {"", JOBS, SITES}:
         raise typer.BadParameter(
             f'unknown kind "{kind}"; choose {JOBS} or {SITES}', param_hint="KIND"
         )
-    if reference:
-        print(field_reference(), end="")
-    elif kind:
+    if kind:
         print(definition_yaml(kind), end="")
     else:
         print(definition_yaml(), end="")
