@@ -141,7 +141,7 @@ bench: $(VENV)/.base ## Run the benchmarks for docs/benchmarks.md, about 15 minu
 crd: $(VENV)/.base ## Generate the CRDs and docs/reference/job.md from the models
 	for kind in federatedjobs federatedsites; do $(BIN)/fedcore crd $$kind > crds/$$kind.yaml || exit; done
 	cp crds/*.yaml charts/fedcore/files/crds/ && $(BIN)/python docs/site/job_page.py > docs/reference/job.md
-	$(BIN)/python -c 'from fedcore.spec.compatibility import reference_page; print(end=reference_page())' > docs/reference/compatibility.md
+	$(BIN)/python docs/site/compatibility_page.py > docs/reference/compatibility.md
 
 cli: $(VENV)/.base ## Generate docs/reference/cli.md from the help texts
 	$(BIN)/python docs/site/cli_page.py > docs/reference/cli.md

@@ -1,4 +1,4 @@
-"""Which options a job uses, and the table of those that cannot be combined.
+"""Which options a job uses, and which of them cannot be combined.
 
 Each option declares what it needs and what it takes away. Two options conflict if one removes what
 the other needs (`fedcore.protocol.conflicts`). The errors of ``fedcore validate``, the CEL rules of
@@ -56,7 +56,7 @@ JOB_OPTIONS = (
     conflicts.SITES,
     conflicts.SCRIPT,
 )
-_REQUEST_OPTIONS = (conflicts.EACH_REPLY, conflicts.EXTRA_ARRAYS)
+REQUEST_OPTIONS = (conflicts.EACH_REPLY, conflicts.EXTRA_ARRAYS)
 
 
 @cache
@@ -87,7 +87,7 @@ def refused_requests(spec: BaseModel) -> dict[str, str]:
     """
     used = options_of(spec)
     messages = {}
-    for request in (conflicts.OTHER_REPLIES, *_REQUEST_OPTIONS):
+    for request in (conflicts.OTHER_REPLIES, *REQUEST_OPTIONS):
         conflict = find_conflict([*used, request])
         if conflict is not None:
             messages[str(request)] = conflict.message
@@ -145,58 +145,3 @@ def _cel_literal(value: object) -> str:
     if isinstance(value, tuple):
         return repr(list(value))
     return repr(value)
-
-
-_PAGE = """# Combining options
-
-An option either takes effect or is refused. "Currently needs" marks a combination that is possible in principle but not
-implemented. `make crd` generates this page.
-
-## Fields of a job
-
-`fedcore validate`, `fedcore run` and `kubectl apply` refuse these pairs. A strategy does more than train if it has `methods`
-other than `train`, or if it asks for anything but the mean of the trained models. The latter fails the job
-[when the request is made](../guides/strategies.md).
-
-{fields}
-
-## Requests of a strategy
-
-`fedcore validate` checks `needs_each_reply`. Otherwise, the job fails before any worker gets the request.
-
-{requests}
-
-## Settings of a worker
-
-A worker refuses to take part in this case. It also checks the other tables against what the coordinator tells it, and
-against its own `clipNorm`.
-
-{worker}
-
-## Flower apps
-
-These are refused when the job is derived from [the app](../guides/flower.md), as are the fields that the app sets itself.
-
-{flower}
-"""  # noqa: E501
-
-
-def reference_page() -> str:
-    """Return docs/reference/compatibility.md."""
-    return _PAGE.format(
-        fields=_table(*JOB_OPTIONS),
-        requests=_table(*_REQUEST_OPTIONS),
-        worker=_table(conflicts.SITE_POLICY),
-        flower=_table(conflicts.FLOWER_APP),
-    )
-
-
-def _table(*options: Option) -> str:
-    """Return a Markdown table of the conflicts between these options and those of a job."""
-    lines = ["| option | cannot be used with | reason |", "|---|---|---|"]
-    further_options = [option for option in options if option not in JOB_OPTIONS]
-    for conflict in find_conflicts([*JOB_OPTIONS, *further_options]):
-        is_involved = conflict.option in options or conflict.other in options
-        if is_involved:
-            lines.append(f"| {conflict.option} | {conflict.other} | {conflict.reason} |")
-    return "\n".join(lines)

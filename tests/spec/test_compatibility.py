@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
+from docs.site import compatibility_page
 from fedcore.protocol import conflicts
 from fedcore.protocol.capabilities import Option
 from fedcore.spec import Spec
-from fedcore.spec.compatibility import reference_page
 
 SIMULATED = {"simulation": {"clients": 40}}
 ONE_SITE = {
@@ -118,7 +118,7 @@ def test_without_such_options_a_strategy_may_request_anything():
 
 
 def test_each_declared_option_is_on_the_page():
-    page = reference_page()
+    page = compatibility_page.page()
     assert [
         str(option)
         for option in vars(conflicts).values()
@@ -129,4 +129,4 @@ def test_each_declared_option_is_on_the_page():
 def test_the_page_is_up_to_date():
     assert (
         Path(__file__).parents[2] / "docs/reference/compatibility.md"
-    ).read_text() == reference_page(), "run make crd"
+    ).read_text() == compatibility_page.page(), "run make crd"
