@@ -8,6 +8,7 @@ from fedcore._util.process.metrics import Kind
 from fedcore.coordinator.metrics import catalogue as coordinator
 from fedcore_operator.metrics import catalogue as operator
 from support.promql import EXPORTED, check
+from support.scraped import series_names
 from tests.dashboards.queries import queries, shipped
 
 BOARDS = shipped()
@@ -18,7 +19,7 @@ COUNTERS = {
     name
     for metric in (*coordinator.CATALOGUE, *operator.CATALOGUE)
     if metric.kind is not Kind.GAUGE
-    for name in metric.series_names
+    for name in series_names(metric)
     if name not in TOTALS
 }
 """They begin at 0 with each process."""

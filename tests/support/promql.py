@@ -18,6 +18,7 @@ from fedcore._util.process.metrics import Kind
 from fedcore.coordinator.metrics import catalogue as coordinator
 from fedcore.worker import metrics as worker
 from fedcore_operator.metrics import catalogue as operator
+from support.scraped import series_names
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -54,7 +55,7 @@ def _exported() -> dict[str, Series]:
     ):
         for metric in catalogue:
             labels = {**common, **{label.name: label.values for label in metric.labels}}
-            for name in metric.series_names:
+            for name in series_names(metric):
                 bucket = (
                     {"le": ()} if metric.kind is Kind.HISTOGRAM and name.endswith("_bucket") else {}
                 )

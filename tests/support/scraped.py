@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from fedcore._util.process.metrics import Kind
 from support.limits import HANG_SECONDS
 from support.programs import program
 
@@ -84,15 +85,15 @@ class Scrape:
         assert set(exposed) == set(declared)
         for name, metric in declared.items():
             assert (exposed[name].type, exposed[name].documentation) == (metric.kind, metric.help)
-        series_names = {
-            series: metric for metric in declared.values() for series in metric.series_names
+        by_series = {
+            series: metric for metric in declared.values() for series in series_names(metric)
         }
         for name, *pairs in self.samples:
             labels = dict(pairs)
             assert all(key in labels for key in constant), (name, labels)
             if name.startswith(PROCESS):
                 continue
-            metric = series_names[name]
+            metric = by_series[name]
             assert set(labels) - set(constant) - {"le"} == set(metric.label_names), (name, labels)
             for label in metric.labels:
                 assert not label.values or labels[label.name] in label.values, (name, labels)
@@ -133,3 +134,10 @@ def scrape_until(url: str, wanted: Callable[[Scrape], object], seconds: float = 
             return seen
         time.sleep(0.05)
     raise AssertionError(f"not within {seconds} s; last seen:\n{seen and seen.text}")
+
+
+def series_names(metric) -> tuple[str, ...]:
+    """Return the names of a metric's series."""
+    if metric.kind is Kind.HISTOGRAM:
+        return f"{metric.name}_bucket", f"{metric.name}_count", f"{metric.name}_sum"
+    return (metric.name,)

@@ -93,13 +93,6 @@ class MetricDefinition:
         """Names of the labels, in order."""
         return tuple(label.name for label in self.labels)
 
-    @property
-    def series_names(self) -> tuple[str, ...]:
-        """Names of its series."""
-        if self.kind is Kind.HISTOGRAM:
-            return f"{self.name}_bucket", f"{self.name}_count", f"{self.name}_sum"
-        return (self.name,)
-
 
 def counter(name: str, help_text: str, *labels: Label) -> MetricDefinition:
     """Define a counter."""
