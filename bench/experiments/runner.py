@@ -16,6 +16,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from importlib.resources import files
@@ -29,9 +30,10 @@ from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import JOB, REPORT
 from fedcore.runs.directory import new_run_dir
 from fedcore.supervision.processes import COMMAND, child_environment
-from fedcore.supervision.signals import delay_interrupt, interruptible
+from fedcore.supervision.signals import handled_by, interruptible
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
     from bench.experiments.experiment import Experiment, ExperimentRun, Row
@@ -194,3 +196,17 @@ def _write_rows(path: Path, columns: tuple[str, ...], rows: list[Row]) -> None:
 
 def _print_progress(text: str) -> None:
     print(text, end="", file=sys.stderr, flush=True)
+
+
+@contextmanager
+def delay_interrupt() -> Iterator[None]:
+    """Delay an interrupt until the block ends, so that no process starts without being recorded."""
+    received: list[int] = []
+    try:
+        with handled_by(
+            lambda number, _: received.append(number), signal.SIGINT, signal.SIGTERM, signal.SIGHUP
+        ):
+            yield
+    finally:
+        if received:
+            raise KeyboardInterrupt

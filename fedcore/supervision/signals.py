@@ -68,24 +68,12 @@ def _ignore(_number: int, _frame: FrameType | None) -> None:
 @contextmanager
 def interruptible() -> Iterator[None]:
     """Treat SIGTERM and SIGHUP (a closed terminal) like Ctrl-C, unless they are ignored."""
-    with _handled_by(signal.default_int_handler, signal.SIGTERM, signal.SIGHUP):
+    with handled_by(signal.default_int_handler, signal.SIGTERM, signal.SIGHUP):
         yield
 
 
 @contextmanager
-def delay_interrupt() -> Iterator[None]:
-    """Delay an interrupt until the block ends, so that no process starts without being recorded."""
-    received: list[int] = []
-    try:
-        with _handled_by(lambda number, _: received.append(number), *_STOP_SIGNALS, signal.SIGHUP):
-            yield
-    finally:
-        if received:
-            raise KeyboardInterrupt
-
-
-@contextmanager
-def _handled_by(
+def handled_by(
     handler: Callable[[int, FrameType | None], object], *numbers: signal.Signals
 ) -> Iterator[None]:
     """Replace the handlers of these signals temporarily. Ignored signals stay ignored."""
