@@ -27,9 +27,6 @@ _SECTIONS = {
     "Authentication and TLS": {
         "token_key",
         "token_file",
-        "site",
-        "site_key",
-        "coordinator_key",
         "tls_cert",
         "tls_key",
         "ca_file",

@@ -84,6 +84,10 @@ class WorkerOptions(_Safeguards):
             "lifeline_fd",
             "job_id",
             "temporary_state",
+            "site",
+            "site_key",
+            "coordinator_key",
+            "finish_only",
         }
     )
 
@@ -172,28 +176,10 @@ class WorkerOptions(_Safeguards):
 
     @model_validator(mode="after")
     def _site_is_complete(self) -> Self:
-        """Require a site's three options together, and refuse options that do not fit them."""
-        flags = {
-            "--site": self.site,
-            "--site-key": self.site_key,
-            "--coordinator-key": self.coordinator_key,
-        }
-        missing = [flag for flag, value in flags.items() if not value]
-        if 0 < len(missing) < len(flags):
-            raise ValueError(
-                f"{' and '.join(missing)} missing: a site with its own key needs {', '.join(flags)}"
-            )
-        has_other_identity = self.token_file is not None or self.attempt != 1
-        if self.site and (has_other_identity or self.index is None):
-            raise ValueError(
-                "--site needs --index, and cannot be used with --token-file, which the site's key "
-                "replaces, or with --attempt"
-            )
-        if self.finish_only and not self.site:
-            raise ValueError(
-                "--finish-only needs --site, because only sites can get the final model after the "
-                "end of a job"
-            )
+        # The coordinator's key comes from an offer, so a hub could leave it empty.
+        identity = (self.site, self.site_key, self.coordinator_key)
+        if any(identity) and not all(identity):
+            raise ValueError("a site needs --site, --site-key and --coordinator-key")
         return self
 
     @model_validator(mode="after")
