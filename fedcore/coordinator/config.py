@@ -69,9 +69,9 @@ class CoordinatorOptions(ProcessOptions):
     tracker: Annotated[tuple[str, ...], BeforeValidator(_split_names)] = ()
     """Report each round to a tracker: tensorboard, mlflow, or your own MODULE:CLASS. Separate
     several with commas."""
-    delivery_seconds: float | None = Field(None, ge=0)
+    delivery_seconds: float = Field(0, ge=0)
     """After success, wait this long for sites that were away, and send them the model and results.
-    Default: 30 days, or 0 in a pod."""
+    The operator sets it when such a site returns."""
     results_seconds: float = Field(30, ge=0)
     """At the end, wait this long for sites to fetch the results. Those that miss them count as
     away. 0: the sites get them elsewhere."""

@@ -19,7 +19,7 @@ from fedcore.coordinator.api import Api
 from fedcore.coordinator.errors import StartupError, UnwritableError
 from fedcore.coordinator.input_files import read_token_key, read_trackers
 from fedcore.coordinator.job_file import JobFile, JobInput, changes
-from fedcore.coordinator.late_delivery import announce_wait, delivery_seconds, has_only_to_deliver
+from fedcore.coordinator.late_delivery import announce_wait, has_only_to_deliver
 from fedcore.coordinator.metrics.exposition import MetricsPage
 from fedcore.coordinator.server.limits import Limits
 from fedcore.coordinator.server.transfers import TransferEndpoint
@@ -307,7 +307,7 @@ class Coordinator:
             return
         if has_only_to_deliver(self._job_file.current.job, self._options):
             announce_wait(self._options)
-            await self._wait_for_sites(delivery_seconds(self._options), include_away=True)
+            await self._wait_for_sites(self._options.delivery_seconds, include_away=True)
 
     async def _wait_for_sites(self, seconds: float, *, include_away: bool = False) -> None:
         """Wait for the sites to fetch the results, and then update the final files.

@@ -107,7 +107,11 @@ def study(tmp_path):
             if not resume:
                 shutil.rmtree(tmp_path / "run")
             self.coordinator = start_coordinator(
-                tmp_path, job, "--port", str(self.coordinator.port)
+                tmp_path,
+                job,
+                f"--delivery-seconds={HANG_SECONDS}",
+                "--port",
+                str(self.coordinator.port),
             )
 
     made = Study()
