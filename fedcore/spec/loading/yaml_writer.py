@@ -22,8 +22,8 @@ _UNSAFE = re.compile("[\\x7f-\\xa0\\u2028\\u2029\\ufeff\\ufffe\\uffff]")
 """Characters that YAML requires to be escaped and JSON does not."""
 
 
-def dump_job(job: FederatedJob, *, defaults: bool = True) -> str:
-    """Return the job as YAML, by default with all defaults. Reading it gives an equal job.
+def dump_job(job: FederatedJob) -> str:
+    """Return the job as YAML, with all defaults. Reading it gives an equal job.
 
     ``spec.security.tls`` is left out unless the job sets it, because its default applies only to
     clusters (`local_tls`).
@@ -33,14 +33,13 @@ def dump_job(job: FederatedJob, *, defaults: bool = True) -> str:
         mode="json",
         by_alias=True,
         exclude_none=True,
-        exclude_defaults=not defaults,
         exclude={"status"},
     )
     # Remove the default of `tls` again. If the job sets nothing in `security`, remove that whole
     # section.
-    if defaults and "security" not in job.spec.model_fields_set:
+    if "security" not in job.spec.model_fields_set:
         del data["spec"]["security"]
-    elif defaults and "tls" not in job.spec.security.model_fields_set:
+    elif "tls" not in job.spec.security.model_fields_set:
         del data["spec"]["security"]["tls"]
     return dump_yaml(data)
 
