@@ -84,8 +84,6 @@ class SiteResults:
     main_metric, mode : str or None
         The job's main metric and its direction. Sites have no ``test_`` metrics, so ``test_NAME``
         compares them by ``NAME``.
-    min_samples : int
-        Results from fewer validation samples are suppressed.
     """
 
     def __init__(
@@ -93,13 +91,11 @@ class SiteResults:
         events: Sequence[SiteEvaluated],
         main_metric: str | None,
         mode: str | None,
-        min_samples: int = MIN_SAMPLES,
     ) -> None:
         """Index the results, and determine the metrics, sites and models that the tables show."""
         self._events: dict[_Key, SiteEvaluated] = {
             (event.model, event.trained_on, event.site): event for event in events
         }
-        self._min_samples = min_samples
 
         # Choose the metric by which models are compared, and note which direction is better.
         names: set[str] = set()
@@ -157,7 +153,7 @@ class SiteResults:
         event = self._events.get(key)
         if event is None:
             return None
-        if event.samples < self._min_samples or metric not in event.metrics:
+        if event.samples < MIN_SAMPLES or metric not in event.metrics:
             return _Suppressed()
         return event.metrics[metric]
 
@@ -187,7 +183,7 @@ class SiteResults:
 
     def _samples(self, site: str | None) -> str:
         samples = max(event.samples for event in self._events.values() if event.site == site)
-        return f"{samples:,}" if samples >= self._min_samples else _SUPPRESSED
+        return f"{samples:,}" if samples >= MIN_SAMPLES else _SUPPRESSED
 
     def _gain(self, site: str | None, metric: str, formatter: _CellFormatter) -> str:
         """Return the cell that says how much better the global model is than training alone."""
@@ -343,7 +339,7 @@ class SiteResults:
             notes.append(f"The first {_MAX_SITES} of {len(self.sites)} sites are shown.")
         if any(_SUPPRESSED in row[1:] for row in table.rows):
             notes.append(
-                f"Suppressed: fewer than {self._min_samples} validation samples, or the metric is "
+                f"Suppressed: fewer than {MIN_SAMPLES} validation samples, or the metric is "
                 "undefined or withheld."
             )
         return Table(table.title, table.head, table.rows, " ".join(notes))
@@ -397,8 +393,6 @@ def comparison_tables(
     events: Sequence[SiteEvaluated],
     main_metric: str | None,
     mode: str | None,
-    *,
-    min_samples: int = MIN_SAMPLES,
 ) -> list[Table]:
     """Return the tables of alone against federated, of the results by site, and of every model on
     every site, where there are results.
@@ -406,7 +400,7 @@ def comparison_tables(
     The parameters are those of `SiteResults`. For a single site, the comparison has a row for each
     metric.
     """
-    return SiteResults(events, main_metric, mode, min_samples).tables()
+    return SiteResults(events, main_metric, mode).tables()
 
 
 def _text(value: _Value, interval: Uncertainty | None = None) -> str:

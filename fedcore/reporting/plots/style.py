@@ -140,11 +140,11 @@ def legend(axes: Axes) -> None:
         axes.set_title(title, pad=_LEGEND_POINTS)
 
 
-def limit_rounds(axes: Axes, numbers: Sequence[int], label: str = "round") -> None:
+def limit_rounds(axes: Axes, numbers: Sequence[int]) -> None:
     """Set the range of the horizontal axis, with integer ticks."""
     axes.set_xlim(min(numbers, default=1) - 0.6, max(numbers, default=1) + 0.6)
     axes.xaxis.set_major_locator(MaxNLocator(nbins=10, integer=True))
-    axes.set_xlabel(label)
+    axes.set_xlabel("round")
 
 
 def columns(
