@@ -74,12 +74,6 @@ class HeartbeatThread:
                 self._activity = None
             activity.ended.set()
 
-    @property
-    def current(self) -> Activity:
-        """The activity of the enclosing `activity` block."""
-        assert self._activity is not None
-        return self._activity
-
     def stop_work(self) -> None:
         """Supersede the current activity and all later ones, because the worker is stopping."""
         with self._changed:
