@@ -112,11 +112,6 @@ class UpdateValidator:
         """First bytes of a value whose other bytes are in the next piece."""
         self._rejected: Rejected | None = None
 
-    @property
-    def layout(self) -> Layout | None:
-        """Tensors of the file; None until its header has arrived."""
-        return self._layout
-
     def feed(self, piece: memoryview | bytes) -> Rejected | None:
         """Check the next bytes, and return the first problem that was found so far."""
         view = memoryview(piece).cast("B")
