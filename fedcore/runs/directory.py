@@ -63,11 +63,6 @@ class RunDirectory:
         """Directory for the logs of the processes."""
         return self.path / LOGS
 
-    @property
-    def resumed(self) -> bool:
-        """Whether the run is being resumed."""
-        return bool(self.attempts)
-
     def close(self) -> None:
         """Remove private files and release the lock."""
         shutil.rmtree(self.private, ignore_errors=True)

@@ -44,7 +44,7 @@ def test_a_new_one_is_made_below_the_base_and_has_the_job(tmp_path, job):
     found = open_run_directory(job(), None, tmp_path / "runs")
     assert found.path.parent == tmp_path / "runs"
     assert found.path.name.endswith("-steps")
-    assert not found.resumed
+    assert not found.attempts
     assert load_job(found.path / "job.yaml") == job()
     assert [stat.S_IMODE(path.stat().st_mode) for path in (found.path, found.private)] == [
         0o700
@@ -81,7 +81,7 @@ def test_an_unfinished_one_goes_on_with_higher_attempts(tmp_path, opened):
         event_line("coordinator_resumed", resume=1),
     )
     found = opened()
-    assert found.resumed
+    assert found.attempts
     assert found.attempts == {"coordinator": 2, "worker-1": 3}
 
 
