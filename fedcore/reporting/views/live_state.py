@@ -76,7 +76,6 @@ class LiveState:
     """Values of the main metric, keyed by round."""
     best_version: int | None = None
     metrics: dict[str, float] = field(default_factory=dict)
-    metrics_version: int | None = None
     train_metrics: dict[str, float] = field(default_factory=dict)
     status: str = "starting"
     """State of the job between rounds."""
@@ -392,7 +391,6 @@ class LiveState:
     def _store_evaluation(self, event: VersionEvaluated) -> None:
         """Store the latest metrics, and extend the curve of the main metric."""
         self.metrics = dict(event.metrics)
-        self.metrics_version = event.version
         self.best_version = event.best_version
 
         # If the main metric has not changed but is missing from this evaluation, leave its curve as

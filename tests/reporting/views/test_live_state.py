@@ -105,7 +105,6 @@ def test_accuracy_belongs_to_its_version(board):
     feed(board, 0, "evaluated", version=1, metrics={"accuracy": 0.5, "loss": 1.0})
     feed(board, 0, "evaluated", version=2, metrics={"loss": 0.5})
     assert (board.main_metric, board.main_values) == ("accuracy", {1: 0.5})
-    assert board.metrics_version == 2
 
 
 def test_events_it_does_not_know_change_nothing(board):
