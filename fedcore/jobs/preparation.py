@@ -361,7 +361,7 @@ def _check_offer(project: PreparedProject, folder: Path) -> None:
 
         check_reviewable(project.archive.data)
         shipped = project.archive.names
-    if not entrypoint.startswith(ANALYSES):
+    if find_source(entrypoint) != "built-in":
         _check_code(entrypoint, folder, shipped)
         if find_source(entrypoint) == "hub" and not shipped:
             raise ProjectError(

@@ -282,11 +282,9 @@ CURVES = {
         ("fedcore.analyses.regression:task", {"model": "logistic", "formula": "ill ~ age"}, ""),
         ("fedcore.analyses.regression:task", CURVES, "survival curves reveal"),
         ("fedcore.analyses.boosting:BoostingTask", TREES, "boosting reveals"),
-        ("fedcore.analyses.boosting.task:BoostingTask", TREES, "boosting reveals"),
-        ("fedcore.analyses.boosting:task.BoostingTask", TREES, "boosting reveals"),
     ],
 )
-def test_the_level_of_an_analysis_depends_on_neither_spelling_nor_declaration(
+def test_the_level_of_an_analysis_does_not_depend_on_its_declaration(
     offered, tmp_path, entrypoint, parameters, warning
 ):
     job, policy, task = (

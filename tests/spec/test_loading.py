@@ -313,7 +313,7 @@ def test_a_file_that_is_not_there(write, tmp_path):
             id="too many",
         ),
         pytest.param(
-            "study: {metrics: [a, 300]}\n  workers: {replicas: 1}",
+            "study: {metrics: [a, 300]}",
             "spec.study.metrics[1]: 300 is read as a number",
             id="in a list",
         ),

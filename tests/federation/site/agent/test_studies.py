@@ -303,6 +303,7 @@ def statistics(columns):
     ("lies", "why"),
     [
         ({"entrypoint": "fedcore.analyses.regression:task.__call__.__self__"}, "brings no code"),
+        ({"entrypoint": "fedcore.analyses.boosting.task:BoostingTask"}, "brings no code"),
         (cohort(min_epochs=0.1), "minEpochs: 0.1 instead of 0.5"),
         ({"evaluate_only": True}, "contradict each other"),
         (statistics('{"\\ud800": number}'), "name of a column"),
