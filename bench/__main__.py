@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from bench.against import measure_against
+from bench.analysis import measure_analysis
 from bench.codec_memory import measure_codec_memory
+from bench.federation.approvals import measure_approvals
 from bench.federation.kills import measure_federation
 from bench.heart import measure_heart
 from bench.latency import measure_latency
@@ -93,6 +95,11 @@ def parser() -> argparse.ArgumentParser:
         "--keep", type=Path, metavar="FOLDER", help="work in this new folder, and keep it"
     )
 
+    approvals = benches.add_parser(
+        "approvals", help="the approvals that Table 1, twenty regressions and a validation need"
+    )
+    approvals.add_argument("folder", type=Path, help="folder with the UCI heart disease data")
+
     scale = benches.add_parser(
         "scale", help="cost per worker with many simulated workers, relative to 100 workers"
     )
@@ -144,6 +151,12 @@ def parser() -> argparse.ArgumentParser:
     )
     against.add_argument("--pairs", type=int, default=20, help="number of pairs of runs (20)")
     against.add_argument("--tls", action="store_true", help="use TLS")
+
+    analysis = benches.add_parser(
+        "analysis", help="a small regression at a hub, compared with commit 58fa525b"
+    )
+    analysis.add_argument("checkout", type=Path, help="folder with that commit")
+    analysis.add_argument("--pairs", type=int, default=5, help="number of pairs of jobs (5)")
 
     latency = benches.add_parser(
         "latency",
@@ -473,6 +486,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_study(given.sites, given.rounds, given.faults, given.seed, given.keep)
         case "federation":
             return measure_federation(given.jobs, given.seed, given.keep)
+        case "approvals":
+            return measure_approvals(given.folder)
         case "scale":
             return measure_scale(
                 given.workers, given.mb, rounds=given.rounds, repeats=given.repeats
@@ -481,6 +496,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_start(given.workers, repeats=given.repeats)
         case "surface":
             return measure_surface()
+        case "analysis":
+            return measure_analysis(given.checkout, given.pairs)
         case "against":
             return measure_against(
                 given.checkout,

@@ -3,8 +3,8 @@
 Both sides are whole commands, run in turn on the same cores. The control is one of these:
 
 - ``pooled``: XGBoost's ``hist`` or statsmodels on all rows, against ``fedcore run``
-- ``ungated``: a coordinator and workers without policies, against the same with the policy, audit
-  log and release log of a site
+- ``ungated``: a coordinator and workers without policies, against the same with the policy and
+  audit log of a site
 - ``tenth``: ``fedcore run`` on a tenth of the rows. It also reports a worker's peak memory,
   relative to its columns as float64
 """
@@ -166,18 +166,16 @@ def _time(folder: Path, arguments: list[str], peaks: list[int] | None = None) ->
 def _time_workers(folder: Path, *, has_policies: bool) -> float:
     """Return the seconds from starting a coordinator and its workers until the job has ended."""
     task = load_job(folder / "job.yaml").spec.task
-    limits = {"epochs": 1, "rounds": 1000}
-    rule = {
-        "name": "bench",
-        "entrypoint": task.worker_entrypoint,
-        "parameters": dict(task.parameters),
-        "limits": limits,
-    }
     dataset = {
         "path": str(folder),
         "allow": "detailed" if task.analysis == "boosting" else "aggregate",
     }
-    policy = json.dumps({"datasets": {"rows": dataset}, "jobs": [rule]}) if has_policies else ""
+    rules = {
+        "datasets": {"rows": dataset},
+        "limits": {"epochs": 1, "rounds": 1000},
+        "approved": {"parameters": task.worker_parameters},
+    }
+    policy = json.dumps(rules) if has_policies else ""
     began = time.monotonic()
     with (
         patch.dict(

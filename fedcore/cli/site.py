@@ -8,25 +8,21 @@ import sys
 import time
 from contextlib import closing, contextmanager
 from pathlib import Path
-from textwrap import fill
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, TypeVar
 
 import typer
 
-from fedcore._util.text import count, printable, validation_message
+from fedcore._util.text import printable
 from fedcore.cli.error_output import fail
 from fedcore.cli.help import CliGroup
 from fedcore.cli.hints import HintingCommand
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Mapping
 
-    from fedcore.federation.site.pending_releases import PendingRelease
-    from fedcore.federation.site.policy import HubAddress
-    from fedcore.federation.site.records import JobRecord
-    from fedcore.federation.site.runner import SiteSettings
+    from fedcore.federation.console.request import JobRequest, StudyStatus
+    from fedcore.federation.site.settings import SiteSettings
     from fedcore.federation.site.steward import Steward
-    from fedcore.spec import Site, Spec
 
 _POLL_SECONDS = 0.25
 _Command = TypeVar("_Command", bound="Callable[..., None]")
@@ -42,11 +38,9 @@ class _SiteGroup(CliGroup):
             "approve",
             "decline",
             "tell",
-            "release",
             "receipt",
-            "report",
         ),
-        "Advanced": ("check", "init", "coordinator", "unit"),
+        "Advanced": ("unit",),
     }
 
 
@@ -78,82 +72,13 @@ def _reporting() -> Iterator[None]:
         raise typer.Exit(fail(error)) from None
 
 
-@_command("init hospital-a")
-def init(name: Annotated[str, typer.Argument(help="Name of the site in the job.")]) -> None:
-    """Create a site's key without an invitation.
-
-    Prints the lines that the organizer adds to the job.
-
-    NAME.key is the private key. It never leaves the site, and nobody can participate under the
-    site's name without it. An existing key is kept.
-    """
-    from pydantic import ValidationError
-
-    from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
-    from fedcore.spec import Site
-
-    file = Path(f"{name}.key")
-    with _reporting():
-        # Check the name by the rules of a job, before it becomes that of a file.
-        try:
-            Site.model_validate({"name": name, "indexes": "0", "publicKey": f"ed25519:{'A' * 43}="})
-        except ValidationError as error:
-            raise ValueError(validation_message(error.errors()[0])) from None
-        verb = "created" if create_site_key(file) else "found"
-        public = public_text(read_site_key(file))
-    print(
-        f"{verb} {file}; send these lines to the organizer of the job, who chooses the indexes:",
-        file=sys.stderr,
-    )
-    print(f'- name: {name}\n  indexes: "0"\n  publicKey: {public}')
-
-
-@_command("coordinator token.key")
-def coordinator(
-    key: Annotated[
-        Path,
-        typer.Argument(
-            metavar="KEY", help="Key file, as passed to fedcore coordinator --token-key."
-        ),
-    ],
-) -> None:
-    """Print a coordinator's public key.
-
-    Each site adds this key to its policy. The key file is created if it does not exist.
-    """
-    from fedcore.protocol.auth.keys import coordinator_key, public_text
-    from fedcore.protocol.auth.tokens import create_key, read_key
-
-    with _reporting():
-        create_key(key)
-        print(public_text(coordinator_key(read_key(key))))
-
-
-_Hub = Annotated[
-    str | None,
-    typer.Option(
-        "--hub",
-        envvar="FEDCORE_HUB",
-        metavar="URL",
-        help="URL of the organizer's hub. Default: all hubs in the policy.",
-    ),
-]
-_HubKey = Annotated[
-    str | None,
-    typer.Option(
-        "--hub-key",
-        envvar="FEDCORE_HUB_KEY",
-        metavar="ed25519:...",
-        help="Public key of that hub, if it is not in the policy.",
-    ),
-]
 _Key = Annotated[
     Path,
     typer.Option(
         "--key",
         envvar="FEDCORE_SITE_KEY",
         help=(
-            "Private key from fedcore site init, in a file named after the site, or a folder that "
+            "Private key from fedcore site join, in a file named after the site, or a folder that "
             "contains only that key."
         ),
     ),
@@ -174,14 +99,6 @@ _StateDir = Annotated[
         help="Directory for approvals, the audit log, models and reports.",
     ),
 ]
-_CaFile = Annotated[
-    Path | None,
-    typer.Option(
-        "--ca-file",
-        envvar="FEDCORE_CA_FILE",
-        help="CA certificates to trust for https instead of the system's.",
-    ),
-]
 _Insecure = Annotated[
     bool,
     typer.Option(
@@ -192,16 +109,13 @@ _Insecure = Annotated[
         ),
     ),
 ]
-_Files = Annotated[
-    bool,
-    typer.Option("--files", help="List the files that an approval covers, with their checksums."),
-]
 _HERE = Path()
 _POLICY = Path("site.yaml")
 _STATE = Path("site")
 _Job = Annotated[
     str, typer.Argument(metavar="JOB", help="Name or ID of the job, as shown by fedcore site jobs.")
 ]
+_Name = Annotated[str, typer.Argument(metavar="NAME", help="Name or ID of a study or a job.")]
 _Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 _By = Annotated[
     str,
@@ -235,7 +149,7 @@ def join(
 
     Creates a key, a policy and a reply for the organizer, all in this folder.
 
-    Nothing is sent, and each job still needs approval. The private key, NAME.key, never leaves the
+    Nothing is sent, and each study needs approval. The private key, NAME.key, never leaves the
     site.
     """
     from fedcore.federation.invitation import Invitation
@@ -246,9 +160,7 @@ def join(
         invitation = Invitation.read(file)
         reply = join_federation(invitation, name, _POLICY, code_reviewer or (), replace=replace)
     print(
-        printable(
-            f"{_POLICY} names the hub at {invitation.address}; {name}.key is your private key"
-        )
+        printable(f"{_POLICY} names the hub at {invitation.address}; keep the .key files private")
     )
     print(
         f"fingerprint of the invitation: {invitation.fingerprint}\n"
@@ -306,6 +218,12 @@ def add_dataset(
             help="A format setting, saved beside the table. Repeatable.",
         ),
     ] = None,
+    hub: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="URL", help="Hub that may ask about it, if there are several. Repeatable."
+        ),
+    ] = None,
     policy: _Policy = _POLICY,
 ) -> None:
     """Make data available to jobs, or change its rules.
@@ -332,7 +250,7 @@ def add_dataset(
         rules["privacy"] = {"epsilon": epsilon}
     with _reporting():
         format_settings = dict(map(_parse_format, table_format or ()))
-        described = joining.add_dataset(policy, name, path, rules, format_settings)
+        described = joining.add_dataset(policy, name, path, rules, format_settings, hub or ())
     print(printable(f"dataset {name}: {described}"))
     if allow == "detailed":
         print(
@@ -375,8 +293,8 @@ def allow_code(
 ) -> None:
     """Allow code from the hub, after a review.
 
-    The names replace those given before. Without any reviewer, the site runs only built-in analyses
-    and code that its policy names.
+    The names replace those given before. Without any reviewer, the site runs only code that is
+    part of FedCore.
     """
     from fedcore.federation.site.joining import set_reviewers
 
@@ -394,11 +312,8 @@ def allow_code(
 def run(
     *,
     key: _Key = _HERE,
-    hub: _Hub = None,
-    hub_key: _HubKey = None,
     policy: _Policy = _POLICY,
     state_dir: _StateDir = _STATE,
-    ca_file: _CaFile = None,
     insecure: _Insecure = False,
     console_port: Annotated[
         int | None,
@@ -420,7 +335,7 @@ def run(
     from fedcore.federation.site.runner import SiteRunner
 
     with _reporting():
-        settings = _settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure)
+        settings = _settings(key, policy, state_dir, insecure=insecure)
         runner = SiteRunner(settings, write_receipt)
         with closing(start_console(state_dir, policy, console_port)) as console:
             print(f"console: {console.url}", flush=True)
@@ -436,15 +351,11 @@ def trial(
     job_dir: Annotated[
         Path | None, typer.Option(envvar="FEDCORE_JOB_DIR", help="Folder with the job's code.")
     ] = None,
-    data: Annotated[
-        Path | None,
-        typer.Option(envvar="FEDCORE_DATA", help="Data, unless the dataset has a path."),
-    ] = None,
 ) -> None:
     """Carry out a trial for fedcore site run."""
     from fedcore.federation.site.trial_process import try_offer
 
-    try_offer(folder, site_dir, job_dir, data)
+    try_offer(folder, site_dir, job_dir)
     os._exit(0)  # the task may have left threads behind
 
 
@@ -462,11 +373,8 @@ def tether(
 def unit(
     *,
     key: _Key = _HERE,
-    hub: _Hub = None,
-    hub_key: _HubKey = None,
     policy: _Policy = _POLICY,
     state_dir: _StateDir = _STATE,
-    ca_file: _CaFile = None,
     insecure: _Insecure = False,
 ) -> None:
     """Print a systemd unit for fedcore site run.
@@ -480,13 +388,9 @@ def unit(
     from fedcore.supervision.processes import COMMAND
 
     with _reporting():
-        settings = _settings(key, hub, hub_key, policy, state_dir, ca_file, insecure=insecure)
+        settings = _settings(key, policy, state_dir, insecure=insecure)
         arguments = [*COMMAND, "site", "run", "--key", str(settings.key.absolute())]
         arguments += ["--policy", str(policy.absolute()), "--state-dir", str(state_dir.absolute())]
-        if settings.hub is not None:
-            arguments += ["--hub", settings.hub.url, "--hub-key", settings.hub.key]
-        if ca_file is not None:
-            arguments += ["--ca-file", str(ca_file.absolute())]
         if insecure:
             arguments.append("--insecure")
         text, secrets = make_unit(settings.site, arguments, os.environ, state_dir.absolute())
@@ -495,43 +399,17 @@ def unit(
     print(text)
 
 
-def _settings(
-    key: Path,
-    hub: str | None,
-    hub_key: str | None,
-    policy: Path,
-    state_dir: Path,
-    ca_file: Path | None,
-    *,
-    insecure: bool,
-) -> SiteSettings:
+def _settings(key: Path, policy: Path, state_dir: Path, *, insecure: bool) -> SiteSettings:
     """Check the options of ``fedcore site run``; raise ValueError if they cannot be used."""
-    from fedcore.client.options import check_encrypted
-    from fedcore.federation.site.policy import read_policy
-    from fedcore.federation.site.runner import SiteSettings
+    from fedcore.federation.site.settings import SiteSettings
     from fedcore.protocol.auth.keys import read_site_key
 
     if key.is_dir():
         key = _find_only_key(key)
     read_site_key(key)  # refuses an unusable key
-
-    # --hub chooses one hub. Without it, the site connects to all hubs in the policy.
-    listed_hubs = {address.url: address for address in read_policy(policy).hubs}
-    if hub is not None:
-        chosen = _choose_hub(hub, hub_key, listed_hubs, policy)
-        urls = [chosen.url]
-    elif hub_key:
-        raise ValueError("--hub-key needs --hub; without it, the keys in the policy apply")
-    elif listed_hubs:
-        chosen = None
-        urls = list(listed_hubs)
-    else:
-        raise ValueError(f"pass --hub and --hub-key, or list hubs in {policy}")
-
-    if not insecure:
-        for url in urls:
-            check_encrypted("--hub", url)
-    return SiteSettings(key, policy, state_dir, chosen, ca_file, insecure)
+    settings = SiteSettings(key.absolute(), policy.absolute(), state_dir.absolute(), insecure)
+    settings.read_public_keys(settings.read_policy())
+    return settings
 
 
 def _find_only_key(folder: Path) -> Path:
@@ -545,34 +423,10 @@ def _find_only_key(folder: Path) -> Path:
     return keys[0]
 
 
-def _choose_hub(
-    url: str, key: str | None, listed_hubs: dict[str, HubAddress], policy: Path
-) -> HubAddress:
-    """Return the hub that ``--hub`` and ``--hub-key`` name; the policy may supply the key."""
-    from pydantic import ValidationError
-
-    from fedcore.federation.site.policy import HubAddress
-
-    if not key:
-        listed = listed_hubs.get(url.rstrip("/"))
-        if listed is None:
-            raise ValueError(f"pass --hub-key, or list {url} and its key under hubs in {policy}")
-        return listed
-    try:
-        address = HubAddress(url=url, key=key)
-    except ValidationError as error:
-        raise ValueError(validation_message(error.errors()[0])) from None
-    # Prefer the policy's entry for the same hub, which may have further settings.
-    listed = listed_hubs.get(address.url)
-    if listed is not None and listed.key == address.key:
-        return listed
-    return address
-
-
 @_command("jobs")
-def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
-    """List the jobs that are offered to this site, and their states."""
-    from fedcore.federation.site.pending_releases import pending_releases
+def jobs(*, state_dir: _StateDir = _STATE) -> None:
+    """List this site's studies and their jobs."""
+    from fedcore.federation.console.request import SiteOverview
 
     with _steward(state_dir) as steward:
         site = steward.site()
@@ -584,14 +438,43 @@ def jobs(*, state_dir: _StateDir = _STATE, files: _Files = False) -> None:
             print(f"{problem}, so this list may be out of date", file=sys.stderr)
         if not site.jobs:
             print("no jobs are offered")
-        for job in site.jobs:
-            # A site that cannot write pauses its jobs, and cannot record that either.
-            if problem and job.state in {"approved", "paused"}:
-                job.state = "paused"
-                job.why = problem
-            print(_describe(job, files=files))
-        if pending_releases(state_dir):
-            print("a release is waiting for approval; see fedcore site release")
+        overview = SiteOverview(steward)
+        for study in overview.studies.values():
+            # A job without terms is its own study, and needs no heading.
+            if study.record.id not in overview.requests:
+                _show(study=study)
+            for request in study.requests:
+                # A site that cannot write pauses its jobs, and cannot record that either.
+                if problem and request.job.state in {"approved", "paused"}:
+                    request.job.state = "paused"
+                    request.job.why = problem
+                _show(request=request)
+            print()
+
+
+def _show(**subjects: object) -> None:
+    from fedcore.federation.console.rendering import render
+
+    print(render("terminal.txt.j2", **subjects), end="")
+
+
+def _find(steward: Steward, name: str) -> tuple[StudyStatus, JobRequest | None]:
+    """Return the study with this name, or else the job with this name and its study."""
+    from fedcore.federation.console.request import SiteOverview
+
+    study_id, job = steward.find(name)
+    overview = SiteOverview(steward)
+    return overview.studies[study_id], overview.requests[job.id] if job else None
+
+
+def _only(requests: list[JobRequest], question: str) -> JobRequest:
+    """Return the one request that a study's name stands for, or raise ValueError."""
+    if not requests:
+        raise ValueError(f"the study has no {question}; fedcore site jobs shows what its jobs need")
+    if len(requests) > 1:
+        ids = ", ".join(request.job.id for request in requests)
+        raise ValueError(f"the study's jobs have different {question}; name one of {ids}")
+    return requests[0]
 
 
 @contextmanager
@@ -631,26 +514,34 @@ def try_job(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
             if result and result.at >= requested_at and result.state != "running":
                 break
             if record.state == "ended" or record.trial_refused_at >= requested_at:
-                raise ValueError(f"{job} cannot be tried: it is {_state_and_reason(record)}")
+                raise ValueError(f"{job} cannot be tried: it is {record.state} ({record.why})")
             # The lock is free only if the site is not running.
             lock = lock_file(steward.store.run_lock)
             if lock is not None:
                 os.close(lock)
                 raise ValueError("the trial will run when you start fedcore site run")
             time.sleep(_POLL_SECONDS)
-    print(_format(f"{record.qualified_name}:", _list_findings(record)))
+        _, request = _find(steward, job_id)
+    _show(request=request)
     raise typer.Exit(int(result.state == "failed"))
 
 
 @_command('review study --by "Head of Research IT"')
-def review(*, job: _Job, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes = False) -> None:
+def review(*, name: _Name, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes = False) -> None:
     """Read and approve the code that the hub has sent.
 
-    It runs only if the job is approved too. You must be one of the reviewers named with fedcore
-    site allow-code.
+    The review holds for the whole study, which has to be approved too. You must be one of the
+    reviewers named with fedcore site allow-code.
     """
     with _steward(state_dir) as steward:
-        chosen = steward.job(job)
+        study, request = _find(steward, name)
+        by_archive = {
+            waiting.job.offer.code_sha256: waiting
+            for waiting in study.requests
+            if "review" in waiting.job.needs
+        }
+        request = request or _only(list(by_archive.values()), "code to review")
+        chosen = request.job
         files = steward.code(chosen.id)
         for file in files:
             print(f"==> {file.name} ({file.change})")
@@ -664,7 +555,8 @@ def review(*, job: _Job, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes 
                 lines += ["difference from the last approved version:", *file.diff]
             print(*lines, sep="\n")
         if files:
-            print(_describe(chosen), _NO_SANDBOX, sep="\n")
+            _show(request=request)
+            print(_NO_SANDBOX)
             if not yes:
                 typer.confirm("Approve this code?", abort=True)
         steward.review(chosen.id, chosen.version, _signer(by))
@@ -674,7 +566,7 @@ def review(*, job: _Job, by: _By = "", state_dir: _StateDir = _STATE, yes: _Yes 
 @_command("approve study")
 def approve(
     *,
-    job: _Job,
+    name: _Name,
     by: _By = "",
     no_metrics: Annotated[
         bool, typer.Option("--no-metrics", help="Withhold the metrics that the organizer asks for.")
@@ -686,67 +578,124 @@ def approve(
             help="Show the organizer how the global model compares with this site's own.",
         ),
     ] = False,
+    ask_each: Annotated[
+        bool, typer.Option("--ask-each", help="Be asked before each further job of the study.")
+    ] = False,
     force: Annotated[
         bool,
         typer.Option(
-            "--force",
-            help="Approve even if it differs from an earlier release by only a few people.",
+            "--force", help="Accept that a job uses nearly the same people as an earlier one."
         ),
+    ] = False,
+    refresh: Annotated[
+        bool, typer.Option("--refresh", help="Give the study's next jobs a new copy of its table.")
     ] = False,
     state_dir: _StateDir = _STATE,
     yes: _Yes = False,
 ) -> None:
-    """Approve a job that is waiting.
+    """Approve a study, an amendment or a job, or resume a paused study.
 
-    The approval covers the job's terms, its code and the keys of its partners. If any of them
-    changes, it needs approval again.
+    Jobs within a study's terms then run without a question. Changed terms or partners need approval
+    again; --ask-each and --no-metrics then stay in force. A job without terms is approved exactly
+    as it is.
     """
+    flags = {
+        "metrics": no_metrics and "--no-metrics",
+        "comparison": share_comparison and "--share-comparison",
+        "ask_each": ask_each and "--ask-each",
+        "force": force and "--force",
+    }
     with _steward(state_dir) as steward:
-        chosen = steward.job(job)
-        cannot_withhold = no_metrics and chosen.sharing.metrics
-        cannot_share = share_comparison and chosen.sharing.comparison is False
-        if cannot_withhold or cannot_share:
-            raise ValueError(
-                "that is not a choice for this job: the policy's reveal setting decides it, or "
-                "the job has no metrics"
-            )
-        if chosen.state in {"waiting", "declined"}:
-            print(_describe(chosen))
-            if chosen.risks and not force:
-                raise ValueError("read the warning above, and pass --force if you accept that risk")
+        study, request = _find(steward, name)
+        names_study = request is None or request.job.id == study.record.id
+        if refresh or (names_study and study.state == "paused"):
+            _refuse_unused(flags, set())
+            _resume_or_refresh(steward, study, _signer(by), refresh=refresh, yes=yes)
+            return
+
+        request = request or _only(study.proposals, "terms to approve")
+        job = request.job
+        if job.state in {"waiting", "declined"}:
+            _refuse_unused(flags, request.choices)
+            _show(request=request, is_question=True)
+            if job.risk and not force:
+                raise ValueError(f"{job.risk}; pass --force to accept that, or decline")
             if not yes:
                 typer.confirm("Take part?", abort=True)
+
+        # Forgetting an option at an amendment must not lift a restriction.
+        earlier = study.decisions.approval
+        if request.is_proposal and earlier is not None:
+            ask_each |= earlier.ask_each
+            no_metrics |= earlier.sharing.metrics != earlier.offer.study.metrics
         steward.approve(
-            chosen.id,
-            chosen.version,
+            job.id,
+            job.version,
             _signer(by),
             metrics=not no_metrics,
             comparison=share_comparison,
+            ask_each=ask_each,
             force=force,
         )
-        review = steward.decisions(chosen.id).review
-    is_reviewed = review is not None and review.covers(chosen)
-    if chosen.source == "hub" and not is_reviewed:
-        print(f"approved; its code still needs fedcore site review {chosen.id}")
+    if job.source == "hub" and not request.reviews(job.offer):
+        print(f"approved; its code still needs fedcore site review {job.id}")
     else:
         print("approved")
+
+
+def _refuse_unused(flags: Mapping[str, object], choices: set[str]) -> None:
+    for choice, flag in flags.items():
+        if flag and choice not in choices:
+            raise ValueError(
+                f"{flag} is not a choice here: nothing asks for it, or the policy or the study's "
+                "approval has decided it"
+            )
+
+
+def _resume_or_refresh(
+    steward: Steward, study: StudyStatus, by: str, *, refresh: bool, yes: bool
+) -> None:
+    _show(study=study)
+    if refresh:
+        changes = steward.source_changes(study.record)
+        if changes is None:
+            raise ValueError("--refresh: the study has no copy of a table that has changed")
+        _show(changes=changes)
+    if not yes:
+        typer.confirm("Refresh the data?" if refresh else "Resume the study?", abort=True)
+    action: Literal["refreshed", "resumed"] = "refreshed" if refresh else "resumed"
+    steward.manage(study.record.id, action, by)
+    print(action)
 
 
 @_command('decline study --note "Not covered by our ethics approval."')
 def decline(
     *,
-    job: _Job,
+    name: _Name,
+    pause: Annotated[
+        bool, typer.Option("--pause", help="Only pause the study, until fedcore site approve.")
+    ] = False,
     note: Annotated[str, typer.Option(metavar="TEXT", help="Explanation for the organizer.")] = "",
     by: _By = "",
     state_dir: _StateDir = _STATE,
 ) -> None:
-    """Decline a job, or withdraw from it.
+    """Decline a study or a job, or withdraw from it.
 
-    Its workers stop. What has already left the site cannot be recalled.
+    Declining a job that asks for a new study declines that study. Workers stop, but what has
+    already left the site cannot be recalled.
     """
     with _steward(state_dir) as steward:
-        steward.decline(job, _signer(by), note)
-    print("declined")
+        study, request = _find(steward, name)
+        subject = request.declined_subject if request else study.record.id
+        is_study = subject == study.record.id
+        if not pause:
+            steward.decline(subject, _signer(by), note)
+            print(f"declined the study {study.record.name}" if is_study else "declined this job")
+        elif note or not is_study:
+            raise ValueError("--pause takes the name of a study, and no --note")
+        else:
+            steward.manage(subject, "paused", _signer(by))
+            print("paused")
 
 
 @_command("tell study")
@@ -781,254 +730,11 @@ def tell(
 
 @_command("receipt study")
 def receipt(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
-    """Show who approved a job, and what has left the site."""
+    """Show who approved a job, and what has left the site.
+
+    With evaluation.baselines, this also compares the global model with one trained here alone.
+    """
     from fedcore.federation.console.receipt import receipt_text
 
     with _steward(state_dir) as steward:
         print(receipt_text(state_dir, steward.job(job).id))
-
-
-@_command("report")
-def report(state_dir: _StateDir = _STATE) -> None:
-    """Compare the global model with one that this site trained alone.
-
-    Shows whether taking part paid off. The job must have evaluation.baselines.
-
-    Exit codes: 0 shown, 2 there is no comparison.
-    """
-    from fedcore._util.files.guarded_path import GuardedPath
-    from fedcore.reporting.baseline_comparison import COMPARISON, SiteComparison
-    from fedcore.reporting.views.terminal import align
-
-    with _reporting():
-        paths = [
-            path
-            for path in state_dir.rglob(COMPARISON)
-            if GuardedPath.locate(path, state_dir).exists()
-        ]
-        paths.sort(key=lambda path: path.lstat().st_mtime)
-        if not paths:
-            raise ValueError(
-                f"{state_dir} has no comparison; it is written at the end of a job with "
-                "evaluation.baselines"
-            )
-        for path in paths:
-            content = GuardedPath.locate(path, state_dir).read_bytes()
-            comparison = SiteComparison.model_validate_json(content)
-            page = path.with_suffix(".html")
-            source = page if page.exists() else path
-            title = f"{comparison.site} after {count(comparison.rounds, 'round')} ({source})"
-            print(title, *comparison.notes, sep="\n")
-            for table in comparison.tables():
-                print(align([table.head, *table.rows]))
-                print(fill(table.note, 100))
-
-
-@_command("release")
-def release(
-    *,
-    prefix: Annotated[
-        str,
-        typer.Argument(
-            metavar="ID",
-            help="ID of the release, or a prefix of it. Needed if several are waiting.",
-        ),
-    ] = "",
-    state_dir: _StateDir = _STATE,
-    by: _By = "",
-    yes: _Yes = False,
-    force: Annotated[
-        bool,
-        typer.Option(
-            "--force",
-            help="Approve it even if it differs from an earlier one by only a few people.",
-        ),
-    ] = False,
-) -> None:
-    """Review and approve new statistics or a regression.
-
-    All but the first statistics of a dataset need approval, and so does whatever differs from an
-    earlier release by only a few people.
-
-    Exit codes: 0 approved, 1 not approved, 2 no release or several releases are waiting.
-    """
-    from fedcore.cli.stats import describe
-
-    with _reporting():
-        pending = _find_release(state_dir, prefix)
-    chosen = pending.release
-    if chosen.summary is None:
-        content = f"{count(chosen.people, 'person', 'people')}: {printable(chosen.title)}"
-    else:
-        content = describe([chosen.summary])
-    print(
-        f"release {chosen.id[:8]} of dataset {pending.log.dataset} ({chosen.data})\n\n{content}\n\n"
-        f"{count(len(pending.earlier), 'earlier release')}:"
-    )
-    for earlier in pending.earlier:
-        people = count(earlier.people, "person", "people")
-        title = printable(earlier.title)
-        print(f"  {earlier.at:%Y-%m-%d %H:%M} UTC  {earlier.data}  {people}: {title}")
-    for risk in pending.risks:
-        print(f"warning: {printable(risk)}")
-
-    if pending.risks and not force:
-        print(
-            "not approved: the difference between the releases could reveal their values; wait "
-            "for more data, or pass --force"
-        )
-        raise typer.Exit(1)
-    if not yes:
-        typer.confirm("Release this?", abort=True)
-    with _reporting():
-        pending.approve(_signer(by), force=force)
-    print("approved")
-
-
-def _find_release(state_dir: Path, prefix: str) -> PendingRelease:
-    """Return the waiting release whose ID starts with a prefix; raise ValueError unless unique."""
-    from fedcore.federation.site.pending_releases import pending_releases
-
-    matches = [
-        pending for pending in pending_releases(state_dir) if pending.release.id.startswith(prefix)
-    ]
-    if not matches:
-        subject = "no such release" if prefix else "no release"
-        raise ValueError(
-            f"{subject} is waiting in {state_dir}; pass the site's directory as --state-dir"
-        )
-    if len({match.release.id for match in matches}) > 1:
-        choices = ", ".join(f"{match.release.id[:8]} ({match.release.data})" for match in matches)
-        raise ValueError(f"several releases are waiting; choose one of {choices}")
-    return matches[0]
-
-
-@_command("check job.yaml --policy site.yaml")
-def check(
-    *,
-    job: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The organizer's job file.")],
-    policy: _Policy = _POLICY,
-    site: Annotated[
-        str | None,
-        typer.Option(
-            "--site",
-            metavar="NAME",
-            help="Name of the site in the job. Default: taken from NAME.key in this folder.",
-        ),
-    ] = None,
-    files: _Files = False,
-) -> None:
-    """Check whether the site's policy allows a job.
-
-    This is for built-in analyses and installed code. Nothing is sent. The file is checked as
-    written, without the sites and the default of secure aggregation that a hub adds.
-
-    Exit codes: 0 allowed, 1 refused, 2 one of the files cannot be used.
-    """
-    from fedcore.federation.offers import Offer
-    from fedcore.federation.site.decision import SiteDecision, admit, decide
-    from fedcore.federation.site.job_code import JobCode
-    from fedcore.federation.site.policy import HubAddress, read_policy
-    from fedcore.federation.site.records import Decisions, JobRecord, SiteStore
-    from fedcore.federation.site.terms import describe_terms
-    from fedcore.spec.loading import InvalidJobError, load_job
-
-    with _reporting():
-        rules = read_policy(policy)
-        try:
-            loaded = load_job(job)
-        except InvalidJobError as error:
-            raise ValueError(str(error)) from None
-        this_site = _find_site(loaded.spec, site)
-    offer = Offer.of(loaded.spec, this_site, uid="0", name=loaded.name, coordinator_key="")
-    # No hub has offered the job, so assume the one that its rule is for.
-    hub = HubAddress.model_construct(url=rules.rule_for(offer).hub or "", key="")
-    record = JobRecord(id="", hub=hub, offer=offer)
-    with _reporting():
-        JobCode(SiteStore(_STATE)).identify(record, rules)
-    try:
-        decision = decide(admit(rules, record), record, Decisions())
-    except ValueError as error:
-        decision = SiteDecision("refused", str(error))
-    record.state = decision.state
-    record.why = decision.why
-    record.terms = tuple(describe_terms(offer, rules, decision.grant))
-    print(_describe(record, files=files))
-    raise typer.Exit(int(decision.state == "refused"))
-
-
-def _find_site(spec: Spec, name: str | None) -> Site | None:
-    """Return the site with this name, or else the one whose key is in this folder.
-
-    Return None if the site is unknown but that does not matter, because all sites train.
-    """
-    sites = spec.workers.sites
-    if name is None:
-        matches = [site for site in sites if Path(f"{site.name}.key").exists()]
-    else:
-        matches = [site for site in sites if site.name == name]
-    if len(matches) == 1:
-        return matches[0]
-    names = ", ".join(site.name for site in sites) or "none"
-    if name is not None:
-        raise ValueError(f"--site: the job has no site {name}; its sites: {names}")
-    evaluators = range(spec.workers.trainers, spec.workers.replicas)
-    if any(min(site.slots) in evaluators for site in sites):
-        raise ValueError(
-            "the terms differ for sites that only evaluate (workers.evaluators); pass --site "
-            f"with one of: {names}"
-        )
-    return None
-
-
-def _describe(job: JobRecord, *, files: bool = False) -> str:
-    """Describe a job's state and, until it has ended, the terms that the site would agree to."""
-    offer = job.offer
-    lines = [("id", job.id), ("title", offer.title)]
-    if job.state != "ended":
-        lines += [
-            ("purpose", offer.purpose),
-            ("contact", offer.contact),
-            ("ethics", offer.ethics_reference),
-            ("entrypoint", offer.entrypoint),
-            ("codeSha256", job.code_sha256 or "not installed"),
-        ]
-        if job.files:
-            origin = f"in {job.folder}" if job.folder else "from the hub"
-            lines.append(("files", f"{len(job.files)} {origin}"))
-        if job.source == "hub" and offer.project:
-            lines.append(("packages", ", ".join(offer.project.requirements)))
-        lines += job.terms
-        lines += _list_findings(job)
-    if job.state != "waiting":
-        lines.append(("last error", job.error))
-    if files:
-        lines += [(digest[:12], name) for name, digest in job.files.items()]
-        for name, reason in sorted(job.left_out.items()):
-            lines.append(("not covered", f"{name} ({reason})"))
-    return _format(f"{job.qualified_name}: {_state_and_reason(job)}", lines)
-
-
-def _state_and_reason(job: JobRecord) -> str:
-    return f"{job.state} ({job.why})" if job.why else job.state
-
-
-def _list_findings(job: JobRecord) -> list[tuple[str, str]]:
-    """Return labelled lines for the outcome of a job's trial, and for each problem and remedy."""
-    lines = []
-    findings = [("warning", finding) for finding in job.warnings]
-    if trial := job.trial:
-        records = f", with {count(trial.samples, 'record')}" if trial.samples else ""
-        lines.append(("trial", trial.state + records))
-        findings += [("error", finding) for finding in trial.errors]
-        findings += [("warning", finding) for finding in trial.warnings]
-    for label, finding in findings:
-        lines += [(label, finding.problem), ("", finding.remedy)]
-    return lines
-
-
-def _format(title: str, lines: list[tuple[str, str]]) -> str:
-    """Return a title and its labelled lines, without the empty ones, safe for a terminal."""
-    rows = [title]
-    rows += [f"  {label:<12} {' '.join(text.splitlines())}" for label, text in lines if text]
-    return "\n".join(map(printable, rows))

@@ -58,7 +58,7 @@ REHEARSED = {
         "tests/examples/test_foreign_worker.py"
     ),
     "fedcore worker": "as its coordinator",
-    "fedcore site run": "as a worker; tests/faults/test_sites.py runs all of `fedcore site`",
+    "fedcore site run": "as a worker; tests/faults/test_hub_and_sites.py runs it",
     "pip": "changes the environment",
     "ssh": (
         "needs another machine; tests/federation/console/test_access.py sends what a port forward "
@@ -72,7 +72,6 @@ REHEARSED = {
     "fedcore site unit": "needs a site that has joined",
     "fedcore site jobs": "needs a site that runs",
     "fedcore site approve": "as fedcore site jobs",
-    "fedcore site release": "needs a worker that waits for it; tests/cli/test_stats.py runs it",
     "python -m bench": "takes minutes; tests/bench and tests/bench/experiments run each kind small",
     "python -m pytest": "runs the tests, of which this is one",
     "python -m tests.reference": "takes minutes; tests/reference runs the same jobs and mutations",

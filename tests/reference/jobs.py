@@ -117,7 +117,7 @@ NOT_DRAWN = {
         "they decide whether a job is admitted; see tests/federation/site",
     ),
     **dict.fromkeys(
-        ["workers.code.mayDiffer", "project.forSites"],
+        ["project.forSites"],
         "they decide whether a site starts its workers; see tests/federation/site",
     ),
     "workers.maxInitialBytes": "a size limit: it can fail a job, but changes no result",
@@ -149,6 +149,7 @@ NOT_DRAWN = {
         f"study.{name}": "it is shown to stewards; see tests/federation/site"
         for name in ("title", "purpose", "contact", "ethicsReference", "metrics")
     },
+    "study.terms": "they decide whether a job is admitted; see tests/federation/site",
     **dict.fromkeys(["project.configMaps", "project.sha256", "project.requirements"], _KUBERNETES),
     **dict.fromkeys(["profile", "coordinator.image", "coordinator.template"], _KUBERNETES),
     **dict.fromkeys(
@@ -270,14 +271,10 @@ def site_policy(scenario):
     }
     if any(obstacles.values()):
         return None
-    rule = {
-        "name": "random",
-        "entrypoint": spec["task.entrypoint"],
-        "parameters": spec["task.parameters"],
-    }
     return {
         "datasets": {"all": {"minCount": 1, "allow": spec.get("task.disclosure", "aggregate")}},
-        "jobs": [rule | {"limits": {"epochs": 1000, "rounds": job.rounds}}],
+        "limits": {"rounds": job.rounds},
+        "approved": {"parameters": spec["task.parameters"]},
         "reveal": {"metrics": ["loss", "auc", "sharpness", "roc_auc", "f1", "rmse", "unknown"]},
     }
 

@@ -41,7 +41,11 @@ def fetch(url, path="", form=None, **headers):
             "Content-Type": "application/x-www-form-urlencoded",
             **headers,
         }
-    with closing(http.client.HTTPConnection(parts.netloc, timeout=HANG_SECONDS)) as connection:
+    # Unlike a browser, the system may not resolve names under localhost.
+    headers = {"Host": parts.netloc, **headers}
+    with closing(
+        http.client.HTTPConnection("127.0.0.1", parts.port, timeout=HANG_SECONDS)
+    ) as connection:
         method, body = ("GET", None) if form is None else ("POST", urlencode(form))
         connection.request(
             method,
@@ -75,7 +79,7 @@ def approve(url, job, by="Data Steward", *, comparison=False):
     ticked = {
         name: "on"
         for name in re.findall(r'type="checkbox" id="(\w+)"', page.html)
-        if comparison or name != "comparison"
+        if name not in {"ask_each", "force"} and (comparison or name != "comparison")
     }
     version = re.search(r'name="version" value="(\w+)"', page.html)[1]
     answer = fetch(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -292,8 +293,10 @@ def run(
     overrides = _assign(assignments, workers=workers, rounds=rounds, seed=seed)
 
     if not is_local:
-        from fedcore.jobs.follow import ViewOptions
-        from fedcore.jobs.interface import RunRequest
+        limit_threads(os.environ)
+        with importing():
+            from fedcore.jobs.follow import ViewOptions
+            from fedcore.jobs.interface import RunRequest
 
         request = RunRequest(
             job or Path(), overrides, split_names(sites), split_names(validation_sites)
@@ -348,10 +351,12 @@ def _submit(
     as_json: bool,
 ) -> int:
     """Send a job to a hub or a cluster, follow it unless detached, and return the exit code."""
-    from fedcore.cli.job_output import print_detached, watch_job
+    with ExitStack() as stack:
+        with importing():  # most of a submission's time goes to imports
+            from fedcore.cli.job_output import print_detached, watch_job
 
-    with open_backend(context, view_options.log_format) as backend:
-        job = backend.submit(request)
+            backend = stack.enter_context(open_backend(context, view_options.log_format))
+            job = backend.submit(request)
         if detach:
             return print_detached(job)
         return watch_job(job, view_options, as_json=as_json)

@@ -1,26 +1,23 @@
 """What a steward reads and decides, with the site's real runner and trials."""
 
 import re
-from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 import pytest
 
-from fedcore.analyses.statistics.differencing import Release
-from fedcore.analyses.statistics.question import read_question
-from fedcore.analyses.statistics.release_log import ReleaseLog
-from fedcore.analyses.statistics.summary import summarize
-from fedcore.analyses.tables import read_table
-from fedcore.federation.console.request import JobRequest
-from fedcore.federation.site.gate.audit import AUDIT, read_audit
+from fedcore.federation.console.request import SiteOverview
 from fedcore.federation.site.records import Sharing
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
-from fedcore.tasks.disclosure_thresholds import DatasetRules
 from support.console import approve
-from support.coordinator import until
 from tests.federation.console.served import RECEIPT, REQUEST, ROWS
+
+
+def just_after_the_decision(site):
+    request = SiteOverview(site.steward).requests[site.job.id]
+    request.study.now = request.history[-1].at
+    return request
 
 
 def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
@@ -35,7 +32,7 @@ def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
         "north, south",
     ):
         assert text in plain
-    assert job.offer.cohort.fingerprint in plain
+    assert job.offer.fingerprint in plain
     assert "Formula ill ~ age" in plain
     assert not re.search("entrypoint|slot|epoch|worker|coordinator|SHA|round|release|Fewest", plain)
 
@@ -160,8 +157,6 @@ def test_a_steward_can_decline_reconsider_and_withdraw(site):
 def test_changed_terms_are_explained_without_asking_for_the_fingerprint_again(site):
     site.ask()
     site.approve()
-    with site.steward.store.deciding(site.job.id) as decisions:
-        decisions.history[-1].at -= 3600
     site.ask(rounds=6)
     text = site.read_request().text
     assert (
@@ -190,8 +185,8 @@ def test_consent_and_review_are_separate(site):
     ]
     assert site.decisions.history == []
     site.post(action="approve", compared="on", comparison="on", by="Code Reviewer")
-    assert (site.decisions.review, site.decisions.approval.sharing) == (
-        None,
+    assert (site.decisions.reviews, site.decisions.approval.sharing) == (
+        [],
         Sharing(metrics=(), comparison=True),
     )
     assert re.search(
@@ -199,7 +194,7 @@ def test_consent_and_review_are_separate(site):
     )
     assert site.post(action="review", by="Code Reviewer").status == 400
     site.post(action="review", by="Code Reviewer", reviewed="on")
-    assert site.decisions.review.by == "Code Reviewer"
+    assert site.decisions.reviews[0].by == "Code Reviewer"
 
 
 def test_what_the_policy_fixes_is_not_offered_as_a_choice(site):
@@ -241,35 +236,6 @@ def test_the_code_is_compared_with_the_last_review_and_unreadable_files_are_flag
     assert "I have reviewed the code" in page.text
     assert "needs a new review" in page.text
     assert site.get(re.search(r'href="([^"]*b.bin)"', page.html)[1]).html == "\0"
-
-
-@pytest.mark.slow
-def test_a_risky_release_needs_an_explicit_confirmation(site):
-    site.ask()
-    path, log, question = (
-        site.folder / "stays.csv",
-        ReleaseLog(site.state_dir / "releases/stays"),
-        read_question({"columns": "age: number"}),
-    )
-    tables = read_table(path).head(59), read_table(path)
-    first, second = (
-        Release.of(path, table, DatasetRules(), question, summarize(table, None, 10, question))
-        for table in tables
-    )
-    log.wait_for(first, print)
-    with ThreadPoolExecutor() as pool:
-        pool.submit(log.wait_for, second, print)
-        try:
-            until(log.pending)
-            page = re.search(r'href="([^"]*/releases/[^"]*)"', site.get().html)[1]
-            assert re.search("could reveal individuals.*60 records.*59 people", site.get(page).text)
-            assert (site.post(page).status, len(log.released())) == (400, 1)
-            assert (site.post(page, force="on").status, len(log.released())) == (303, 2)
-        finally:
-            log.approve(second)
-    assert [line["by"] for line in read_audit(site.state_dir / AUDIT) if "release" in line] == [
-        "Data Steward"
-    ]
 
 
 def test_a_dataset_shows_its_jobs_and_its_budget(site):
@@ -334,10 +300,7 @@ def test_the_status_follows_the_job(site):
     assert site.get().text.endswith("Being checked")
     site.look()
     site.post(action="approve", compared="on")
-    assert (
-        JobRequest(site.job, site.decisions, site.decisions.approval.at).tag.text
-        == "Decision recorded"
-    )
+    assert just_after_the_decision(site).is_behind
     for phase, tag in (
         ("Queued", "Approved"),
         ("Running", "Running"),
@@ -353,6 +316,6 @@ def test_the_status_follows_the_job(site):
 def test_a_review_does_not_cover_other_parameters(site):
     site.ask_with_code()
     site.post(action="review", by="Code Reviewer", reviewed="on")
-    assert JobRequest(site.job, site.decisions, site.decisions.review.at).is_busy
+    assert just_after_the_decision(site).is_busy
     site.ask_with_code(parameters={"rate": "2"})
-    assert not JobRequest(site.job, site.decisions, site.decisions.review.at).is_busy
+    assert not just_after_the_decision(site).is_busy

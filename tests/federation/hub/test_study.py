@@ -15,7 +15,9 @@ from safetensors.numpy import load_file, save_file
 from bench.federation.processes import HUB, STEWARD, LocalFederation, write_project
 from bench.resume import BreakingLink
 from fedcore.federation.hub.jobs import list_jobs
+from fedcore.version import build_version
 from support.coordinator import until
+from support.federation import WarmFederation
 
 PLAIN = {"security": {"secureAggregation": {"mode": "off"}}}
 TASK = """
@@ -39,11 +41,9 @@ class task:
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory):
     with closing(
-        LocalFederation(tmp_path_factory.mktemp("federation"), ("a", "b", "c"))
+        WarmFederation(tmp_path_factory.mktemp("federation"), ("a", "b", "c"))
     ) as federation:
-        for name in HUB, *federation.sites:
-            federation.start(name)
-        until(federation.hub.read_server)
+        federation.start_all()
         yield federation
 
 
@@ -95,10 +95,9 @@ def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, s
     until(lambda: all(map(fedcore("why", "network").__contains__, told)))
     approve(federation, job, "c")
     said = fedcore("watch", "network")
-    assert all(
-        words in said
-        for words in ("Succeeded", "test_accuracy 0.750", f"{job.id}/report.html", "will not share")
-    ), said
+    assert all(words in said for words in ("Succeeded", "test_accuracy 0.750", "will not share")), (
+        said
+    )
     assert json.loads((job.path / "summary.json").read_text())["validation_sites"] == ["c"]
     assert [
         model(folder)
@@ -133,6 +132,9 @@ def test_everyone_gets_the_table_of_a_regression(federation, fedcore, submit):
     assert job.read_request().project is None
     approve(federation, job)
     assert "Intercept" in fedcore("watch", "fit")
+    fedcore("report", "fit", "--title", "Study")
+    versions = Path("study.html").read_text().partition("Versions at the sites")[2]
+    assert versions.partition("</table>")[0].count(build_version()) == 3
     for site in "abc":
         assert (delivered(federation, site, job) / "results/coefficients.csv").read_text() == (
             job.path / "results/coefficients.csv"
