@@ -241,7 +241,11 @@ def test_a_study_goes_to_its_sites_which_get_only_the_code_that_they_run(folder,
     [
         ({}, [], "has no admitted sites"),
         ({"sites": ("a", "b", "x")}, ["a", "b", "c"], "x has not joined"),
-        ({"assignments": (("spec.rounds", "51"),)}, HOSPITALS, "rounds: the job needs 51, the terms say 50"),
+        (
+            {"assignments": (("spec.rounds", "51"),)},
+            HOSPITALS,
+            "rounds: the job needs 51, the terms say 50",
+        ),
     ],
 )
 def test_a_study_is_checked_before_any_site_is_asked(options, members, message):
