@@ -215,7 +215,7 @@ class JobRecord(_Record):
     """It no longer changes once the job has ended."""
     offered_at: float = 0.0
 
-    # The verdict, which is made anew in each pass.
+    # The verdict, which is recomputed in each pass.
     state: JobState = "waiting"
     why: str = ""
     """The reason for the state, or how the job has ended."""

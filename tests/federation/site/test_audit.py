@@ -23,7 +23,7 @@ def append(log, length=0):
 
 
 def test_concurrent_writers_of_short_and_long_lines_form_one_chain(log):
-    """Each write opens the file anew, so threads contend for the lock as processes do."""
+    """Each write reopens the file, so threads contend for the lock as processes do."""
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(append, [log] * 120, [0, 10, 20_000] * 40))
     last = log.read_bytes().splitlines()[-1]

@@ -100,7 +100,7 @@ class RequestRecord:
             except ValueError:
                 raise _damaged(self._file) from None
 
-        # Start the file anew, with only the latest counts.
+        # Rewrite the file with only the latest counts.
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._saved = self._line()
         write_atomically(self._file, self._saved, mode=0o600)
