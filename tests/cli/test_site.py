@@ -365,6 +365,17 @@ def test_adding_a_dataset_says_which_columns_are_offered(site, tmp_path):
     )
 
 
+@pytest.mark.parametrize("path", ["export", "export/README.txt"])
+def test_column_rules_need_a_dataset_of_only_tables(site, tmp_path, path):
+    (tmp_path / "export").mkdir()
+    (tmp_path / "export/stays.csv").write_text("id,age\n7,63\n")
+    (tmp_path / "export/README.txt").touch()
+    code, said = site("add-dataset", "stays", path, "--columns", "age")
+    assert (code, "README.txt" in said) == (2, True)
+    assert (tmp_path / "site.yaml").read_text() == POLICY
+    assert site("add-dataset", "stays", path)[0] == 0
+
+
 def test_code_from_the_hub_is_turned_on_and_off(site, tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
     assert "bubblewrap is not installed" in site("allow-code", "Head of IT")[1]

@@ -107,7 +107,7 @@ class DataVault:
     def freeze(
         self, study_id: str, dataset: SiteDataset, codebook: Codebook | None
     ) -> FrozenCopy | None:
-        """Make a durable copy for a study. Return None if there is no table.
+        """Make a durable copy for a study. Return None if there is no table and no column rule.
 
         Raise ValueError, with a message for the steward, if it cannot be read or copied. Its
         cause may be a `MisfitError`.
@@ -124,6 +124,9 @@ class DataVault:
     ) -> FrozenCopy | None:
         source = dataset.path
         if source is None or not (codebook or _find_tables(source)):
+            # Without a copy, jobs read the source itself.
+            if dataset.has_column_rules:
+                raise _unenforceable_rules(source)
             return None
         stamp = self._stamp(study_id, dataset)
         key = self._key()
@@ -253,6 +256,30 @@ class DataVault:
         return lasting_secret(self._private / "people.secret")
 
 
+def check_column_rules(dataset: SiteDataset) -> None:
+    """Raise ValueError if a dataset sets ``person`` or ``columns``, but is not made of tables.
+
+    Only a copy enforces these rules, and only tables can be copied.
+    """
+    if dataset.has_column_rules and not _find_tables(dataset.path):
+        raise _unenforceable_rules(dataset.path)
+
+
+def _unenforceable_rules(path: Path | None) -> ValueError:
+    if path is None:
+        problem = "the dataset has no path; set one"
+    elif not path.is_dir():
+        problem = f"{path} is not a table; export it as .csv or .parquet, or declare its format"
+    elif others := [file for file in _list_files(path) if file.suffix.lower() not in SUFFIXES]:
+        problem = f"{others[0]} is not a .csv or .parquet file; move it out of the folder"
+    else:
+        problem = f"{path} has no table; add one"
+    return ValueError(
+        f"the rules person and columns cannot be enforced: {problem}. Without these rules, "
+        "approved code can read the whole dataset"
+    )
+
+
 def _find_tables(path: Path | None) -> dict[str, Path]:
     """Return a dataset's tables by their relative paths, or none if it has anything else."""
     if path is None:
@@ -261,14 +288,20 @@ def _find_tables(path: Path | None) -> dict[str, Path]:
         is_table = path.suffix.lower() in {*SUFFIXES, ".tsv"} or find_format_file(path).exists()
         return {path.name: path} if is_table else {}
     tables = {}
-    for entry in path.rglob("*"):
-        is_subfolder = entry.is_dir() and not entry.is_symlink()
-        if is_subfolder or entry.name.endswith(("format.yaml", "format.yml", "mapping.yaml")):
-            continue
-        if entry.suffix.lower() not in SUFFIXES:
+    for file in _list_files(path):
+        if file.suffix.lower() not in SUFFIXES:
             return {}
-        tables[str(entry.relative_to(path))] = entry
+        tables[str(file.relative_to(path))] = file
     return tables
+
+
+def _list_files(folder: Path) -> Iterator[Path]:
+    """Yield the files and links below a folder, apart from formats and mappings."""
+    for entry in folder.rglob("*"):
+        is_subfolder = entry.is_dir() and not entry.is_symlink()
+        is_settings = entry.name.endswith(("format.yaml", "format.yml", "mapping.yaml"))
+        if not is_subfolder and not is_settings:
+            yield entry
 
 
 def _read_offered(file: Path, dataset: SiteDataset) -> pl.DataFrame:

@@ -20,6 +20,7 @@ from fedcore._util.text import count, validation_message
 from fedcore.analyses.tables import read_table
 from fedcore.analyses.tables.table_format import find_format_file, read_format
 from fedcore.federation.invitation import Reply
+from fedcore.federation.site.frozen_data import check_column_rules
 from fedcore.federation.site.policy import DEFAULT_DATASET, SitePolicy, locate_policy
 from fedcore.protocol.auth.keys import create_site_key, read_site_key, show_fingerprint
 from fedcore.spec.loading import load_settings
@@ -140,6 +141,9 @@ def add_dataset(
             raise ValueError(f"the new dataset {name} needs a path")
         if not checked.path.exists():
             raise ValueError(f"{checked.path} does not exist")
+        # A format makes any single file a table.
+        if checked.path.is_dir() or not table_format:
+            check_column_rules(checked)
         if not table_format and checked.path.suffix.lower() not in _TABLES:
             return str(checked.path)
         return _describe_table(checked.path, checked, table_format)

@@ -102,6 +102,15 @@ class SiteDataset(Model):
         return self
 
     @property
+    def has_column_rules(self) -> bool:
+        """Whether jobs must not see some columns, or the real ids."""
+        return self.person is not None or self.columns is not None
+
+    def offers_same_columns(self, other: SiteDataset) -> bool:
+        """Return whether ``person`` and ``columns`` are the same in both."""
+        return (self.person, self.columns) == (other.person, other.columns)
+
+    @property
     def needs_secure_aggregation(self) -> bool:
         """Whether the dataset requires it, or limits its members."""
         return bool(self.secure_aggregation or self.members or self.minimum_cohort > 3)

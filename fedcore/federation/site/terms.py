@@ -78,9 +78,7 @@ def _describe_data(use: DataUse, disclosure: Disclosure) -> dict[str, str]:
     if use.columns is not None:
         columns = ", ".join(use.columns)
     elif dataset.columns:
-        columns += (
-            f"; unless the data is a table, check that it uses only {', '.join(dataset.columns)}"
-        )
+        columns += f" that the site offers: {', '.join(dataset.columns)}"
     return {
         "dataset": f"{use.name}{place}; {people}",
         "columns": columns,

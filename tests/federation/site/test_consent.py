@@ -576,6 +576,28 @@ def test_every_action_is_audited_once_despite_restarts_and_an_unwritable_log(sit
     assert audited_actions(logs / "audit.jsonl") == expected
 
 
+def test_code_is_not_tried_on_data_that_escapes_the_column_rules(site, tmp_path):
+    (tmp_path / "export").mkdir()
+    shutil.copy(tmp_path / "stays.csv", tmp_path / "export")
+    (tmp_path / "export/README.txt").touch()
+    site.set_policy(**site.rules | {"datasets": {"stays": {"path": "export", "person": "id"}}})
+    site.offer(with_archive(site, marking_archive(tmp_path / "ran")))
+    review(site)
+    job = site.approve()
+    assert job.needs == ("repair",)
+    assert "README.txt" in job.trial.errors[0].problem
+    assert not (tmp_path / "ran").exists()
+
+
+def test_a_person_column_that_is_declared_later_replaces_the_copy(site):
+    site.set_policy(datasets={"stays": {"path": "stays.csv"}})
+    site.offer(regression())
+    site.approve()
+    site.set_policy(**site.rules)
+    job = site.look()
+    assert (job.data.frozen.person, job.needs) == ("id", ("approval",))
+
+
 def test_a_damaged_record_of_approvals_allows_nothing_and_is_kept(site):
     site.offer(regression())
     site.approve()

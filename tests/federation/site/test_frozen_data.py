@@ -209,3 +209,25 @@ def test_scripts_and_analyses_read_the_same_exact_cohort(vault, tmp_path, layout
     assert read_table(copy.path, person="id")[cohort.table.columns].rows() == cohort.table.rows()
     assert set(cohort.ids).isdisjoint(row[0] for row in rows)
     assert vault.compare("heart", dataset, copy, codebook) == (0, 0, 0)
+
+
+@pytest.mark.parametrize("rule", [{"person": "id"}, {"columns": ("age",)}], ids=str)
+@pytest.mark.parametrize(
+    ("path", "other_file", "problem"),
+    [
+        ("export", "export/README.txt", "README.txt"),
+        ("export", "export/old/.DS_Store", ".DS_Store"),
+        ("stays.xlsx", "stays.xlsx", "stays.xlsx"),
+        ("empty", "empty/format.yaml", "has no table"),
+        (None, "stays.csv", "has no path"),
+    ],
+)
+def test_refuses_column_rules_that_it_cannot_enforce(
+    vault, tmp_path, rule, path, other_file, problem
+):
+    export(tmp_path, draw_rows(random.Random(0), 9), "folder")
+    (tmp_path / other_file).parent.mkdir(exist_ok=True)
+    (tmp_path / other_file).touch()
+    dataset = SiteDataset(path=path and tmp_path / path, **rule)
+    with pytest.raises(ValueError, match=f"cannot be enforced.*{problem}"):
+        vault.freeze("heart", dataset, None)

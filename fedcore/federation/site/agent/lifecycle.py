@@ -79,7 +79,7 @@ def _take_data(plan: SitePlan, job: JobRecord, event: DataPrepared) -> None:
     study = plan.state.studies[event.request.job.study_id]
     if event.data.frozen is not None and event.data.frozen != study.frozen:
         copied = study.frozen_use or event.request.use
-        if study.has_started and copied.dataset.columns != event.request.use.dataset.columns:
+        if study.has_started and not copied.dataset.offers_same_columns(event.request.use.dataset):
             study.held = "the dataset now offers other columns, so its table was copied again"
             study.held_at = plan.now
         study.frozen = event.data.frozen

@@ -349,7 +349,7 @@ class _AdmittedJob:
         is_current = study.frozen is not None and study.frozen.codebook == codebook
         is_current &= copied.name == use.name
         # The copy must not outlast the offer of a column.
-        is_current &= copied.dataset.columns == use.dataset.columns
+        is_current &= copied.dataset.offers_same_columns(use.dataset)
         is_current &= study.frozen_at >= consent.on_study.last_time("refreshed")
         # Until then, it follows the corrections that a trial calls for.
         if not study.has_started:
