@@ -24,7 +24,8 @@ if TYPE_CHECKING:
 _GROUP_MARKS = {".": r"\.", ",": ",", "'": "['\u2019]", " ": "[ \u00a0\u202f]"}
 _ONE_GROUP = r"^[-+]?[1-9]\d{0,2}[.,]\d{3}$"
 """Matches numbers whose mark may be a decimal mark or a thousands separator."""
-_PADDED = r"^0\d+$"
+_PADDED = r"^[-+\u2212]?0\d"
+"""Matches a leading zero, which marks a code such as 01067 or 038.9."""
 _ISO_DATE = r"^\d{4}[-/]\d\d[-/]\d\d([T ]\d\d:\d\d.*)?$"
 _MONTH = "(?i:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
 _ANY_DATE = (
@@ -137,10 +138,11 @@ def _to_codes(column: pl.Series, declared: TableFormat, codes: Collection[str]) 
     numbers = column.str.replace(",", ".", literal=True).cast(pl.Float64, strict=False)
     is_missing = numbers.is_not_null() & _mark_missing_numbers(numbers, declared).is_null()
     is_listed = column.is_in(list(codes))
-    column = _without(column, is_missing & ~is_listed)
+    is_padded = column.str.contains(_PADDED)
+    column = _without(column, is_missing & ~is_listed & ~is_padded)
     if not any("," in code for code in codes):
         column = column.str.replace(r"^(-?\d+),(\d+)$", "${1}.${2}")
-    is_all_floats = column.str.contains(r"^-?\d+[.,]\d+$").all()
+    is_all_floats = column.str.contains(r"^-?\d+[.,]\d+$").all() and not is_padded.any()
     if is_all_floats and not any(code.endswith((".0", ",0")) for code in codes):
         return column.str.replace("[.,]0$", "")
     return column

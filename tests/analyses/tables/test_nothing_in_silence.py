@@ -68,3 +68,24 @@ def test_integer_codes_may_all_be_written_as_floats(tmp_path):
 
 def test_codes_may_have_a_decimal_comma(tmp_path):
     assert read_codes(tmp_path, ['"0,5"', '"1,0"'], ["0.5", "1"]) == ["0.5", "1"]
+
+
+@pytest.mark.parametrize("codes", ["038.9 38.9", "038,9 38,9", "01E2 100", "+049 49", "042. 42"])
+def test_codes_with_leading_zeros_are_not_inferred_to_be_numbers(tmp_path, codes):
+    file = tmp_path / "a.csv"
+    file.write_text("n;x\n" + "".join(f"7;{code}\n" for code in codes.split()))
+    with pytest.raises(TableError, match="leading zeros"):
+        read_table(file)
+    assert read_table(file, text=["x"])["x"].to_list() == codes.split()
+    assert read_table(file, numbers=["x"])["x"].n_unique() == 1
+
+
+def test_a_code_with_a_leading_zero_is_not_shortened(tmp_path):
+    with pytest.raises(MisfitError, match=r"unknown codes 038\.0"):
+        read_codes(tmp_path, ["038.0", "038.9"], ["038", "038.9"])
+
+
+def test_a_code_with_a_leading_zero_is_not_missing_by_value(tmp_path):
+    (tmp_path / "format.yaml").write_text("missing: [99.9]")
+    with pytest.raises(MisfitError, match=r"unknown codes 099\.9"):
+        read_codes(tmp_path, ["099.9", "99.9", "038.9"], ["038.9"])
