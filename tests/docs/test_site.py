@@ -9,13 +9,12 @@ import sys
 from dataclasses import dataclass, field
 from html.parser import HTMLParser
 from importlib import import_module
-from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
 import pytest
 
+from support.browser import Tab
 from support.limits import HANG_SECONDS
-from support.programs import program
 from tests.cluster.places import REPOSITORY
 from tests.test_public_api import PUBLIC_MODULES
 
@@ -156,17 +155,9 @@ def test_links_and_anchors_of_the_site_resolve(site, built):
                 assert unquote(parts.fragment) in built[target].anchors, (path, link)
 
 
-def test_the_search_works_from_the_disk_without_a_network(site, tmp_path):
-    browser = program("chromium")
-    flags = [
-        "--headless",
-        "--no-sandbox",
-        "--disable-gpu",
-        f"--user-data-dir={tmp_path}",
-        "--host-resolver-rules=MAP * ~NOTFOUND",
-    ]
-    address = f"{Path(site, 'explanation/concepts.html').as_uri()}?q=lossGracePeriodSeconds"
-    command = [browser, *flags, "--virtual-time-budget=20000", "--dump-dom", address]
-    shown = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS).stdout
-    results = re.findall(r'<a href="([^"]+)" class="md-search-result__link"', shown)
-    assert any(urlsplit(one).path.endswith("concepts.html") for one in results), shown[-2000:]
+def test_the_search_works_from_the_disk_without_a_network(site):
+    page = site / "explanation/concepts.html"
+    with Tab(offline=True) as tab:
+        tab.visit(f"{page.as_uri()}?q=lossGracePeriodSeconds")
+        results = tab.page.locator("a.md-search-result__link[href*='concepts.html']")
+        results.first.wait_for(state="attached")

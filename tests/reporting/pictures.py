@@ -25,7 +25,7 @@ def photograph(tab, stem):
     for width in (400, 1400):
         for theme in ("light", "dark"):
             tab.picture(f"{stem}-{width}-{theme}.png", width, theme)
-            assert tab.run("document.documentElement.scrollWidth") <= width, (
+            assert tab.page.evaluate("document.documentElement.scrollWidth") <= width, (
                 f"{stem} is wider than {width} pixels"
             )
     assert tab.errors == []
@@ -48,7 +48,8 @@ def main(job, *options):
             *options,
         ]
         subprocess.run(command, cwd=folder, check=True)
-        with Tab(folder / "browser", (folder / run_dir / "report.html").as_uri()) as tab:
+        with Tab() as tab:
+            tab.visit((folder / run_dir / "report.html").as_uri())
             tab.wait_for("Written by FedCore")
             photograph(tab, ASSETS / "reports/report")
     with Image.open(ASSETS / "reports/report-1400-light.png") as whole:

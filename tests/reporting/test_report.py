@@ -23,7 +23,7 @@ from fedcore.reporting.write_report import (
     write_report,
 )
 from fedcore.runs.locks import lock_run_dir
-from support.browser import opened, references
+from support.browser import Tab, references
 from support.events import START
 
 PNG = b"\x89PNG\r\n\x1a\n"
@@ -120,19 +120,14 @@ def test_the_page_holds_all_plots_and_refers_to_nothing_outside(tmp_path, two_ro
 def test_a_browser_without_a_network_shows_every_picture(tmp_path, two_rounds):
     page = tmp_path / "report.html"
     report(run_of(tmp_path, two_rounds))
-    count = "document.title = [...document.images].filter(one => one.naturalWidth > 100).length"
-    probe = f"<script>addEventListener('load', () => {{ {count} }})</script>"
     text = page.read_text()
     assert "default-src 'none'" in text, (
         "the page itself forbids what it would have to fetch, scripts too"
     )
-    page.write_text(
-        text.replace("style-src", "script-src 'unsafe-inline'; style-src").replace(
-            "</body>", f"{probe}</body>"
-        )
-    )
-    title = opened(page, tmp_path / "browser").partition("<title>")[2].partition("</title>")[0]
-    assert title == str(len(PLOTS)), "pictures that were drawn"
+    with Tab(offline=True) as tab:
+        tab.visit(page.as_uri())
+        widths = tab.page.evaluate("[...document.images].map(image => image.naturalWidth)")
+    assert sum(width > 100 for width in widths) == len(PLOTS), "pictures that were drawn"
 
 
 @pytest.mark.slow

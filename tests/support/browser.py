@@ -4,53 +4,22 @@ on this machine.
 
 from __future__ import annotations
 
-import base64
 import io
-import json
 import re
-import subprocess
-import threading
+from contextlib import ExitStack
 from html.parser import HTMLParser
-from urllib.parse import urlsplit
-from urllib.request import urlopen
 
 import numpy as np
-import websocket
 from PIL import Image
+from playwright.sync_api import Error, sync_playwright
 
 from support.limits import HANG_SECONDS
 from support.programs import program
+from support.waiting import eventually
 
-FLAGS = [
-    "--headless",
-    "--no-sandbox",
-    "--disable-gpu",
-    "--disable-dev-shm-usage",
-    "--hide-scrollbars",
-    "--no-first-run",
-]
-
-
-def opened(page, folder):
-    """Return the page's document as headless Chromium has built it; there, only requests for files
-    succeed.
-    """
-    flags = ["--proxy-server=127.0.0.1:9", f"--user-data-dir={folder}"]
-    done = subprocess.run(
-        [
-            program("chromium"),
-            *FLAGS,
-            *flags,
-            "--dump-dom",
-            "--virtual-time-budget=5000",
-            page.as_uri(),
-        ],
-        capture_output=True,
-        text=True,
-        timeout=HANG_SECONDS,
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+PRINT_MARGINS = dict.fromkeys(("top", "right", "bottom", "left"), "1cm")
+"""Chromium's default margins. Playwright would print without any."""
+_HANG_MILLISECONDS = 1000 * HANG_SECONDS
 
 
 class _References(HTMLParser):
@@ -94,127 +63,84 @@ def _with_palette(image):
 
 
 class Tab:
-    """A page that stays open in headless Chromium, controlled through its DevTools protocol."""
+    """A Playwright ``page`` in the system's Chromium, for the length of a ``with`` block.
 
-    def __init__(self, folder, url):
-        self._browser = subprocess.Popen(
-            [
-                program("chromium"),
-                *FLAGS,
-                f"--user-data-dir={folder}",
-                "--remote-debugging-port=0",
-                "about:blank",
-            ],
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        try:
-            port = next(
-                urlsplit(line.split()[-1]).port
-                for line in self._browser.stderr
-                if line.startswith("DevTools listening on ")
-            )
-            # A full pipe would stop it.
-            self._reader = threading.Thread(target=self._browser.stderr.read)
-            self._reader.start()
-            with urlopen(f"http://127.0.0.1:{port}/json/list", timeout=HANG_SECONDS) as answer:
-                target = next(one for one in json.load(answer) if one["type"] == "page")
-            self._socket = websocket.create_connection(
-                target["webSocketDebuggerUrl"], suppress_origin=True, timeout=HANG_SECONDS
-            )
-            self._calls = 0
-            self.requests = []
-            """Addresses that the page has asked for."""
-            self.errors = []
-            """Errors of its script, and what its security policy has blocked."""
-            for domain in ("Page", "Network", "Runtime", "Log"):
-                self.call(f"{domain}.enable")
-            self.call("Page.navigate", url=url)
-        except BaseException:
-            self._browser.kill()
-            raise
+    Inside the block, Playwright's event loop occupies the thread and ``asyncio.run`` fails. A tab
+    must therefore not outlive its test.
+    """
 
-    def call(self, method, **parameters):
-        """Call a method of the protocol, and return its result."""
-        self._calls += 1
-        self._socket.send(json.dumps({"id": self._calls, "method": method, "params": parameters}))
-        while True:
-            message = json.loads(self._socket.recv())
-            match message:
-                case {"id": self._calls}:
-                    assert "error" not in message, message
-                    return message["result"]
-                case {"method": "Network.requestWillBeSent", "params": {"request": {"url": url}}}:
-                    self.requests.append(url)
-                case {"method": "Runtime.exceptionThrown", "params": {"exceptionDetails": details}}:
-                    self.errors.append(details)
-                case {
-                    "method": "Log.entryAdded",
-                    "params": {
-                        "entry": {"level": "error", "source": "security" | "javascript"} as entry
-                    },
-                }:
-                    self.errors.append(entry["text"])
-
-    def run(self, script):
-        """Return the value of a JavaScript expression."""
-        answer = self.call(
-            "Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True
-        )
-        assert "exceptionDetails" not in answer, answer
-        return answer["result"].get("value")
-
-    def text(self):
-        """Return what a reader sees."""
-        return self.run("document.body ? document.body.innerText : ''")
-
-    def wait_for(self, *patterns):
-        """Wait until a reader sees all of this at once, and return the whole text; the test's own
-        timeout ends a wait in vain.
-        """
-        while not all(re.search(pattern, shown := self.text()) for pattern in patterns):
-            self.run("new Promise((resolve) => setTimeout(resolve, 50))")
-        return shown
-
-    def picture(self, path, width, theme):
-        """Draw the whole page as a device of this width in CSS pixels shows it, with ``theme``
-        light or dark.
-        """
-        self.call(
-            "Emulation.setEmulatedMedia",
-            features=[{"name": "prefers-color-scheme", "value": theme}],
-        )
-        self.call(
-            "Emulation.setDeviceMetricsOverride",
-            width=width,
-            height=800,
-            deviceScaleFactor=1,
-            mobile=width < 600,
-        )
-        # The page draws its charts anew within a second.
-        self.run("new Promise((resolve) => setTimeout(resolve, 1500))")
-        height = self.run("document.documentElement.scrollHeight")
-        self.call(
-            "Emulation.setDeviceMetricsOverride",
-            width=width,
-            height=height,
-            deviceScaleFactor=1,
-            mobile=width < 600,
-        )
-        drawn = base64.b64decode(self.call("Page.captureScreenshot", format="png")["data"])
-        _with_palette(Image.open(io.BytesIO(drawn)).convert("RGB")).save(path, optimize=True)
-
-    def close(self):
-        """End the browser."""
-        self._socket.close()
-        self._browser.terminate()
-        self._browser.wait(HANG_SECONDS)
-        self._reader.join(HANG_SECONDS)
-        self._browser.stderr.close()
+    def __init__(self, *, offline=False):
+        self._offline = offline
+        self.requests = []
+        """Addresses that the page has asked for."""
+        self.errors = []
+        """Errors of its script, and what its security policy has blocked."""
 
     def __enter__(self):
+        chromium = program("chromium")
+        with ExitStack() as stack:
+            playwright = stack.enter_context(sync_playwright())
+            browser = playwright.chromium.launch(
+                executable_path=chromium, args=["--disable-gpu"], timeout=_HANG_MILLISECONDS
+            )
+            stack.callback(browser.close)
+            self.page = browser.new_page(offline=self._offline)
+            self.page.set_default_timeout(_HANG_MILLISECONDS)
+            self.page.on("request", lambda request: self.requests.append(request.url))
+            self.page.on("pageerror", lambda error: self.errors.append(error.message))
+            self.page.on("console", self._note_error)
+            self._resources = stack.pop_all()
         return self
 
     def __exit__(self, *_):
-        self.close()
+        self._resources.close()
+
+    def _note_error(self, message):
+        # Chromium also logs failed requests, such as its own for an icon.
+        is_failed_request = message.text.startswith("Failed to load resource")
+        if message.type == "error" and not is_failed_request:
+            self.errors.append(message.text)
+
+    def visit(self, url):
+        """Open a page and return its text."""
+        self.stop_reloading()
+        self.page.goto(url)
+        return self.wait_for()
+
+    def text(self):
+        """Return what a reader sees, or nothing while the page is being replaced."""
+        return self._evaluate_if_loaded("document.documentElement.innerText")
+
+    def stop_reloading(self):
+        """Keep the page from reloading itself, which would move the focus or end a navigation."""
+        eventually(lambda: self._evaluate_if_loaded("window.stop(), true"), "a loaded page")
+
+    def _evaluate_if_loaded(self, expression):
+        try:
+            return self.page.evaluate(f"document.readyState === 'complete' ? ({expression}) : ''")
+        except Error as error:
+            if "Execution context was destroyed" in error.message:
+                return ""
+            raise
+
+    def wait_for(self, *patterns):
+        """Wait until a reader sees all these patterns at once, and return the whole text."""
+
+        def matching_text():
+            text = self.text()
+            matches = all(re.search(pattern, text) for pattern in patterns)
+            return text if matches else None
+
+        return eventually(matching_text, f"a page that shows {patterns}")
+
+    def resize(self, width):
+        """Set the window's width, in CSS pixels."""
+        self.page.set_viewport_size({"width": width, "height": 800})
+
+    def picture(self, path, width, theme):
+        """Draw the whole page at this width in CSS pixels, with ``theme`` light or dark."""
+        self.page.emulate_media(color_scheme=theme)
+        self.resize(width)
+        screenshot = self.page.screenshot(full_page=True)
+        image = Image.open(io.BytesIO(screenshot)).convert("RGB")
+        _with_palette(image).save(path, optimize=True)

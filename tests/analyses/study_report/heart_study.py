@@ -5,7 +5,6 @@ Three hospitals describe their patients and fit two models, and the fourth valid
 ``FOLDER`` has the UCI heart disease data.
 """
 
-import base64
 import shutil
 import subprocess
 import sys
@@ -20,7 +19,7 @@ sys.path[:0] = [str(ROOT / "tests"), str(ROOT)]  # as pytest does
 
 from bench.ports import free_port  # noqa: E402
 from fedcore.federation.site.steward import Steward  # noqa: E402
-from support.browser import Tab  # noqa: E402
+from support.browser import PRINT_MARGINS, Tab  # noqa: E402
 from support.coordinator import FEDCORE, until  # noqa: E402
 from support.limits import HANG_SECONDS  # noqa: E402
 
@@ -149,12 +148,9 @@ def write_report(folder, jobs):
             f"--study={PAGE}",
             "--title=Predicting heart disease at four hospitals",
         )
-    with Tab(folder / "browser", PAGE.as_uri()) as tab:
-        tab.wait_for("Written by FedCore")
-        printed = tab.call(
-            "Page.printToPDF", paperWidth=8.27, paperHeight=11.69, generateTaggedPDF=False
-        )
-        PAGE.with_suffix(".pdf").write_bytes(base64.b64decode(printed["data"]))
+    with Tab() as tab:
+        assert "Written by FedCore" in tab.visit(PAGE.as_uri())
+        tab.page.pdf(path=PAGE.with_suffix(".pdf"), format="A4", margin=PRINT_MARGINS)
         assert tab.errors == []
 
 

@@ -8,8 +8,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from support.browser import Tab
-from support.coordinator import until
+from support.browser import PRINT_MARGINS, Tab
 from support.limits import HANG_SECONDS
 from support.programs import leave_out, program
 from tests.cluster.places import cache
@@ -18,7 +17,6 @@ AXE_VERSION = "4.14.1"
 AXE_SHA512 = (
     "FHfa+lmNjQZfJz1q8wKqIDwC6DExcHt/pkjNQb09a3NPjCKg2rhu5qb2S4r76ASyFNNtuFooJpZe37OgudVGtQ=="
 )
-_KEYS = {"Tab": (9, ""), "Enter": (13, "\r"), " ": (32, " ")}
 _FOCUSED = (
     "(one => one === document.body ? '' : (one.labels?.[0] ?? "
     "one).innerText)(document.activeElement)"
@@ -47,56 +45,19 @@ def axe_source():
 
 
 class ConsoleTab(Tab):
-    def __init__(self, folder):
-        super().__init__(folder, "about:blank")
-        self.call("Emulation.setFocusEmulationEnabled", enabled=True)
-
-    def shown(self):
-        """Return the text of the page, or nothing while it is being replaced."""
-        try:
-            return self.run(
-                "document.readyState === 'complete' && !window.isLeft ? "
-                "document.documentElement.innerText ?? 'SVG' : ''"
-            )
-        except AssertionError:  # the document went away during the call
-            return ""
-
-    def wait_for(self, *patterns):
-        text = ""
-
-        def is_shown():
-            nonlocal text
-            return (text := self.shown()) and all(re.search(pattern, text) for pattern in patterns)
-
-        until(is_shown)
-        return text
-
-    def visit(self, url):
-        """Open a page and return its text. The present page must not be one that reloads itself."""
-        self.run("window.isLeft = true")
-        self.call("Page.navigate", url=url)
-        return self.wait_for()
-
-    def press(self, key):
-        code, text = _KEYS[key]
-        self.call(
-            "Input.dispatchKeyEvent", type="keyDown", key=key, windowsVirtualKeyCode=code, text=text
-        )
-        if key != "Enter":  # which has left the page by now
-            self.call("Input.dispatchKeyEvent", type="keyUp", key=key, windowsVirtualKeyCode=code)
-
     def tab_to(self, label):
+        self.stop_reloading()
         for _ in range(60):
-            self.press("Tab")
-            if self.run(_FOCUSED).startswith(label):
+            self.page.keyboard.press("Tab")
+            if self.page.evaluate(_FOCUSED).startswith(label):
                 return
         raise AssertionError(f"the Tab key does not reach {label!r} in {self.text()}")
 
     def follow(self, label):
         """Select a link or a button, and return the text of the next page."""
         self.tab_to(label)
-        self.run("window.isLeft = true")
-        self.press("Enter")
+        with self.page.expect_navigation():
+            self.page.keyboard.press("Enter")
         return self.wait_for()
 
     def approve(self, by="Data Steward"):
@@ -107,41 +68,33 @@ class ConsoleTab(Tab):
         ):
             if label in self.text():
                 self.tab_to(label)
-                self.press(" ")
+                self.page.keyboard.press(" ")
         self.tab_to("Your name")
-        self.call("Input.insertText", text=by)
+        self.page.keyboard.insert_text(by)
         assert f"Approved by {by}" in (text := self.follow("Approve this request")), text
 
     def printed_pages(self):
         """Return the number of sheets, on paper that is as narrow as A4 and as short as
         US Letter.
         """
-        pdf = base64.b64decode(
-            self.call("Page.printToPDF", paperWidth=8.27, paperHeight=11)["data"]
-        )
+        pdf = self.page.pdf(width="8.27in", height="11in", margin=PRINT_MARGINS)
         return len(re.findall(rb"/Type\s*/Page\b", pdf))
 
     def problems(self):
         """Return all findings of axe-core, and any horizontal overflow, with every
         detail unfolded.
         """
-        self.run(
+        self.page.evaluate(
             f"{axe_source()}; document.querySelectorAll('details').forEach(one => one.open = true)"
         )
         found = []
         for width in 400, 1400:
-            self.call(
-                "Emulation.setDeviceMetricsOverride",
-                width=width,
-                height=800,
-                deviceScaleFactor=1,
-                mobile=False,
-            )
-            found += self.run(
+            self.resize(width)
+            found += self.page.evaluate(
                 "axe.run({preload: false}).then(all => all.violations.map(one => [one.id, "
                 "one.impact, one.nodes[0].html]))"
             )
             found += [f"wider than {width} pixels"] * (
-                self.run("document.documentElement.scrollWidth") > width
+                self.page.evaluate("document.documentElement.scrollWidth") > width
             )
         return found

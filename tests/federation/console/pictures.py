@@ -24,7 +24,7 @@ def main():
                 rf".replaceAll('{study.table(site)}', "
                 r"'/data/heart.csv').replace(/localhost:\d+/g, 'fl.example.org:8470')"
             )
-            tab.run(f"document.body.innerHTML = document.body.innerHTML{documented}")
+            tab.page.evaluate(f"document.body.innerHTML = document.body.innerHTML{documented}")
             tab.picture(REPOSITORY / f"docs/assets/console/{name}-1400.png", 1400, "light")
 
         submitted = study.submit("regression")

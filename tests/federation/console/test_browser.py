@@ -1,5 +1,6 @@
 """The console in Chromium."""
 
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def tab(site):
-    with ConsoleTab(site.folder / "browser") as opened:
+    with ConsoleTab() as opened:
         yield opened
 
 
@@ -70,7 +71,7 @@ def test_a_study_is_approved_and_paused_with_the_keyboard_alone(site, tab):
     tab.wait_for("The job is running")
     tab.follow("Go to the study")
     tab.tab_to("Your name")
-    tab.call("Input.insertText", text="Data Steward")
+    tab.page.keyboard.insert_text("Data Steward")
     assert "Resume the study" in tab.follow("Pause the study")
     assert tab.problems() == []
 
@@ -112,8 +113,8 @@ def test_a_report_from_the_hub_runs_no_script_and_does_not_learn_the_secret(site
     site.receive({"report.html": "<p>harmless</p><script>document.body.innerText = 'ran'</script>"})
     tab.visit(site.url + RECEIPT)
     assert tab.follow("Open the full report") == "harmless"
-    assert tab.run("[window.origin, document.referrer]") == ["null", ""]
-    assert not tab.run("location.href").startswith(site.url)
+    assert tab.page.evaluate("[window.origin, document.referrer]") == ["null", ""]
+    assert not tab.page.evaluate("location.href").startswith(site.url)
 
 
 def test_a_new_secret_escapes_a_service_worker_from_when_the_port_was_free(site, tab):
@@ -124,14 +125,17 @@ def test_a_new_secret_escapes_a_service_worker_from_when_the_port_was_free(site,
     with ThreadingHTTPServer(("127.0.0.1", port), handler) as stranger:
         Thread(target=stranger.serve_forever, daemon=True).start()
         tab.visit(site.url)
-        tab.run(
+        tab.page.evaluate(
             "navigator.serviceWorker.register('/worker.js')"
             ".then(() => navigator.serviceWorker.ready).then(() => true)"
         )
         stranger.shutdown()
 
     (site.steward.store.folder / "console.secret").unlink()
-    site.console = start_console(site.state_dir, site.folder / "site.yaml", port)
+    # The console cannot start its event loop in this thread, where Playwright's is running.
+    with ThreadPoolExecutor() as pool:
+        starting = pool.submit(start_console, site.state_dir, site.folder / "site.yaml", port)
+    site.console = starting.result()
     assert tab.visit(site.url) == "planted"
     assert "FedCore site console" in tab.visit(site.console.url + "history")
 
@@ -144,5 +148,5 @@ def test_a_table_is_mapped_with_the_keyboard_alone(site, tab):
     assert tab.problems() == []
     for label, text in ("Your column", "Months"), ("Multiply by", "0.1"), ("Your name", "Steward"):
         tab.tab_to(label)
-        tab.call("Input.insertText", text=text)
+        tab.page.keyboard.insert_text(text)
     assert "The table fits the codebook" in tab.follow("Save and check")
