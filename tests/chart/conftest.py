@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from support.limits import HANG_SECONDS
+
 CHART = Path(__file__).parents[2] / "charts/fedcore"
 
 
@@ -35,7 +37,10 @@ def helm(apiserver):
 
     def helm(*arguments, check=True):
         done = subprocess.run(
-            [apiserver.helm_program, *arguments], capture_output=True, text=True, timeout=180
+            [apiserver.helm_program, *arguments],
+            capture_output=True,
+            text=True,
+            timeout=HANG_SECONDS,
         )
         assert not check or done.returncode == 0, done.stderr
         return done

@@ -10,7 +10,7 @@ from fedcore.spec.crd import JOBS, definition_yaml
 from fedcore_operator.resources.pods import dry_run_manifests
 from fedcore_operator.resources.preflight import preflight_job
 from support.operator_objects import SETTINGS, make_job
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.cluster.errors import ClusterError
 from tests.e2e.conftest import CHART
 
@@ -60,8 +60,8 @@ def release(apiserver):
             "metadata": {"name": "stray", "namespace": jobs},
         }
         stray["spec"] = {"containers": [{"name": "c", "image": "i"}]}
-        wait_until(
-            "the policy in force", lambda: "ValidatingAdmissionPolicy" in release.refusal(stray)
+        eventually(
+            lambda: "ValidatingAdmissionPolicy" in release.refusal(stray), "the policy in force"
         )
         yield release
         apiserver.helm("uninstall", "bound", f"--namespace={own}")
@@ -142,7 +142,7 @@ def test_the_operator_may_create_no_jobs_but_those_of_helm_test(release, apiserv
     job = preflight_job("default", release.jobs, SETTINGS)
     running = {**job, "spec": {**job["spec"], "suspend": False}}
     renamed = {**job, "metadata": {"name": "other", "namespace": release.jobs}}
-    wait_until("the policy in force", lambda: "jobs of helm test" in release.refusal(running))
+    eventually(lambda: "jobs of helm test" in release.refusal(running), "the policy in force")
     assert "jobs of helm test" in release.refusal(renamed)
     assert release.refusal(job) == ""
     assert release.refusal(running, "--as=somebody", "--as-group=system:masters") == ""

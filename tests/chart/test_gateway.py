@@ -11,6 +11,7 @@ import pytest
 from fedcore.protocol.auth.certificates import authority
 from fedcore_operator.api.names import GATEWAY_LABELS
 from fedcore_operator.api.settings import HubSettings, OperatorSettings
+from support.limits import HANG_SECONDS
 from support.programs import program
 from tests.chart.test_chart import CHART, RESTRICTED, environment, rights
 
@@ -128,7 +129,7 @@ def test_haproxy_accepts_its_configuration(tmp_path, address):
         env={"CLUSTER_DOMAIN": "cluster.local", "ANY_ADDRESS": address},
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=HANG_SECONDS,
     )
     assert (done.returncode, done.stdout.strip(), "WARNING" in done.stderr) == (
         0,

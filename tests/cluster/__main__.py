@@ -44,7 +44,7 @@ def main() -> int:
                 find_kept().heal(arguments.node)
             case "down":
                 stop_kept()
-    except ClusterError as error:
+    except (ClusterError, AssertionError) as error:  # the latter is a wait that has expired
         print(error, file=sys.stderr)
         return 1
     return 0

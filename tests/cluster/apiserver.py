@@ -10,10 +10,10 @@ from pathlib import Path
 
 from bench.ports import free_port
 from tests.cluster.build import programs
-from tests.cluster.commands import PATIENCE
 from tests.cluster.controlplane import ApiServer, controllers, etcd
 from tests.cluster.credentials import make_authority
 from tests.cluster.kubernetes import Kubernetes
+from tests.support.limits import HANG_SECONDS
 
 CONTROLLERS = (
     "namespace-controller",
@@ -77,7 +77,7 @@ def apiserver(folder: Path, extra: Sequence[str] = ()) -> Iterator[Kubernetes]:
         os.close(ending)
         for process in reversed(started):
             with suppress(subprocess.TimeoutExpired):
-                process.wait(timeout=PATIENCE)
+                process.wait(timeout=HANG_SECONDS)
 
 
 def guard(built: Path, arguments: Sequence[str], log: Path, ending: int) -> subprocess.Popen[bytes]:

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.cluster.build import programs
-from tests.cluster.commands import PATIENCE, wait_until
 from tests.cluster.controlplane import start_control_plane
 from tests.cluster.credentials import make_authority
 from tests.cluster.errors import ClusterError
@@ -19,6 +18,8 @@ from tests.cluster.network import Addresses, build_switch, plug_in
 from tests.cluster.nodes import start_node, start_policies, volumes
 from tests.cluster.sandbox import sandbox_archive
 from tests.cluster.slots import KEPT_SLOT, Slot, clear, reap, take, take_free
+from tests.support.limits import HANG_SECONDS
+from tests.support.waiting import eventually
 
 CONTROL_PLANE = "control-plane"
 
@@ -62,7 +63,7 @@ class LocalCluster(Kubernetes):
             os.close(self.lifeline)
         for machine in self.machines:
             for process in machine.processes:
-                process.wait(timeout=PATIENCE)
+                process.wait(timeout=HANG_SECONDS)
         self.slot.release()
 
 
@@ -166,8 +167,8 @@ def _start(
         numbered = list(enumerate(workers, 1))
         list(pool.map(lambda node: start_node(node[1], node[0], slot, server, images), numbered))
         cluster = _handle(slot, tuple(machines), pipe[1] if pipe else None)
-        wait_until(
-            "nodes", lambda: _are_ready(cluster, nodes), log=slot.state / "node-1/kubelet.log"
+        eventually(
+            lambda: _are_ready(cluster, nodes), "nodes", log=slot.state / "node-1/kubelet.log"
         )
         list(pool.map(lambda node: start_policies(node[1], node[0], server, addresses), numbered))
     _offer_storage(cluster, workers)

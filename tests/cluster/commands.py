@@ -1,17 +1,11 @@
-"""Run a program to its end, and wait for a condition: each with a deadline, each with a message
-that helps.
-"""
+"""Run a program to its end, with a deadline and a helpful message if it fails."""
 
 import subprocess
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.cluster.errors import ClusterError
-
-PATIENCE = 180.0
-"""Seconds for what takes a few on an idle machine. Long, since a deadline costs nothing where all
-is well, and machines are shared."""
+from tests.support.limits import HANG_SECONDS
 
 
 def run(
@@ -20,7 +14,7 @@ def run(
     stdin: str | None = None,
     directory: Path | None = None,
     environment: Mapping[str, str] | None = None,
-    seconds: float = PATIENCE,
+    seconds: float = HANG_SECONDS,
 ) -> str:
     """Run to the end and return standard output.
 
@@ -53,32 +47,3 @@ def run(
             f"{(done.stderr or done.stdout).strip()[-4000:]}"
         )
     return done.stdout
-
-
-def wait_until(
-    what: str, ready: Callable[[], object], *, seconds: float = PATIENCE, log: Path | None = None
-) -> None:
-    """Ask again and again until ``ready()`` is true.
-
-    The pause is 0.1 s, and up to 1 s after a slow answer: kubectl in a tight loop takes a core from
-    what is waited for.
-
-    Raises
-    ------
-    ClusterError
-        It was not within ``seconds``; the message ends with the end of ``log``, which may be gone
-        by the time it is read.
-    """
-    asked = time.monotonic()
-    deadline = asked + seconds
-    while not ready():
-        if time.monotonic() > deadline:
-            raise ClusterError(f"{what}: not within {seconds:.0f} s{_end_of(log) if log else ''}")
-        time.sleep(min(max(3 * (time.monotonic() - asked), 0.1), 1.0))
-        asked = time.monotonic()
-
-
-def _end_of(log: Path) -> str:
-    if not log.exists():
-        return f"; {log} is missing"
-    return f"; {log} ends with\n{log.read_text(encoding='utf-8', errors='replace')[-2000:].strip()}"

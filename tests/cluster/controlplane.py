@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from fedcore._util.process.addresses import host_port
-from tests.cluster.commands import wait_until
 from tests.cluster.credentials import Authority
 from tests.cluster.machine import Machine
 from tests.cluster.network import Addresses
+from tests.support.waiting import eventually
 
 NODE_GRACE = "16s"
 """A node that was cut off is marked after this long, the least that controllers accept beside a
@@ -100,7 +100,7 @@ class ApiServer:
             except OSError:
                 return False
 
-        wait_until("API server", ready, log=log)
+        eventually(ready, "API server", log=log)
 
 
 def controllers(server: ApiServer, folder: Path, extra: Sequence[str]) -> list[str]:

@@ -31,6 +31,7 @@ from pathlib import Path
 import pytest
 
 from images.build import IMAGES, version
+from support.limits import HANG_SECONDS
 from support.programs import leave_out
 from tests.cluster.apiserver import apiserver as run_apiserver
 from tests.cluster.availability import prepare_apiserver, prepare_cluster
@@ -187,7 +188,7 @@ def uninstall_all(cluster: Kubernetes) -> None:
             release["name"],
             f"--namespace={release['namespace']}",
             "--wait",
-            "--timeout=180s",
+            f"--timeout={HANG_SECONDS}s",
         )
     cluster.kubectl(
         "delete",

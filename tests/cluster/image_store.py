@@ -14,10 +14,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.cluster.build import programs
-from tests.cluster.commands import PATIENCE, run, wait_until
+from tests.cluster.commands import run
 from tests.cluster.machine import Machine, start_machine
 from tests.cluster.places import cache
 from tests.cluster.pruning import mark_used, prune_image_stores
+from tests.support.limits import HANG_SECONDS
+from tests.support.waiting import eventually
 
 _SNAPSHOTTER = Path("io.containerd.snapshotter.v1.overlayfs")
 _DATABASES = (Path("io.containerd.metadata.v1.bolt/meta.db"), _SNAPSHOTTER / "metadata.db")
@@ -63,9 +65,9 @@ def start_containerd(machine: Machine, configuration: str) -> None:
         f'  path = "/var/lib/containerd/opt"\n{configuration}'
     )
     machine.start("containerd", ["containerd", "--config", path])
-    wait_until(
-        f"containerd of {machine.name}",
+    eventually(
         lambda: machine.answers("ctr", "version"),
+        f"containerd of {machine.name}",
         log=machine.home / "containerd.log",
     )
 
@@ -89,6 +91,6 @@ def _unpack(archives: Sequence[Path], store: Path) -> None:
         for archive in archives:
             import_image(machine, archive)
     for process in machine.processes:
-        process.wait(timeout=PATIENCE)
+        process.wait(timeout=HANG_SECONDS)
     (home / "containerd").rename(store)
     shutil.rmtree(home)

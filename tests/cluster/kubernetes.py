@@ -12,8 +12,10 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.commands import PATIENCE, run, wait_until
+from tests.cluster.commands import run
 from tests.cluster.errors import ClusterError
+from tests.support.limits import HANG_SECONDS
+from tests.support.waiting import eventually
 
 Manifest = dict[str, Any]
 
@@ -31,7 +33,7 @@ class Kubernetes:
     helm_program: Path
 
     def kubectl(
-        self, *arguments: str | Path, stdin: str | None = None, seconds: float = PATIENCE
+        self, *arguments: str | Path, stdin: str | None = None, seconds: float = HANG_SECONDS
     ) -> str:
         """Run kubectl and return what it printed, or raise ClusterError with what it said."""
         return run(
@@ -41,7 +43,7 @@ class Kubernetes:
             seconds=seconds,
         )
 
-    def helm(self, *arguments: str | Path, seconds: float = 2 * PATIENCE) -> str:
+    def helm(self, *arguments: str | Path, seconds: float = 2 * HANG_SECONDS) -> str:
         """Run helm likewise."""
         return run([self.helm_program, *arguments], environment=self.environment(), seconds=seconds)
 
@@ -54,7 +56,12 @@ class Kubernetes:
         quarter of a core while a test waits.
         """
         return self._custom_objects.get_namespaced_custom_object(
-            "fedcore.dev", "v1alpha1", namespace, "federatedjobs", name, _request_timeout=PATIENCE
+            "fedcore.dev",
+            "v1alpha1",
+            namespace,
+            "federatedjobs",
+            name,
+            _request_timeout=HANG_SECONDS,
         )
 
     @cached_property
@@ -81,9 +88,9 @@ class Kubernetes:
         A new CRD has ``conditions: null``, on which ``kubectl wait --for=condition`` fails instead
         of waiting.
         """
-        wait_until(
-            f"CRDs {', '.join(names)}",
+        eventually(
             lambda: all(is_established(self.get("crd", name)) for name in names),
+            f"CRDs {', '.join(names)}",
         )
 
     @contextmanager
@@ -97,8 +104,8 @@ class Kubernetes:
             {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}}
         )
         # Until a controller has made the account, the API server refuses pods.
-        wait_until(
-            f"service account of {name}", lambda: self._exists("serviceaccount/default", name)
+        eventually(
+            lambda: self._exists("serviceaccount/default", name), f"service account of {name}"
         )
         try:
             yield name

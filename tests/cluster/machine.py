@@ -14,9 +14,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.cluster.commands import PATIENCE, run, wait_until
+from tests.cluster.commands import run
 from tests.cluster.errors import ClusterError
 from tests.cluster.packages import search_path
+from tests.support.limits import HANG_SECONDS
+from tests.support.waiting import eventually
 
 MARK = "FEDCORE_TEST_CLUSTER"
 """Environment variable that every process of a cluster inherits from its machine: the state folder
@@ -73,7 +75,7 @@ class Machine:
     processes: list[subprocess.Popen[bytes]] = field(default_factory=list)
 
     def run(
-        self, *arguments: str | Path, stdin: str | None = None, seconds: float = PATIENCE
+        self, *arguments: str | Path, stdin: str | None = None, seconds: float = HANG_SECONDS
     ) -> str:
         """Run a program inside, to its end."""
         return run(
@@ -151,7 +153,7 @@ def start_machine(name: str, state: Path, init: Path, lifeline: int | None) -> M
                 return int(child)
         return 0
 
-    wait_until(f"machine {name}", first_process, log=log)
+    eventually(first_process, f"machine {name}", log=log)
     return Machine(name, home, first_process(), [spawned])
 
 

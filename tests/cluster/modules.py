@@ -34,9 +34,7 @@ class Module:
         """
         if not shutil.which("go"):
             raise Unavailable(f"Go is not installed, which fetches {self.path}")
-        had = json.loads(
-            run(["go", "mod", "download", "-json", f"{self.path}@{self.version}"], seconds=300)
-        )
+        had = json.loads(run(["go", "mod", "download", "-json", f"{self.path}@{self.version}"]))
         if had["Sum"] != self.checksum:
             raise ClusterError(
                 f"{self.path} {self.version} has checksum {had['Sum']}, not {self.checksum}"

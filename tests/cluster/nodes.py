@@ -8,7 +8,6 @@ import urllib.request
 from pathlib import Path
 
 from fedcore._util.process.addresses import host_port
-from tests.cluster.commands import wait_until
 from tests.cluster.controlplane import ApiServer
 from tests.cluster.image_store import import_image, link_images, start_containerd
 from tests.cluster.machine import Machine
@@ -16,6 +15,7 @@ from tests.cluster.network import Addresses
 from tests.cluster.packages import search_path
 from tests.cluster.sandbox import SANDBOX_IMAGE, sandbox_archive
 from tests.cluster.slots import Slot, control_groups
+from tests.support.waiting import eventually
 
 POLICIES_HEALTH_PORT = 20244
 
@@ -72,10 +72,9 @@ def start_policies(machine: Machine, number: int, server: ApiServer, addresses: 
     once, that pass fails, and may not be repeated for minutes.
     """
     save = "ip6tables-save" if addresses.ipv6 else "iptables-save"
-    wait_until(
-        f"services of {machine.name}",
+    eventually(
         lambda: f"{addresses.first_service}/" in machine.run(save, "--table=nat"),
-        seconds=60,
+        f"services of {machine.name}",
     )
     kubeconfig = server.authority.kubeconfig(
         machine.home / "router.kubeconfig", server.url, "/O=system:masters/CN=kube-router"
@@ -107,7 +106,7 @@ def start_policies(machine: Machine, number: int, server: ApiServer, addresses: 
         except OSError:
             return False
 
-    wait_until(f"network policies of {machine.name}", enforces, log=machine.home / "router.log")
+    eventually(enforces, f"network policies of {machine.name}", log=machine.home / "router.log")
 
 
 def _repair_ipv6_policies(machine: Machine) -> list[str]:

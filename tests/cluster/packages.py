@@ -51,7 +51,7 @@ def install(needed: dict[str, str]) -> None:
     environment = {**os.environ, "DEBIAN_FRONTEND": "noninteractive"}
     apt = ["apt-get", "-qq", "-o", "DPkg::Lock::Timeout=300"]
     try:
-        run([*apt, "update"], environment=environment, seconds=300)
+        run([*apt, "update"], environment=environment)
         run(
             [*apt, "install", "-y", "--no-install-recommends", *packages],
             environment=environment,

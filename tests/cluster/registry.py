@@ -21,7 +21,8 @@ from bench.ports import free_port
 from tests.cluster.apiserver import guard
 from tests.cluster.build import programs
 from tests.cluster.cluster import LocalCluster
-from tests.cluster.commands import wait_until
+from tests.support.limits import HANG_SECONDS
+from tests.support.waiting import eventually
 
 ACCEPTED = (
     "application/vnd.oci.image.manifest.v1+json, "
@@ -69,10 +70,9 @@ class Registry:
         for node in cluster.nodes:
             machine = cluster.machine(node)
             machine.start("registry", self.command)
-            wait_until(
-                f"registry on {node}",
+            eventually(
                 lambda machine=machine: machine.answers(*self._probe()),
-                seconds=30,
+                f"registry on {node}",
             )
 
     def _probe(self) -> list[str]:
@@ -82,7 +82,7 @@ class Registry:
         request = urllib.request.Request(
             f"http://127.0.0.1:{self.port}/v2/{path}", headers={"Accept": ACCEPTED}
         )
-        return urllib.request.urlopen(request, timeout=60)
+        return urllib.request.urlopen(request, timeout=HANG_SECONDS)
 
 
 @contextmanager
@@ -103,10 +103,10 @@ def registry(folder: Path) -> Iterator[Registry]:
     ending, lifeline = os.pipe()
     process = guard(programs(), running.command, folder / "registry.log", ending)
     try:
-        wait_until("registry", running.answers, seconds=30, log=folder / "registry.log")
+        eventually(running.answers, "registry", log=folder / "registry.log")
         yield running
     finally:
         os.close(lifeline)
         os.close(ending)
         with suppress(subprocess.TimeoutExpired):
-            process.wait(timeout=30)
+            process.wait(timeout=HANG_SECONDS)

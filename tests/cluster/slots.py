@@ -11,16 +11,16 @@ import os
 import shutil
 import signal
 import socket
-import time
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.cluster.commands import PATIENCE, run, wait_until
+from tests.cluster.commands import run
 from tests.cluster.errors import ClusterError
 from tests.cluster.machine import MARK
 from tests.cluster.network import Addresses
 from tests.cluster.places import STATES
+from tests.support.waiting import eventually
 
 KEPT_SLOT = 0
 SLOTS = range(1, 32)
@@ -97,9 +97,9 @@ def clear(slot: Slot) -> None:
         # The kernel may be faster: the device goes with the network at its other end.
         with suppress(ClusterError):
             run(["ip", "link", "delete", device])
-    wait_until(
-        f"control groups of slot {slot.number} to be empty",
+    eventually(
         lambda: _remove_control_groups(slot.number),
+        f"control groups of slot {slot.number} to be empty",
     )
     if slot.state.exists():
         shutil.rmtree(slot.state)
@@ -197,16 +197,17 @@ def _marked(state: bytes) -> list[int]:
 
 def _kill(state: Path) -> None:
     mark = f"{state}\0".encode()
-    deadline = time.monotonic() + PATIENCE
-    while alive := _marked(mark):
-        if time.monotonic() > deadline:
-            raise ClusterError(f"processes of {state} do not end: {alive}")
+
+    def kill_remaining() -> list[int]:
+        alive = _marked(mark)
         for pid in alive:
             # unshare ends by itself, after its child is gone for good: with it, all of the machine.
             if not _command(pid).startswith("unshare "):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-        time.sleep(0.02)
+        return alive
+
+    eventually(lambda: not kill_remaining(), f"the end of the processes of {state}")
 
 
 def _remove_control_groups(number: int) -> bool:

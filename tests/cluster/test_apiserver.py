@@ -3,7 +3,8 @@ import sys
 
 import pytest
 
-from tests.cluster.commands import PATIENCE, wait_until
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 
 pytestmark = [pytest.mark.apiserver, pytest.mark.long]
 
@@ -30,8 +31,8 @@ def test_no_process_outlives_the_owner(ending, tmp_path, apiserver):
             starter.stdin.close()
         else:
             starter.kill()
-        starter.wait(timeout=PATIENCE)
-    wait_until("all processes to end", lambda: not _using(folder))
+        starter.wait(timeout=HANG_SECONDS)
+    eventually(lambda: not _using(folder), "all processes to end")
 
 
 def _using(folder):

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.commands import PATIENCE, wait_until
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 from tests.cluster.fixtures import start_lock
 from tests.cluster.slots import leftovers, reap
 
@@ -108,7 +109,7 @@ def test_nothing_is_left_after_a_stop(starter, host):
     assert {"process", "device", "control", "folder"} <= kinds
     assert host() == before
     process.stdin.close()
-    assert process.wait(timeout=PATIENCE) == 0
+    assert process.wait(timeout=HANG_SECONDS) == 0
     assert leftovers(number) == []
     assert host() == before
 
@@ -118,11 +119,11 @@ def test_a_killed_owner_takes_its_machines_along_and_the_rest_is_reaped(starter,
     process = starter(STARTER)
     number = int(process.stdout.readline())
     process.kill()
-    process.wait(timeout=PATIENCE)
+    process.wait(timeout=HANG_SECONDS)
     gone = ("process", "device", "mount")
-    wait_until(
-        "the kernel to clean up",
+    eventually(
         lambda: not [line for line in leftovers(number) if line.startswith(gone)],
+        "the kernel to clean up",
     )
     assert number in reap()
     assert leftovers(number) == []
@@ -136,9 +137,9 @@ def test_a_start_cut_short_is_cleaned_up_by_the_next_one(starter, sign):
     """
     process = starter(UNFINISHED)
     number = int(process.stdout.readline())
-    wait_until("a machine to run", lambda: any("etcd" in line for line in leftovers(number)))
+    eventually(lambda: any("etcd" in line for line in leftovers(number)), "a machine to run")
     os.kill(process.pid, sign)
-    process.wait(timeout=PATIENCE)
+    process.wait(timeout=HANG_SECONDS)
     assert [line for line in leftovers(number) if line.startswith("process")], "killed too late"
     assert number in reap()
     assert leftovers(number) == []

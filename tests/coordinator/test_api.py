@@ -7,6 +7,7 @@ import pytest
 
 from fedcore.coordinator.api import Api
 from fedcore.coordinator.errors import BodyRefusedError
+from support.limits import HANG_SECONDS
 
 
 class SlowUpload:
@@ -19,7 +20,7 @@ class SlowUpload:
 
     def write(self, piece):
         self.writing.set()
-        assert self.go_on.wait(10)
+        assert self.go_on.wait(HANG_SECONDS)
         if self.refuse:
             raise BodyRefusedError
 
@@ -43,6 +44,6 @@ def test_inline_body_whose_sender_disconnects_is_discarded_when_the_thread_has_w
             await call
         assert discarded.empty()
         incoming.go_on.set()
-        assert await asyncio.wait_for(discarded.get(), 10) is incoming
+        assert await asyncio.wait_for(discarded.get(), HANG_SECONDS) is incoming
 
     asyncio.run(disconnect())

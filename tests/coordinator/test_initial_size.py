@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from safetensors.numpy import save
 
-from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator, until
+from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +26,7 @@ def test_by_default_more_than_2_gib_fail_the_job_before_they_are_read(workers):
     for worker in workers:
         assert worker.task()["kind"] == "init"
         assert worker.put(0, "", b"", length=2**31 + 1)[0] == 413
-    until(lambda: workers[0].coordinator.events("run_finished"))
+    eventually(lambda: workers[0].coordinator.events("run_finished"))
     assert workers[0].coordinator.events("run_finished")[0]["message"] == (
         "invalid initial weights: length: 2147483649 bytes; the job allows 2147483648; "
         "if the model is meant to be this large, raise spec.workers.maxInitialBytes"

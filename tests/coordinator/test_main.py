@@ -40,9 +40,11 @@ from fedcore.runs.locks import lock_run_dir
 from fedcore.version import build_version
 from fedcore_operator.controller.observation import _parse_result
 from support.checksum import sum64
-from support.coordinator import Worker, model, start_coordinator, stop_coordinator, until
+from support.coordinator import Worker, model, start_coordinator, stop_coordinator
 from support.events import make_event
+from support.limits import HANG_SECONDS
 from support.tls import certificate_files
+from support.waiting import eventually
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
@@ -265,10 +267,10 @@ def test_certificate_is_renewed_while_a_job_runs(start, tmp_path):
 
     first = serial()
     files.key.write_text("half-written")
-    until(lambda: any("certificate_ignored" in line for line in coordinator.log))
+    eventually(lambda: any("certificate_ignored" in line for line in coordinator.log))
     assert serial() == first
     files.issue()
-    until(lambda: serial() != first)
+    eventually(lambda: serial() != first)
     assert worker.task()["kind"] == "init"
 
 
@@ -388,7 +390,7 @@ def test_job_from_its_own_first_weights_to_the_last_file(start, tmp_path, refuse
         assert worker.deliver(number, base, save(model(float(number), values=1000))) == "accepted"
     last = worker.task()
     assert (last["kind"], last["reason"]) == ("stop", "Completed")
-    assert coordinator.process.wait(20) == 0
+    assert coordinator.process.wait(HANG_SECONDS) == 0
 
     assert json.loads((tmp_path / "end.json").read_text()) == {
         "schema": 1,
@@ -433,8 +435,8 @@ def test_sigterm_ends_with_143_and_the_next_start_goes_on(start):
     status, held = worker.put(2, task["base"]["id"], save(model(2.0, values=1000)))
     assert status == 201
     coordinator.process.send_signal(signal.SIGTERM)
-    assert coordinator.process.wait(20) == 143
-    until(lambda: any(" terminated " in line for line in coordinator.log))
+    assert coordinator.process.wait(HANG_SECONDS) == 143
+    eventually(lambda: any(" terminated " in line for line in coordinator.log))
     assert not (coordinator.run_dir / "summary.json").exists()
 
     resumed = start()
@@ -454,7 +456,7 @@ def test_sigterm_ends_with_143_and_the_next_start_goes_on(start):
     assert (refused["result"], refused["reason"][:6]) == ("rejected", "length")
     assert worker.deliver(2, task["base"]["id"], save(model(2.0, values=1000))) == "accepted"
     assert worker.task()["kind"] == "stop"
-    assert resumed.process.wait(20) == 0
+    assert resumed.process.wait(HANG_SECONDS) == 0
 
 
 @pytest.mark.slow
@@ -485,7 +487,7 @@ def test_server_optimizer_goes_on_with_its_state_after_a_crash(tmp_path):
                     stop_coordinator(coordinator)
                     coordinator, worker = start()
             assert worker.task()["kind"] == "stop"
-            assert coordinator.process.wait(20) == 0
+            assert coordinator.process.wait(HANG_SECONDS) == 0
         models.append((coordinator.run_dir / "model.safetensors").read_bytes())
     assert hashlib.sha256(models[0]).digest() == hashlib.sha256(models[1]).digest()
     # The last mean: without momentum the model would be just that.
@@ -514,7 +516,7 @@ def test_upload_that_brings_its_report_is_counted_once(start):
         worker.put(2, base, body, headers=reported(base, sum64(body)))[1]["result"] == "duplicate"
     )
     assert worker.task()["kind"] == "stop"
-    assert coordinator.process.wait(20) == 0
+    assert coordinator.process.wait(HANG_SECONDS) == 0
     counted = [
         event
         for event in coordinator.events("update")
@@ -580,7 +582,9 @@ def test_upload_whose_report_is_refused_is_not_counted(start):
     ).encode()
     headers = [("Fedcore-Report", said), ("Fedcore-Sum64", sum64(body).upper())]
     assert worker.put(2, base, body, headers=headers)[1]["result"] == "accepted"
-    until(lambda: any(event["metrics"] == {metric: 0.5} for event in coordinator.events("update")))
+    eventually(
+        lambda: any(event["metrics"] == {metric: 0.5} for event in coordinator.events("update"))
+    )
 
 
 @pytest.mark.slow
@@ -675,7 +679,7 @@ def late_first_weights(coordinator, maker, body):
     call that ends it.
     """
     with contextlib.closing(
-        http.client.HTTPConnection("127.0.0.1", coordinator.port, timeout=20)
+        http.client.HTTPConnection("127.0.0.1", coordinator.port, timeout=HANG_SECONDS)
     ) as slow:
         slow.putrequest("PUT", "/v1/uploads/0")
         headers = {
@@ -750,7 +754,7 @@ def test_changes_of_the_job_file_take_effect_and_broken_ones_do_not(start, tmp_p
 
     for number, broken in enumerate(["spec: {rounds: [", job(rounds=-1), ""], 1):
         (tmp_path / "job.yaml").write_text(broken)
-        until(
+        eventually(
             lambda number=number: (
                 sum("job_file_ignored" in line for line in coordinator.log) == number
             )
@@ -759,16 +763,16 @@ def test_changes_of_the_job_file_take_effect_and_broken_ones_do_not(start, tmp_p
 
     (tmp_path / "job.yaml").write_text(job(rounds=5, replicas=2, percent=50))
     # One of two is enough now, after a while in which the other could start.
-    until(lambda: worker.task()["kind"] == "init")
+    eventually(lambda: worker.task()["kind"] == "init")
     assert coordinator.progress()["rounds"] == 5
     assert worker.deliver(0, "", save(model(values=1000))) == "accepted"
     assert worker.task()["round"] == 1
 
     (tmp_path / "job.yaml").write_text(job(rounds=5, replicas=8, percent=50))
-    until(lambda: coordinator.progress()["required"] == 4)
+    eventually(lambda: coordinator.progress()["required"] == 4)
     (tmp_path / "job.yaml").unlink()
     (tmp_path / "job.yaml").write_text(job(rounds=5, replicas=1))
-    until(lambda: coordinator.progress()["required"] == 1)
+    eventually(lambda: coordinator.progress()["required"] == 1)
     assert coordinator.process.poll() is None
 
 

@@ -18,7 +18,8 @@ from safetensors.numpy import load, save
 
 from fedcore.coordinator.server.limits import Limits
 from fedcore.protocol.run_files import SPOOL
-from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator, until
+from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -130,7 +131,7 @@ def test_an_upload_continues_after_its_last_byte_although_the_coordinator_still_
     upload = update(workers[0])
     with upload.interrupt(size) as connection:
         # All bytes are acknowledged.
-        until(lambda: fcntl.ioctl(connection.sock, termios.TIOCOUTQ, bytes(4)) == bytes(4))
+        eventually(lambda: fcntl.ioctl(connection.sock, termios.TIOCOUTQ, bytes(4)) == bytes(4))
         assert upload.offset() == size
     assert upload.patch(size) == (201, "accepted")
     assert_counted(upload)

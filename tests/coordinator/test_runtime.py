@@ -22,6 +22,7 @@ from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import read_events
 from fedcore.spec import Spec
 from support.events import make_event
+from support.limits import HANG_SECONDS
 
 SPEC = Spec.model_validate({"rounds": 2, "task": {"entrypoint": "a:b"}, "workers": {"replicas": 1}})
 
@@ -42,7 +43,7 @@ def in_service(tmp_path):
             )
             service = Runtime(engine, *parts, Counters(), ScrapeTracker())
             try:
-                return await asyncio.wait_for(test(service), 10)
+                return await asyncio.wait_for(test(service), HANG_SECONDS)
             finally:
                 service.stop()
 

@@ -17,9 +17,10 @@ from bench.ports import free_port
 from fedcore.federation.site.gate.audit import read_chain
 from fedcore.version import RELEASE
 from support import warm
-from support.coordinator import FEDCORE, until
+from support.coordinator import FEDCORE
 from support.federation import WarmFederation
 from support.limits import HANG_SECONDS
+from support.waiting import eventually
 from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page
 from tests.docs.session import transcript
@@ -95,7 +96,7 @@ class LongLivedFederation(WarmFederation):
     def approve_study(self, job):
         """Approve the study by its name. Every site must be asking for that."""
         for site in self.sites:
-            until(lambda site=site: self.record(site, job))
+            eventually(lambda site=site: self.record(site, job))
             assert self.record(site, job).needs == ("study",)
             self.type([["fedcore", "site", "approve", "heart", "--yes"]], site)
 
@@ -113,7 +114,7 @@ class LongLivedFederation(WarmFederation):
         self.kept[job.path / TABLE] = (job.path / TABLE).read_bytes()
         for site in self.sites:
             folder = self.delivered(site, job)
-            until((folder / "receipt.html").exists)
+            eventually((folder / "receipt.html").exists)
             self.kept[folder / TABLE] = self.kept[job.path / TABLE]
             self.kept[folder / "receipt.html"] = (folder / "receipt.html").read_bytes()
 
@@ -145,7 +146,7 @@ def restore_a_backup(federation):
 
     federation.stop(HUB)
     federation.type(restore)
-    until(lambda: job.current_status().has_ended)
+    eventually(lambda: job.current_status().has_ended)
     assert "ask a site for its copy of the results" in federation.why(job)
     del federation.kept[job.path / TABLE]  # it is newer than the backup, so only the sites have it
     later = federation.submit("restored")
@@ -195,9 +196,9 @@ def upgrade_a_site(federation):
     federation.start(site, program=program)
 
     job = federation.submit("upgraded")
-    until(lambda: site in job.current_status().answers)
+    eventually(lambda: site in job.current_status().answers)
     assert "install the same FedCore" in federation.why(job)
-    until(lambda: re.search(f"{site}: .*0[.]0[.]9", federation.type(list_sites)))
+    eventually(lambda: re.search(f"{site}: .*0[.]0[.]9", federation.type(list_sites)))
     assert federation.record(site, job).started_at is None
     federation.stop(site)
     federation.start(site)
@@ -209,7 +210,7 @@ def let_a_site_leave(federation):
     *staying, leaving = SITES
     assert federation.copies(leaving)
     federation.type(withdraw, leaving)
-    until(lambda: not federation.copies(leaving))
+    eventually(lambda: not federation.copies(leaving))
     federation.stop(leaving)
     federation.type(revoke)
     assert list(federation.hub.read().keys) == staying

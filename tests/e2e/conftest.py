@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from images.build import CHART_VALUES
-from tests.cluster.commands import wait_until
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 from tests.cluster.images import reference
 from tests.cluster.kubernetes import Kubernetes
 from tests.e2e.history import StatusChecker, checked_statuses
@@ -54,7 +55,7 @@ class Installed:
             holder = lease["spec"].get("holderIdentity") or ""
             return len(living) == 1 and holder.startswith(f"{living[0]}_")
 
-        wait_until("the operator's Lease", leads)
+        eventually(leads, "the operator's Lease")
 
     def scale(self, replicas):
         """Take the operator away, or bring it back: wait until that is so."""
@@ -68,12 +69,11 @@ class Installed:
                 "status",
                 deployment,
                 f"--namespace={self.namespace}",
-                "--timeout=90s",
-                seconds=100,
+                f"--timeout={HANG_SECONDS}s",
             )
         else:
-            wait_until(
-                "no operator", lambda: not self.cluster.get("pods", *self._selected())["items"]
+            eventually(
+                lambda: not self.cluster.get("pods", *self._selected())["items"], "no operator"
             )
 
     def log(self):
@@ -144,7 +144,7 @@ def operator(cluster, operator_image, coordinator_image, numpy_worker_image):
             f"--namespace={namespace}",
             "--take-ownership",
             "--wait",
-            "--timeout=180s",
+            f"--timeout={HANG_SECONDS}s",
             *values,
         )
         try:
@@ -152,7 +152,11 @@ def operator(cluster, operator_image, coordinator_image, numpy_worker_image):
                 yield Installed(cluster, namespace, "fedcore", statuses)
         finally:
             cluster.helm(
-                "uninstall", "fedcore", f"--namespace={namespace}", "--wait", "--timeout=180s"
+                "uninstall",
+                "fedcore",
+                f"--namespace={namespace}",
+                "--wait",
+                f"--timeout={HANG_SECONDS}s",
             )
 
 

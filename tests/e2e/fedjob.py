@@ -6,7 +6,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.cluster.commands import PATIENCE
+from support.limits import HANG_SECONDS
 from tests.cluster.kubernetes import Kubernetes
 from tests.cluster.places import REPOSITORY
 
@@ -64,6 +64,6 @@ class Fedjob:
     @staticmethod
     def ended(process: subprocess.Popen[str], code: int = 0) -> tuple[str, str]:
         """Wait for its end; return what it printed on stdout and on stderr."""
-        out, err = process.communicate(timeout=PATIENCE)
+        out, err = process.communicate(timeout=HANG_SECONDS)
         assert process.returncode == code, f"exit {process.returncode}\n{out}\n{err}"
         return out, err

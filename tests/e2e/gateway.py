@@ -8,6 +8,7 @@ from pathlib import Path
 
 from fedcore.protocol.auth.certificates import authority, issue
 from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
+from support.limits import HANG_SECONDS
 from support.proxies import FRONT
 from tests.cluster.kubernetes import Kubernetes
 from tests.e2e.conftest import CHART, own_images
@@ -49,7 +50,7 @@ class Gateway:
             CHART,
             f"--namespace={SYSTEM}",
             "--wait",
-            "--timeout=180s",
+            f"--timeout={HANG_SECONDS}s",
             *own_images(),
             f"--set={settings}",
         )

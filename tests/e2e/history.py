@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fedcore.spec import Status
+from support.limits import HANG_SECONDS
 from support.status_invariants import check_status
 from tests.cluster.errors import ClusterError
 from tests.cluster.kubernetes import Kubernetes, Manifest
@@ -190,7 +191,7 @@ def _watch(cluster: Kubernetes, path: str, into: list[Told]) -> Iterator[None]:
         assert not failures, failures
     finally:
         process.terminate()
-        process.wait(timeout=10)
-        reader.join(timeout=10)
+        process.wait(timeout=HANG_SECONDS)
+        reader.join(timeout=HANG_SECONDS)
         assert process.stdout is not None
         process.stdout.close()

@@ -7,8 +7,9 @@ from typing import Any
 
 from fedcore.protocol.progress_response import Progress
 from fedcore.spec import Status
+from support.limits import HANG_SECONDS
 from support.status_invariants import check_status
-from tests.cluster.commands import PATIENCE, wait_until
+from support.waiting import eventually
 from tests.cluster.errors import ClusterError
 from tests.cluster.kubernetes import Kubernetes, Manifest
 from tests.cluster.places import REPOSITORY
@@ -90,7 +91,7 @@ class Job:
             )
         )
 
-    def wait_asked(self, number: int, *, seconds: float = PATIENCE) -> None:
+    def wait_asked(self, number: int, *, seconds: float = HANG_SECONDS) -> None:
         """Wait until the coordinator itself says that a round is reached."""
         said = ""
 
@@ -105,8 +106,8 @@ class Job:
             return progress.round >= number
 
         try:
-            wait_until(f"round {number} of job {self.name}", reached, seconds=seconds)
-        except ClusterError as error:
+            eventually(reached, f"round {number} of job {self.name}", seconds=seconds)
+        except AssertionError as error:
             error.add_note(said)
             raise
 
@@ -116,7 +117,7 @@ class Job:
         return ("", "", "") if found is None else (found.status, found.reason, found.message)
 
     def wait(
-        self, what: str, ready: Callable[[Status], object], *, seconds: float = PATIENCE
+        self, what: str, ready: Callable[[Status], object], *, seconds: float = HANG_SECONDS
     ) -> Status:
         """Wait until the status is as it should be, and return it."""
         seen: list[Status] = []
@@ -131,8 +132,8 @@ class Job:
             return bool(ready(seen[0]))
 
         try:
-            wait_until(f"{what} of job {self.name}", look, seconds=seconds)
-        except ClusterError as error:
+            eventually(look, f"{what} of job {self.name}", seconds=seconds)
+        except AssertionError as error:
             error.add_note(self.kubectl("describe", "fj", self.name)[-6000:])
             error.add_note(self.kubectl("get", "pods", "-o", "wide"))
             raise
@@ -149,7 +150,7 @@ class Job:
             lambda status: status.progress is not None and status.progress.round >= number,
         )
 
-    def wait_end(self, *, seconds: float = PATIENCE) -> str:
+    def wait_end(self, *, seconds: float = HANG_SECONDS) -> str:
         """Wait for the end, and return the reason."""
 
         def ended(status: Status) -> bool:
@@ -167,7 +168,7 @@ class Job:
 
     def wait_event(self, reason: str) -> str:
         """Return the note of an event, which is posted a moment after the status."""
-        wait_until(f"event {reason} of {self.name}", lambda: reason in self.events())
+        eventually(lambda: reason in self.events(), f"event {reason} of {self.name}")
         return self.events()[reason]
 
     def events(self) -> dict[str, str]:

@@ -4,7 +4,8 @@ restricted.
 
 from dataclasses import dataclass, field
 
-from tests.cluster.commands import PATIENCE, wait_until
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 from tests.cluster.kubernetes import Kubernetes, Manifest
 
 USER = 65532
@@ -99,7 +100,9 @@ def run(cluster: Kubernetes, namespace: str, pod: Pod) -> Ended:
     return ended(cluster, namespace, pod.name)
 
 
-def ended(cluster: Kubernetes, namespace: str, name: str, *, seconds: float = PATIENCE) -> Ended:
+def ended(
+    cluster: Kubernetes, namespace: str, name: str, *, seconds: float = HANG_SECONDS
+) -> Ended:
     """Wait for the end of a pod's container."""
     seen: list[Manifest] = []
 
@@ -113,7 +116,7 @@ def ended(cluster: Kubernetes, namespace: str, name: str, *, seconds: float = PA
         return bool(seen)
 
     try:
-        wait_until(f"end of pod {name}", terminated, seconds=seconds)
+        eventually(terminated, f"end of pod {name}", seconds=seconds)
     except Exception as error:
         error.add_note(
             cluster.kubectl("describe", f"pod/{name}", f"--namespace={namespace}")[-3000:]
@@ -129,8 +132,8 @@ def wait_ready(cluster: Kubernetes, namespace: str, *names: str) -> None:
     cluster.kubectl(
         "wait",
         "--for=condition=Ready",
-        f"--timeout={PATIENCE:.0f}s",
+        f"--timeout={HANG_SECONDS}s",
         f"--namespace={namespace}",
         *pods,
-        seconds=PATIENCE + 10,
+        seconds=HANG_SECONDS + 10,
     )

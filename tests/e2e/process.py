@@ -19,15 +19,15 @@ from bench.ports import free_port
 from fedcore._util.process.addresses import host_port
 from fedcore.protocol.auth.certificates import authority
 from support.json_lines import read_json_lines
+from support.limits import HANG_SECONDS
 from support.operator_objects import DEFAULT_PROFILE
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.cluster.kubernetes import Kubernetes, Manifest
 from tests.cluster.places import REPOSITORY
 from tests.e2e.history import checked_statuses
 
 CHART = REPOSITORY / "charts/fedcore"
 RELEASE = "fedcore"
-READY_SECONDS = 180
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ class Site:
         finally:
             if process.poll() is None:
                 process.kill()
-                process.wait(timeout=180)
+                process.wait(timeout=HANG_SECONDS)
 
 
 @dataclass(frozen=True)
@@ -125,7 +125,7 @@ class Operator:
         request = urllib.request.Request(
             f"http://{host_port(self.host, self.metrics_port)}/metrics", headers=accept
         )
-        with urllib.request.urlopen(request, timeout=30) as answer:
+        with urllib.request.urlopen(request, timeout=HANG_SECONDS) as answer:
             return bytes(answer.read())
 
     def log(self) -> str:
@@ -136,14 +136,14 @@ class Operator:
         """Lines of an event, where the format is JSON."""
         return [found for found in read_json_lines(self.log_file) if found["event"] == event]
 
-    def wait_ready(self, seconds: float = READY_SECONDS) -> None:
+    def wait_ready(self, seconds: float = HANG_SECONDS) -> None:
         """Until it leads and has looked at every job."""
         self.wait_until(
             "operator ready", lambda: self.asked("/readyz") == (200, "leader"), seconds=seconds
         )
 
     def wait_until(
-        self, what: str, condition: Callable[[], object], seconds: float = READY_SECONDS
+        self, what: str, condition: Callable[[], object], seconds: float = HANG_SECONDS
     ) -> None:
         """Wait while it lives."""
 
@@ -151,12 +151,12 @@ class Operator:
             assert self.process.poll() is None, self.log()[-4000:]
             return bool(condition())
 
-        wait_until(what, holds, seconds=seconds, log=self.log_file)
+        eventually(holds, what, seconds=seconds, log=self.log_file)
 
     def stop(self) -> int:
         """Ask it to end; return its exit code."""
         self.process.send_signal(signal.SIGTERM)
-        return self.process.wait(timeout=60)
+        return self.process.wait(timeout=HANG_SECONDS)
 
     def memory_kib(self, field: str = "VmHWM") -> int:
         """Its memory: ``VmHWM``, the most so far, or ``VmRSS``, now."""

@@ -231,7 +231,7 @@ class _Run:
 
 
 async def _in_thread(call: Any, *arguments: str) -> str:
-    return await asyncio.to_thread(call, *arguments, seconds=120)
+    return await asyncio.to_thread(call, *arguments)
 
 
 def _passes(operator: Operator) -> dict[str, Any]:

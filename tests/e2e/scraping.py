@@ -11,10 +11,11 @@ from typing import Any
 import yaml
 
 from support import discovery
+from support.limits import HANG_SECONDS
 from support.programs import leave_out
 from support.prometheus import Prometheus, Server
+from support.waiting import eventually
 from tests.cluster import modules
-from tests.cluster.commands import PATIENCE, wait_until
 from tests.cluster.errors import Unavailable
 from tests.cluster.kubernetes import Kubernetes, Manifest
 from tests.e2e.conftest import CHART, Installed
@@ -53,7 +54,7 @@ def monitored(
     cluster.kubectl("apply", "--server-side", "--filename=-", stdin=crds)
     cluster.wait_for_crds(*(f"{kind}s.monitoring.coreos.com" for kind in KINDS))
     # Waits for that of an earlier module.
-    cluster.kubectl("delete", "namespace", MONITORING, "--ignore-not-found", seconds=PATIENCE)
+    cluster.kubectl("delete", "namespace", MONITORING, "--ignore-not-found")
     labels = {"pod-security.kubernetes.io/enforce": "restricted"}
     cluster.apply(
         {
@@ -64,17 +65,19 @@ def monitored(
     )
     release = ("fedcore", f"--namespace={operator.namespace}")
     changes = ("--reset-then-reuse-values", f"--set=monitoring.interval={INTERVAL_SECONDS}s")
-    cluster.helm("upgrade", release[0], CHART, *release[1:], "--wait", "--timeout=180s", *changes)
+    cluster.helm(
+        "upgrade", release[0], CHART, *release[1:], "--wait", f"--timeout={HANG_SECONDS}s", *changes
+    )
     try:
         operator.wait_leads()
         pods, services, rules = (
             cluster.get(kind, f"--namespace={operator.namespace}")["items"] for kind in KINDS
         )
-        wait_until(
-            "an account for Prometheus",
+        eventually(
             lambda: (
                 "default" in cluster.kubectl("get", "serviceaccounts", f"--namespace={MONITORING}")
             ),
+            "an account for Prometheus",
         )
         with prometheus(cluster, MONITORING, images, [*pods, *services], *rules) as found:
             # What happens before the first scrape raises no rate.
@@ -84,7 +87,7 @@ def monitored(
             yield found
     finally:
         cluster.kubectl("delete", "namespace", MONITORING, "--wait=false")
-        cluster.helm("rollback", *release, "1", "--wait", "--timeout=180s")
+        cluster.helm("rollback", *release, "1", "--wait", f"--timeout={HANG_SECONDS}s")
         cluster.kubectl("delete", "crd", *(f"{kind}s.monitoring.coreos.com" for kind in KINDS))
         operator.wait_leads()
 

@@ -15,7 +15,9 @@ import polars as pl
 import yaml
 
 from fedcore.analyses.tables import read_table
-from tests.cluster.commands import run, wait_until
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
+from tests.cluster.commands import run
 from tests.cluster.images import reference
 from tests.cluster.places import REPOSITORY
 from tests.e2e.conftest import image_values
@@ -163,11 +165,11 @@ def site_from_chart(folder, tables, cluster):
             "--set=runCodeWithoutSandbox=true",
             there,
             "--wait",
-            "--timeout=180s",
+            f"--timeout={HANG_SECONDS}s",
             *values,
         )
-        wait_until(
-            "the console", lambda: "console: " in cluster.kubectl("logs", "deploy/site", there)
+        eventually(
+            lambda: "console: " in cluster.kubectl("logs", "deploy/site", there), "the console"
         )
 
         def execute(command):
@@ -188,7 +190,7 @@ def site_from_chart(folder, tables, cluster):
             subprocess.Popen(command, stdout=output, env=cluster.environment()) as forward,
         ):
             try:
-                wait_until("the port forward", lambda: "-> 8471" in log.read_text())
+                eventually(lambda: "-> 8471" in log.read_text(), "the port forward")
                 yield (
                     f"http://{re.search(r'127.0.0.1:[0-9]+', log.read_text())[0]}/{execute('cat private/console.secret')}/",  # noqa: E501
                     execute,

@@ -13,7 +13,7 @@ import yaml
 from fedcore.reporting.views.explanations import AdvisedCommand
 from fedcore.spec.times import format_time
 from support.advice import advised
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.e2e.fedjob import Fedjob
 from tests.e2e.jobs import Job, apply_job
 from tests.e2e.process import site
@@ -51,7 +51,7 @@ def wait_for_pod(job, process):
         return {pod["metadata"]["name"]: pod for pod in job.pods()}
 
     name = f"{job.name}-{process}"
-    wait_until(name, lambda: name in pods())
+    eventually(lambda: name in pods(), name)
     return pods()[name]
 
 
@@ -83,7 +83,7 @@ def resume(fedjob, job, command, attempt, rounds):
     with fedjob.program(command) as process:
         try:
             name = f"{job.name}-coordinator-{attempt}"
-            wait_until(name, lambda: process.poll() is not None or name in str(job.pods()))
+            eventually(lambda: process.poll() is not None or name in str(job.pods()), name)
             assert process.poll() in {None, 0}, process.communicate()
             wait_for_pod(job, f"worker-0-{job.status().attempt_base}")
             end(job, attempt, "Completed", rounds)

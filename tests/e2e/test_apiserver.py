@@ -18,6 +18,7 @@ from fedcore_operator.resources.network_policy import network_policies
 from fedcore_operator.resources.pods import coordinator_pod, dry_run_manifests, resolve_images
 from fedcore_operator.resources.secrets import pod_secret
 from fedcore_operator.resources.service import service
+from support.limits import HANG_SECONDS
 from support.operator_objects import SETTINGS
 
 pytestmark = pytest.mark.apiserver
@@ -38,7 +39,7 @@ class Kubectl:
             input=text,
             capture_output=True,
             text=True,
-            timeout=180,
+            timeout=HANG_SECONDS,
             env=self.kubernetes.environment(),
         )
 

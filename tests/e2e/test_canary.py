@@ -5,7 +5,7 @@ import json
 import pytest
 
 from support.canary_task import CANARY, FAILURES
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.e2e.jobs import apply_slow_job
 
 pytestmark = pytest.mark.e2e
@@ -22,9 +22,9 @@ def test_the_text_of_an_error_is_in_the_log_of_its_pod_only(operator, cluster, n
     }
     job = apply_slow_job(cluster, namespace, "canary", spec)
     assert job.wait_end() == "Completed", operator.log()
-    wait_until(
-        "the start of all pods",
+    eventually(
         lambda: all(pod["status"]["phase"] != "Pending" for pod in job.pods()),
+        "the start of all pods",
     )
     objects = [
         job.get(kind) for kind in ("fj", "pods", "events", "configmaps", "secrets", "leases")

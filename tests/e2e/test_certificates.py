@@ -10,7 +10,7 @@ import pytest
 
 from fedcore.protocol.auth.certificates import authority
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.e2e.jobs import apply_slow_job
 
 pytestmark = pytest.mark.e2e
@@ -30,10 +30,9 @@ def test_a_running_job_follows_a_change_of_authority(operator, cluster, namespac
     def trust(authorities):
         files = {"ca.crt": authorities, "ca.key": new.key.decode()}
         cluster.kubectl("patch", *secret, f"--patch={json.dumps({'stringData': files})}")
-        wait_until(
-            "the authorities in a worker's pod",
+        eventually(
             lambda: certificates("worker-0-1") == authorities,
-            seconds=300,
+            "the authorities in a worker's pod",
         )
 
     def is_ready(name):
@@ -50,10 +49,10 @@ def test_a_running_job_follows_a_change_of_authority(operator, cluster, namespac
     trust(new.certificate.decode() + old)
     assert certificates("coordinator-1") == issued
     trust(new.certificate.decode())
-    wait_until(
-        "a certificate of the new authority", lambda: certificates("coordinator-1") != issued
+    eventually(
+        lambda: certificates("coordinator-1") != issued, "a certificate of the new authority"
     )
     job.delete_pod("worker-1-1")
-    wait_until("a worker that trusts only the new authority", lambda: is_ready("worker-1-2"))
+    eventually(lambda: is_ready("worker-1-2"), "a worker that trusts only the new authority")
     status = job.wait("the job to be running again", lambda status: status.phase == "Running")
     assert (status.restarts, status.coordinator.attempt) == (0, 1), operator.log()

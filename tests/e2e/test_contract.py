@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.cluster.commands import wait_until
 from tests.e2e.jobs import Job
 from tests.jobs.contract.story import USERS, WORKERS, Venue, tell_story
 
@@ -26,6 +25,5 @@ def test_on_a_cluster(user, operator, cluster, namespace, tmp_path, monkeypatch)
         spec=workers_with("FEDCORE_DRAIN_SECONDS", "1"),  # a held worker cannot finish its round
         # Pods cannot see this machine's files, but those of a stopped job can be changed.
         release=lambda: job.patch(workers_with("RELEASED", "yes")),
-        until=lambda condition: wait_until("the held round", condition),
     )
     tell_story(venue, user(venue))

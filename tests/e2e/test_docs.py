@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from images.build import CHART_VALUES
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.cluster.fixtures import uninstall_all, without_release
 from tests.cluster.images import reference
 from tests.docs.pages import Block, pages
@@ -137,7 +137,7 @@ def assert_succeeds_and_leaves_no_unmet_budget(cluster, namespace):
         # Without running workers, no budget could be met.
         return not job.get("poddisruptionbudgets")["items"]
 
-    wait_until("no running pod and no unmet disruption budget", has_settled)
+    eventually(has_settled, "no running pod and no unmet disruption budget")
 
 
 def test_the_readme_and_the_quick_start_on_a_cluster(typed, cluster):

@@ -11,7 +11,7 @@ import pytest
 from fedcore.reporting.views.explanations import AdvisedCommand
 from fedcore.spec.status import HEARTBEAT_SECONDS
 from support.advice import advised
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.cluster.errors import ClusterError
 from tests.e2e.fedjob import Fedjob
 from tests.e2e.jobs import ENDLESS_ROUNDS, apply_job, apply_slow_job
@@ -221,7 +221,7 @@ def jobs(operator, cluster, namespace, fedjob, watchers, numpy_worker_image):
     by_name["good"].release()
     # The deadline comes only when the kubelet has tried to pull: before that, nobody can know the
     # cause.
-    wait_until("a failed pull", lambda: NOT_PULLED in fedjob("why", "typo"))
+    eventually(lambda: NOT_PULLED in fedjob("why", "typo"), "a failed pull")
     by_name["typo"].patch({"startupDeadlineSeconds": 1})
     yield by_name
     for process in watchers.values():
@@ -341,7 +341,7 @@ def test_what_a_job_waits_for_is_said(jobs, fedjob):
         "image trouble",
         lambda status: any(problem.indexes == "0-1" for problem in status.problems),
     )
-    wait_until("a failed pull", lambda: NOT_PULLED in fedjob("why", "stuck"))
+    eventually(lambda: NOT_PULLED in fedjob("why", "stuck"), "a failed pull")
     told = fedjob("why", "stuck")
     for words in (
         "Job stuck is starting",
@@ -401,9 +401,9 @@ def says(job, pod, word):
 
 def test_a_job_that_runs_is_reported_from_its_coordinator(jobs, fedjob, tmp_path):
     """One that never ends by itself; tests/e2e/test_faults.py reports those that have ended."""
-    wait_until(
-        "the coordinator's first event",
+    eventually(
         lambda: says(jobs["stuck"], "stuck-coordinator-1", "run_started"),
+        "the coordinator's first event",
     )
     told = fedjob("report", "stuck", f"--run-dir={tmp_path / 'stuck'}")
     assert told.startswith("Running: 0 rounds "), told

@@ -15,6 +15,7 @@ from fedcore.spec.crd import definition_yaml
 from fedcore_operator.api.job import Job, parse_job
 from fedcore_operator.resources.pods import dry_run_manifests
 from fedcore_operator.resources.template_merge import template_problems
+from support.limits import HANG_SECONDS
 from support.operator_objects import make_settings
 from support.programs import leave_out
 from tests.cluster import modules
@@ -136,7 +137,7 @@ def test_fedcore_validate_takes_them_all():
         [sys.executable, "-m", "fedcore.cli.main", "validate", *JOBS],
         capture_output=True,
         text=True,
-        timeout=180,
+        timeout=HANG_SECONDS,
     )
     assert (done.returncode, done.stderr) == (0, ""), done.stderr
     assert done.stdout.count(": valid\n") == len(JOBS)

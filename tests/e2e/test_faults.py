@@ -10,7 +10,8 @@ import pytest
 
 from fedcore.reporting.views.explanations import AdvisedCommand
 from support.advice import advised
-from tests.cluster.commands import wait_until
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 from tests.cluster.errors import ClusterError
 from tests.e2e.fedjob import Fedjob
 from tests.e2e.figures import record_figure
@@ -154,9 +155,9 @@ def test_a_killed_worker_goes_on_with_its_personal_layer(
     losses = [one["metrics"]["loss"] for one in updates]
     assert losses == sorted(losses, reverse=True), "without its bias it would begin again at 400"
     job.kubectl("delete", "fj", "personal")
-    wait_until(
-        "the end of the workers' claims",
+    eventually(
         lambda: "-state" not in job.kubectl("get", "pvc", "--output=name"),
+        "the end of the workers' claims",
     )
 
 
@@ -234,13 +235,13 @@ def test_a_strategy_keeps_its_state_when_the_coordinator_is_lost_twice(
         hold=40,
     )
     for attempt in (1, 2):
-        wait_until(
-            "the attempt",
+        eventually(
             lambda name=f"hit-coordinator-{attempt}": job.status().coordinator.pod_name == name,
+            "the attempt",
         )
         job.wait_asked(20 * attempt - 15)
         job.delete_pod(f"coordinator-{attempt}")
-    wait_until("the last attempt", lambda: job.status().coordinator.pod_name == "hit-coordinator-3")
+    eventually(lambda: job.status().coordinator.pod_name == "hit-coordinator-3", "the last attempt")
     job.release()
     assert (job.wait_end(), calm.wait_end()) == ("Completed", "Completed"), operator.log()
     assert job.status().result.sha256 == calm.status().result.sha256
@@ -260,7 +261,7 @@ def test_a_coordinator_lost_five_times_counts_nothing_twice(
         job = apply_slow_job(cluster, namespace, "hit", {**EXACT, **ON_A_VOLUME})
         for attempt in range(1, LOSSES + 1):
             name = f"hit-coordinator-{attempt}"
-            wait_until("the attempt", lambda name=name: job.status().coordinator.pod_name == name)
+            eventually(lambda name=name: job.status().coordinator.pod_name == name, "the attempt")
             job.wait_asked(2 * attempt)
             job.delete_pod(f"coordinator-{attempt}")
         assert job.wait_end() == "Completed", operator.log()
@@ -323,11 +324,11 @@ def assert_reported(fedjob, *, status_of, claim_of):
     )
     assert len((run_dir / "rounds.csv").read_text().splitlines()) == 1 + SLOW_ROUNDS
     assert (run_dir / "report.html").read_text().count("the coordinator was restarted") == LOSSES
-    wait_until(
-        "the end of the pod",
+    eventually(
         lambda: (
             not claim_of.get("pods", "--selector=app.kubernetes.io/name=fedcore-report")["items"]
         ),
+        "the end of the pod",
     )
     _, error = fedjob.ended(fedjob.start("report", status_of.name), 2)
     assert "were deleted with its coordinator's pod" in error
@@ -345,8 +346,8 @@ def test_scaled_suspended_and_killed_no_update_is_lost(
         job.wait_quorum()
         job.kubectl("scale", "fj/scale", "--replicas=8")
         job.wait("8 workers", lambda status: status.workers.ready == 8)
-        wait_until(
-            "a round of all 8", lambda: any(one["accepted"] == 8 for one in job.ask().recent_rounds)
+        eventually(
+            lambda: any(one["accepted"] == 8 for one in job.ask().recent_rounds), "a round of all 8"
         )
         job.patch({"workers": {"replicas": 3}})
         job.wait(
@@ -356,7 +357,7 @@ def test_scaled_suspended_and_killed_no_update_is_lost(
             job.wait_asked(job.ask().round + 2)
             job.patch({"suspend": True})
             job.wait("suspension", lambda status: status.phase == "Suspended")
-            wait_until("pods gone", lambda: not job.pods())
+            eventually(lambda: not job.pods(), "pods gone")
             job.patch({"suspend": False})
             job.wait("quorum again", lambda status: status.quorum_first_met_time is not None)
         job.wait_asked(job.ask().round + 1)
@@ -407,9 +408,9 @@ def test_evictions_keep_the_budget_and_a_drain_at_100_percent_gets_through(
             options = [
                 f"--pod-selector=fedcore.dev/job={job.name}",
                 "--delete-emptydir-data",
-                "--timeout=120s",
+                f"--timeout={HANG_SECONDS}s",
             ]
-            local_cluster.kubectl("drain", node, *options, seconds=130)
+            local_cluster.kubectl("drain", node, *options)
         finally:
             local_cluster.kubectl("uncordon", node)
         job.wait(

@@ -15,7 +15,8 @@ from fedcore.federation.invitation import Invitation, Reply
 from fedcore.protocol.auth.keys import coordinator_key, public_text
 from fedcore.spec.crd import definition_yaml
 from support.fedjob_objects import pod, running
-from tests.cluster.commands import wait_until
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 from tests.cluster.errors import ClusterError
 from tests.e2e.fedjob import Fedjob
 
@@ -186,8 +187,8 @@ def test_ctrl_c_ends_the_watching_alone_and_leaves_nothing(job, fedjob):
     assert any("proxy" in command for command in proxies.values()), proxies
     process.send_signal(signal.SIGINT)
     fedjob.ended(process, 130)
-    wait_until(
-        "end of the proxy", lambda: not any(Path(f"/proc/{pid}").exists() for pid in proxies)
+    eventually(
+        lambda: not any(Path(f"/proc/{pid}").exists() for pid in proxies), "end of the proxy"
     )
     assert (
         job.cluster.get("fj", NAME, f"--namespace={job.namespace}")["metadata"].get(
@@ -214,7 +215,7 @@ def test_on_a_terminal_it_draws_a_table_until_ctrl_c(job, fedjob):
     assert "Round 3/20" in shown
     terminal.stdin.write("\x03")
     terminal.stdin.flush()
-    rest, _ = terminal.communicate(timeout=180)
+    rest, _ = terminal.communicate(timeout=HANG_SECONDS)
     assert terminal.returncode == 130, shown + rest
 
 
@@ -224,8 +225,8 @@ def test_killed_it_takes_its_proxy_along(job, fedjob):
     proxies = children_of(process.pid)
     process.kill()
     process.communicate()
-    wait_until(
-        "end of the proxy", lambda: not any(Path(f"/proc/{pid}").exists() for pid in proxies)
+    eventually(
+        lambda: not any(Path(f"/proc/{pid}").exists() for pid in proxies), "end of the proxy"
     )
 
 
@@ -283,9 +284,9 @@ def test_a_user_who_may_not_is_told_what(job, fedjob, apiserver, namespace):
     assert err.startswith("error: access denied: federatedjobs.fedcore.dev")
     apiserver.apply(role, binding, namespace=namespace)
     account = f"--as=system:serviceaccount:{namespace}:default"
-    wait_until(
-        "the right to see jobs",
+    eventually(
         lambda: "yes" in can_i(apiserver, "list", "fj", account, f"--namespace={namespace}"),
+        "the right to see jobs",
     )
     out, err = fedjob.ended(fedjob.start("why", NAME, f"--kubeconfig={config}"))
     assert out.startswith("Job mnist is running")
@@ -355,7 +356,12 @@ def test_completion_knows_commands_flags_and_jobs(job, fedjob, namespace):
         program = [sys.executable, "-m", "fedcore.cli.fedjob.completion", *words]
         environment = dict(fedjob.cluster.environment())
         return subprocess.run(
-            program, env=environment, capture_output=True, text=True, timeout=180, check=True
+            program,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=HANG_SECONDS,
+            check=True,
         ).stdout.splitlines()
 
     verbs = "submit list watch why logs stop resume report evaluate sites invite admit revoke"

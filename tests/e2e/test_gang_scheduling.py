@@ -2,8 +2,9 @@
 
 import pytest
 
+from support.limits import HANG_SECONDS
 from support.programs import leave_out
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.cluster.coscheduling import (
     GPU,
     SCHEDULER,
@@ -30,7 +31,7 @@ def gang_cluster(local_cluster, operator):
     """A cluster with an operator that uses the gang scheduler."""
     cluster, options = (
         local_cluster,
-        (f"--namespace={operator.namespace}", "--wait", "--timeout=180s"),
+        (f"--namespace={operator.namespace}", "--wait", f"--timeout={HANG_SECONDS}s"),
     )
     try:
         start_coscheduler(cluster)
@@ -111,7 +112,7 @@ def test_two_jobs_that_do_not_fit_together_take_turns(
 ):
     jobs = [apply(name, replicas=3, percent=100) for name in ("one", "two")]
     start_together(*jobs)
-    wait_until("a job that trains", lambda: any(job.status().phase == "Running" for job in jobs))
+    eventually(lambda: any(job.status().phase == "Running" for job in jobs), "a job that trains")
     second, first = sorted(jobs, key=lambda job: job.status().phase != "Queued")
     second.wait(
         "the scheduler's refusal",
@@ -150,11 +151,11 @@ def test_without_the_scheduler_a_job_holds_gpus_below_its_quorum(apply, namespac
         for name in ("one", "two")
     ]
     start_together(*jobs)
-    wait_until("all GPUs taken", lambda: sum(len(gpu_holders(job)) for job in jobs) == 4)
+    eventually(lambda: sum(len(gpu_holders(job)) for job in jobs) == 4, "all GPUs taken")
     stuck = min(jobs, key=lambda job: len(gpu_holders(job)))
     assert len(gpu_holders(stuck)) in {1, 2}
     fedjob = Fedjob.installed(stuck.cluster, namespace, tmp_path)
-    wait_until(
-        "why to say so",
+    eventually(
         lambda: "cannot train, because there is no room for a quorum" in fedjob("why", stuck.name),
+        "why to say so",
     )

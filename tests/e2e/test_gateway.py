@@ -25,8 +25,9 @@ from fedcore.analyses.tables import read_table
 from fedcore.federation.site.steward import Steward
 from fedcore.shipping.archive import pack
 from support.console import approve
+from support.limits import HANG_SECONDS
 from support.proxies import forwarding, running
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.cluster.fixtures import without_release
 from tests.cluster.images import reference
 from tests.cluster.places import REPOSITORY
@@ -93,7 +94,7 @@ class Outside:
                 record.offer.name == job.name and "review" in record.needs for record in records
             )
 
-        wait_until(f"the code of {job.name} at {state}", has_code, seconds=400)
+        eventually(has_code, f"the code of {job.name} at {state}")
         record = steward.job(job.name)
         steward.review(record.id, record.version, STEWARD)
         steward.approve(record.id, record.version, STEWARD)
@@ -235,7 +236,7 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
         jobs.append(Job(cluster, namespace, "regression"))
 
         for job in jobs:
-            job.wait_end(seconds=400)
+            job.wait_end()
             assert job.status().phase == "Succeeded", fedjob("why", job.name)
             job.wait(
                 "the results at all sites",
@@ -255,7 +256,7 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
         fedjob("report", "regression", f"--run-dir={tmp_path / 'fit'}")
         fedjob("evaluate", str(tmp_path / "fit"), "--sites=hospital-a,hospital-b", "--detach")
         job = Job(cluster, namespace, "regression-validation")
-        job.wait_end(seconds=400)
+        job.wait_end()
         assert job.status().phase == "Succeeded", fedjob("why", job.name)
         job.wait(
             "the results at both sites",
@@ -265,9 +266,9 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
         for folder in machines:
             table = read_table(tables / f"{folder.name}.csv")
             squares = (model.predict(table)["probability"] - (table["num"] > 0)) ** 2
-            wait_until(
-                "the site's own result",
+            eventually(
                 lambda folder=folder: any(folder.glob("site/**/performance.csv")),
+                "the site's own result",
             )
             found = read_table(*folder.glob("site/**/performance.csv")).filter(
                 site=folder.name, metric="brier_score"
@@ -283,12 +284,12 @@ def test_two_organisations_and_the_cluster_train_one_model(cluster, outside):
         outside.approve(job, name)
     assert job.wait_end() == "Completed"
     reports = [f"{name}/sepsis-*/report.json" for name in SITES]
-    wait_until(
-        "what the sites keep", lambda: all(any(outside.folder.glob(report)) for report in reports)
+    eventually(
+        lambda: all(any(outside.folder.glob(report)) for report in reports), "what the sites keep"
     )
     for site in sites:
         site.terminate()
-        assert site.wait(timeout=60) == 0
+        assert site.wait(timeout=HANG_SECONDS) == 0
     known = cluster.get("fs/hospital", f"--namespace={STUDY}")["status"]
     assert (known["version"], known.get("refused", [])) == (__version__, [])
     assert {pod["metadata"]["name"] for pod in job.pods()} == {
@@ -306,7 +307,7 @@ def test_a_site_that_is_suspended_is_out_and_the_others_go_on(cluster, outside):
     cluster.kubectl(*suspend, json.dumps({"spec": {"suspended": True}}))
     began = time.monotonic()
     try:
-        assert hospital.wait(timeout=180) == 2
+        assert hospital.wait(timeout=HANG_SECONDS) == 2
         record_figure("a suspended site is out after", time.monotonic() - began, "s")
         assert "the site may be suspended" in hospital.stderr.read()
         reached = job.ask().round
@@ -333,11 +334,11 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside)
     spec |= outside.ship("Held", held="drift_task:task", heldFrom="3")
     job = apply_slow_job(cluster, STUDY, "away", spec)
     outside.approve(job, "away")
-    job.wait("both workers", lambda status: status.workers.ready == 2, seconds=400)
+    job.wait("both workers", lambda status: status.workers.ready == 2)
     site.terminate()
-    assert site.wait(timeout=60) == 0
+    assert site.wait(timeout=HANG_SECONDS) == 0
     job.release()
-    assert job.wait_end(seconds=400) == "Completed"
+    assert job.wait_end() == "Completed"
     ended = job.status()
     assert ended.delivery.sites == ("hospital",)
     assert not any(state.glob("away-*/report.json"))
@@ -345,8 +346,8 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside)
     job.kubectl("delete", "pods", "--selector=fedcore.dev/job=away")
 
     site = outside.site("hospital", "away")
-    after = job.wait("delivery", lambda status: not status.delivery.sites, seconds=400)
-    wait_until("what the site keeps", lambda: any(state.glob("away-*/report.json")))
+    after = job.wait("delivery", lambda status: not status.delivery.sites)
+    eventually(lambda: any(state.glob("away-*/report.json")), "what the site keeps")
     site.terminate()
     (report,) = state.glob("away-*/report.json")
     assert json.loads(report.read_text())["model"]["sha256"] == ended.result.sha256
@@ -355,20 +356,22 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_report(cluster, outside)
         update={"delivery": after.delivery, "coordinator": after.coordinator}
     )
     assert "hospital" in job.wait_event("ModelDelivered")
-    wait_until("the cleanup", lambda: not job.pods())
+    eventually(lambda: not job.pods(), "the cleanup")
 
 
 @pytest.mark.long
 def test_a_renewed_certificate_is_used_without_a_restart(cluster, outside):
     def serial():
         command = ["openssl", "s_client", "-connect", outside.url.removeprefix("https://")]
-        shown = subprocess.run(command, input="", capture_output=True, text=True, timeout=30).stdout
+        shown = subprocess.run(
+            command, input="", capture_output=True, text=True, timeout=HANG_SECONDS
+        ).stdout
         return shown.partition("-----BEGIN CERTIFICATE-----")[2].partition("-----END")[0]
 
     before, pods = serial(), cluster.get("pods", f"--namespace={SYSTEM}")["items"]
     assert before
     outside.gateway.renew_certificate()
-    wait_until("the new certificate", lambda: serial() not in {"", before})
+    eventually(lambda: serial() not in {"", before}, "the new certificate")
     after = cluster.get("pods", f"--namespace={SYSTEM}")["items"]
     assert [pod["status"]["containerStatuses"][0]["restartCount"] for pod in after] == [0] * len(
         pods
@@ -427,14 +430,14 @@ def halted_in_upload(site, audit, number):
     """Hold the worker of a site still when it has sent a part of its 300 MB for a round, and yield
     its process.
     """
-    wait_until(
-        f"the update of round {number}",
+    eventually(
         lambda: audit.exists() and f'"round": {number},' in audit.read_text(),
+        f"the update of round {number}",
         seconds=600,
     )
     _watchdog, worker = psutil.Process(site.pid).children(recursive=True)
     began = worker.io_counters().write_chars
-    wait_until("a part of it", lambda: worker.io_counters().write_chars - began > 20e6)
+    eventually(lambda: worker.io_counters().write_chars - began > 20e6, "a part of it")
     worker.suspend()
     try:
         assert worker.io_counters().write_chars - began < 200e6, "the fault would come too late"
@@ -471,9 +474,9 @@ def test_whatever_dies_during_an_upload_costs_no_round(cluster, outside):
             worker.kill()
         with halted_in_upload(site, audit, 2):
             os.kill(proxy.pid, signal.SIGKILL)
-            wait_until(
-                "the end of the proxy",
+            eventually(
                 lambda: psutil.Process(proxy.pid).status() == psutil.STATUS_ZOMBIE,
+                "the end of the proxy",
             )
         start_proxy(proxy.port)
         with halted_in_upload(site, audit, 3):
@@ -484,7 +487,7 @@ def test_whatever_dies_during_an_upload_costs_no_round(cluster, outside):
         with halted_in_upload(site, audit, 4):
             kill_container(cluster, STUDY, "larger-coordinator-1")
         assert job.wait_end(seconds=600) == "Completed"
-        wait_until("what the site keeps", lambda: any(audit.parent.glob("larger-*/report.json")))
+        eventually(lambda: any(audit.parent.glob("larger-*/report.json")), "what the site keeps")
     (report,) = audit.parent.glob("larger-*/report.json")
     assert json.loads(report.read_text())["model"]["sha256"] == job.status().result.sha256
     run = read_run(job, reference("worker-numpy"))

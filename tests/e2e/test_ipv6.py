@@ -5,7 +5,8 @@ values.
 import pytest
 
 from support.ipv6 import require_ipv6
-from tests.cluster.commands import wait_until
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 from tests.cluster.fixtures import own_cluster
 from tests.e2e.gateway import STUDY, SYSTEM, Gateway
 from tests.e2e.jobs import apply_slow_job
@@ -22,7 +23,7 @@ def test_a_job_with_a_site_succeeds(tmp_path):
     with own_cluster(2, ipv6=True) as cluster:
         outside = Outside(Gateway(cluster), tmp_path)
         tested = cluster.helm(
-            "test", "fedcore", f"--namespace={SYSTEM}", "--logs", "--timeout=300s"
+            "test", "fedcore", f"--namespace={SYSTEM}", "--logs", f"--timeout={HANG_SECONDS}s"
         )
         assert "its network policy is enforced" in tested
         outside.gateway.admit("hospital", tmp_path)
@@ -45,8 +46,8 @@ def test_a_job_with_a_site_succeeds(tmp_path):
             outside.approve(job, "hospital")
             assert job.wait_end() == "Completed"
             assert (job.status().result.rounds, job.status().restarts) == (4, 0)
-            wait_until(
-                "the site's report", lambda: any(tmp_path.glob("hospital/six-*/report.json"))
+            eventually(
+                lambda: any(tmp_path.glob("hospital/six-*/report.json")), "the site's report"
             )
         finally:
             outside.stop()

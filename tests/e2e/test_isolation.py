@@ -9,7 +9,7 @@ import pytest
 
 from fedcore.protocol.messages import FaultCode
 from fedcore_operator.api.names import OPERATOR_LABELS
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.e2e.jobs import ENDLESS_ROUNDS, apply_slow_job
 from tests.e2e.pods import Pod, ended, wait_ready
 
@@ -206,14 +206,14 @@ def test_a_secret_goes_with_its_pod_and_one_that_is_lost_comes_back(operator, cl
         return {item["metadata"]["name"]: item["data"] for item in job.get("secrets")["items"]}
 
     job.kubectl("delete", "pod", "keys-worker-0-1")
-    wait_until("the Secret gone", lambda: f"keys-worker-0-1-{suffix}" not in secrets())
+    eventually(lambda: f"keys-worker-0-1-{suffix}" not in secrets(), "the Secret gone")
 
     # The third worker gets a node only after it has lost its Secret.
     name = f"keys-worker-2-1-{suffix}"
     before = secrets()[name]
     job.kubectl("delete", "secret", name)
     cluster.kubectl("label", "nodes", "--all", "--overwrite", f"example.com/keys={guarded}")
-    wait_until("the Secret", lambda: secrets().get(name) == before)
+    eventually(lambda: secrets().get(name) == before, "the Secret")
     job.wait("the third worker", lambda status: status.workers.ready == 3)
     job.release()
     assert job.wait_end() == "Completed", operator.log()

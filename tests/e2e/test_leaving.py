@@ -7,7 +7,8 @@ import time
 
 import pytest
 
-from tests.cluster.commands import wait_until
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 from tests.cluster.errors import ClusterError
 from tests.e2e.figures import record_figure
 from tests.e2e.history import recorded
@@ -41,7 +42,7 @@ def test_a_deleted_job_leaves_nothing_and_its_name_is_free_at_once(operator, clu
         began = time.time()
         job.kubectl("delete", "fj", "again", "--wait=false")
         job = apply_slow_job(cluster, namespace, "again", short)
-        wait_until("its children gone", lambda: not children(job, uid))
+        eventually(lambda: not children(job, uid), "its children gone")
         record_figure(
             "job deleted while it runs: all its objects are gone after", time.time() - began, "s"
         )
@@ -75,7 +76,7 @@ def test_a_namespace_goes_with_its_running_job_and_no_error_is_left(operator, cl
         def is_gone():
             return namespace not in cluster.kubectl("get", "namespaces", "--output=name")
 
-        wait_until("the namespace gone", is_gone)
+        eventually(is_gone, "the namespace gone")
         record_figure("namespace deleted with a running job: gone after", time.time() - began, "s")
         failed = [
             line
@@ -99,8 +100,8 @@ def test_what_happens_while_no_operator_is_there_is_found_afterwards(operator, c
         ends.release()
         uid = goes.get("fj", "goes")["metadata"]["uid"]
         began = time.time()
-        goes.kubectl("delete", "fj", "goes", "--wait=true", "--timeout=30s")
-        wait_until("its children gone", lambda: not children(goes, uid))
+        goes.kubectl("delete", "fj", "goes", "--wait=true", f"--timeout={HANG_SECONDS}s")
+        eventually(lambda: not children(goes, uid), "its children gone")
         record_figure(
             "job deleted while the operator is down: all its objects are gone after",
             time.time() - began,
@@ -109,7 +110,7 @@ def test_what_happens_while_no_operator_is_there_is_found_afterwards(operator, c
         comes = apply_slow_job(
             cluster, namespace, "comes", {"rounds": 5, "workers": {"replicas": 2}}
         )
-        wait_until("end of the coordinator", lambda: _final(ends) is not None)
+        eventually(lambda: _final(ends) is not None, "end of the coordinator")
         said = _final(ends)
         assert ends.status().completion_time is None, "nobody was there to write it"
     finally:

@@ -14,7 +14,8 @@ import pytest
 import yaml
 
 from fedcore.protocol.auth.certificates import authority
-from tests.cluster.commands import wait_until
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 from tests.cluster.errors import ClusterError
 from tests.cluster.fixtures import uninstall_all, without_release
 from tests.cluster.images import reference
@@ -69,7 +70,7 @@ def old_chart(tmp_path):
 def values(*more):
     return [
         "--wait",
-        "--timeout=180s",
+        f"--timeout={HANG_SECONDS}s",
         *own_images(),
         "--set=progress.pollSeconds=1,log.format=text",
         *more,
@@ -158,7 +159,7 @@ def trains_on(job):
         return job.kubectl("logs", f"{job.name}-coordinator-1").count("round_closed")
 
     before = closed()
-    wait_until("rounds that close", lambda: closed() > before + 1)
+    eventually(lambda: closed() > before + 1, "rounds that close")
 
 
 def accepts_new_field(cluster):
@@ -233,7 +234,7 @@ def test_jobs_outlive_the_release_that_started_them(cluster, old_chart):
         "--reuse-values",
         "--set=image.tag=missing,image.pullPolicy=Never",
     )
-    wait_until("a second operator pod", lambda: operator_uids(cluster, SYSTEM) > operator)
+    eventually(lambda: operator_uids(cluster, SYSTEM) > operator, "a second operator pod")
     job.wait_round(job.status().progress.round + 2)
     assert operator_uids(cluster, SYSTEM) > operator
 
@@ -242,7 +243,7 @@ def test_jobs_outlive_the_release_that_started_them(cluster, old_chart):
     with timed("helm upgrade with a changed CRD, until the new operator is ready"):
         cluster.helm("upgrade", *release, *values())
     assert accepts_new_field(cluster)
-    wait_until("the old operator's end", lambda: not operator & operator_uids(cluster, SYSTEM))
+    eventually(lambda: not operator & operator_uids(cluster, SYSTEM), "the old operator's end")
     reached = job.status().progress.round
     job.wait_round(reached + 2)
     assert uids(job) == pods
@@ -250,8 +251,10 @@ def test_jobs_outlive_the_release_that_started_them(cluster, old_chart):
 
     # Without a release: CRD, job and pods stay, and rounds go on, with a worker less.
     with timed("helm uninstall with a running job"):
-        cluster.helm("uninstall", "fedcore", f"--namespace={SYSTEM}", "--wait", "--timeout=180s")
-    wait_until("the operator's end", lambda: not operator_uids(cluster, SYSTEM))
+        cluster.helm(
+            "uninstall", "fedcore", f"--namespace={SYSTEM}", "--wait", f"--timeout={HANG_SECONDS}s"
+        )
+    eventually(lambda: not operator_uids(cluster, SYSTEM), "the operator's end")
     trains_on(job)
     assert uids(job) == pods
     job.kubectl("delete", "pod", "long-worker-1-1", "--wait=true")
@@ -298,18 +301,24 @@ def test_jobs_outlive_the_release_that_started_them(cluster, old_chart):
     # And nothing hangs: neither the job, nor its namespace with a running one, nor the release, nor
     # the CRD with all jobs.
     with timed("kubectl delete of a finished job"):
-        job.kubectl("delete", "fj", "long", "--timeout=120s")
+        job.kubectl("delete", "fj", "long", f"--timeout={HANG_SECONDS}s")
     running = apply_paced_job(cluster, "running")
     running.wait_quorum()
     with timed("kubectl delete of a namespace with a running job, until it is gone"):
-        cluster.kubectl("delete", f"namespace/{JOBS}", "--timeout=120s")
-    cluster.helm("uninstall", "other", f"--namespace={SYSTEM}", "--wait", "--timeout=180s")
-    cluster.kubectl(
-        "delete", "crd", "federatedjobs.fedcore.dev", "federatedsites.fedcore.dev", "--timeout=120s"
+        cluster.kubectl("delete", f"namespace/{JOBS}", f"--timeout={HANG_SECONDS}s")
+    cluster.helm(
+        "uninstall", "other", f"--namespace={SYSTEM}", "--wait", f"--timeout={HANG_SECONDS}s"
     )
-    wait_until(
-        "all that was deleted to be gone",
+    cluster.kubectl(
+        "delete",
+        "crd",
+        "federatedjobs.fedcore.dev",
+        "federatedsites.fedcore.dev",
+        f"--timeout={HANG_SECONDS}s",
+    )
+    eventually(
         lambda: not any("deletionTimestamp" in one["metadata"] for one in every_object(cluster)),
+        "all that was deleted to be gone",
     )
 
 
@@ -407,4 +416,4 @@ def test_two_releases_serve_their_own_namespaces_and_nothing_else(cluster, diges
     assert "fedcore-ca" not in secrets
     (pod,) = cluster.get("pods", f"--selector={OPERATOR}", "--namespace=two-system")["items"]
     assert pod["spec"]["containers"][0]["image"].endswith(f"/fedcore-operator@{digest}")
-    cluster.helm("test", "one", "--namespace=one-system", "--timeout=180s")
+    cluster.helm("test", "one", "--namespace=one-system", f"--timeout={HANG_SECONDS}s")

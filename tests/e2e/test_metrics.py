@@ -15,7 +15,7 @@ from fedcore.protocol.auth.tokens import make_token
 from fedcore.spec import Status
 from support.asking import ask
 from support.prometheus import Prometheus
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.dashboards.drawing import draw
 from tests.dashboards.queries import Source, queries, shipped, values
 from tests.e2e.jobs import apply_job, apply_slow_job
@@ -134,9 +134,9 @@ def seen(local_cluster, operator, scraped):
         kill_container(local_cluster, namespace, "faulty-worker-1-1")
         inside = ("exec", f"--namespace={namespace}", "faulty-worker-2-1", "--", "python", "-c")
         assert local_cluster.kubectl(*inside, STRANGE).strip() == "401"
-        wait_until(
-            "the second attempt has registered",
+        eventually(
             lambda: is_ready(local_cluster, namespace, "faulty-worker-1-2"),
+            "the second attempt has registered",
         )
         kill_container(local_cluster, namespace, "faulty-worker-1-2")
         job.wait(
@@ -303,7 +303,6 @@ def test_every_rule_is_evaluated(seen):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(300)
 def test_every_panel_of_the_overview_is_drawn_with_data(seen, tmp_path):
     picture = Path(os.environ.get("FEDCORE_PICTURES", tmp_path)) / "fedcore-overview-dark.png"
     span = int(seen.end - seen.start) + 1

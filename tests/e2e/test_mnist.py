@@ -13,8 +13,8 @@ import time
 import pytest
 import yaml
 
+from support.limits import HANG_SECONDS
 from tests.cluster.cluster import LocalCluster
-from tests.cluster.commands import PATIENCE
 from tests.cluster.places import REPOSITORY
 from tests.e2e.jobs import Job, apply_job
 
@@ -44,12 +44,12 @@ def run_here(folder, example, *options):
         f"--run-dir={folder}",
         *options,
     ]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 
 
-def complete(job, began, *, seconds=PATIENCE):
+def complete(job, began, *, seconds=HANG_SECONDS):
     """Wait as a user would; returns the accuracy from the Metric column."""
     waiting = [
         "wait",
@@ -93,7 +93,7 @@ def test_pods_train_with_differential_privacy_and_secure_aggregation(
         "workers": {"replicas": 3, "stateClaimTemplate": {"spec": CLAIM}},
     }
     job = apply_job(local_cluster, namespace, "private", spec)
-    assert job.wait_end(seconds=2 * PATIENCE) == "Completed", operator.log()
+    assert job.wait_end() == "Completed", operator.log()
     assert float(job.status().progress.accuracy) > 0.3
     job.kubectl("delete", "fj", "private")
 
@@ -130,9 +130,9 @@ def test_the_model_on_the_claim_is_that_of_a_run_here_to_the_last_byte(
         "wait",
         f"--namespace={namespace}",
         "--for=condition=Ready",
-        f"--timeout={PATIENCE:.0f}s",
+        f"--timeout={HANG_SECONDS}s",
         "pod/results",
-        seconds=PATIENCE + 10,
+        seconds=HANG_SECONDS + 10,
     )
     job.kubectl("cp", "results:/results", str(tmp_path / "fetched"))
     (fetched,) = (tmp_path / "fetched").glob("numpy-*/model.safetensors")

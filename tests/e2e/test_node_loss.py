@@ -9,7 +9,7 @@ from contextlib import suppress
 
 import pytest
 
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.cluster.errors import ClusterError
 from tests.e2e.figures import record_figure
 from tests.e2e.history import is_ready, recorded
@@ -153,14 +153,14 @@ def test_a_node_is_cut_off_and_comes_back(operator, local_cluster, namespace, nu
                 pod for pod in plain.pods() if pod["metadata"]["name"] == "plain-coordinator-1"
             ]
 
-        wait_until("the stray gone", is_gone)
+        eventually(is_gone, "the stray gone")
         assert set(registered) == {0}, "and gets none"
         kept.wait(
             "its second coordinator",
             lambda status: status.coordinator.attempt == 2 and status.coordinator.ready,
         )
         for job in jobs.values():
-            assert job.wait_end(seconds=300) == "Completed", operator.log()
+            assert job.wait_end() == "Completed", operator.log()
         run = read_run(kept, numpy_worker_image)
     for name in jobs:
         history.check(name)

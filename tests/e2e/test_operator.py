@@ -4,6 +4,7 @@ dies meanwhile: nothing.
 
 import pytest
 
+from support.limits import HANG_SECONDS
 from tests.e2e.jobs import SLOW_ROUNDS, apply_job, apply_slow_job
 
 pytestmark = pytest.mark.e2e
@@ -35,7 +36,11 @@ def test_the_charts_own_test_passes(operator, cluster):
     a pod.
     """
     said = cluster.helm(
-        "test", operator.release, f"--namespace={operator.namespace}", "--logs", "--timeout=300s"
+        "test",
+        operator.release,
+        f"--namespace={operator.namespace}",
+        "--logs",
+        f"--timeout={HANG_SECONDS}s",
     )
     assert "ok: the operator is ready" in said
     assert "ok: profile default in namespace default: DNS resolves" in said

@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.e2e.figures import record_figure
 from tests.e2e.history import is_ready, recorded
 from tests.e2e.jobs import apply_slow_job
@@ -52,7 +52,7 @@ def test_an_operator_killed_twenty_times_at_random_changes_nothing(
         for number in range(KILLS):
             operator.wait_leads()
             if number in SUSPENDED:
-                wait_until("the job whole", lambda: _whole(hit))
+                eventually(lambda: _whole(hit), "the job whole")
                 hit.patch({"suspend": True})
             elif what := _harm(hit, local_cluster, chance):
                 done[what] += 1
@@ -144,5 +144,5 @@ def _harm(job, cluster, chance):
             or "deletionTimestamp" in found[0]["metadata"]
         )
 
-    wait_until(f"end of {name}", has_ended)
+    eventually(has_ended, f"end of {name}")
     return what

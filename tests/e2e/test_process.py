@@ -20,9 +20,10 @@ from fedcore.protocol.auth.certificates import authority
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
 from support.ipv6 import has_ipv6
 from support.kubelet_volume import write_volume
+from support.limits import HANG_SECONDS
 from support.messenger import Transcript
 from support.programs import program
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.cluster.errors import ClusterError
 from tests.e2e.figures import record_figure
 from tests.e2e.jobs import NO_VOLUME, Job, apply_job
@@ -106,7 +107,10 @@ def metrics_server_away(place):
     )
     try:
         place.cluster.kubectl(
-            "wait", "--for=condition=Available=False", f"apiservice/{name}", "--timeout=60s"
+            "wait",
+            "--for=condition=Available=False",
+            f"apiservice/{name}",
+            f"--timeout={HANG_SECONDS}s",
         )
         yield
     finally:
@@ -160,14 +164,19 @@ def test_an_event_of_the_coordinator_causes_a_poll(place, namespace):
         job = apply_job(place.cluster, namespace, "polled", {})
         asyncio.run(_poll_of_each_event(place.cluster, job))
         job.wait("progress", lambda status: status.progress is not None)
-        deadline = time.monotonic() + 120
-        while True:  # the operator's counters follow the API by a moment
+
+        def metrics_agree():
             try:
                 _check_metrics(polls, job)
-                break
             except (AssertionError, TypeError):
-                if time.monotonic() > deadline:
-                    raise
+                return False
+            return True
+
+        try:
+            eventually(metrics_agree, "the operator's counters, which follow the API")
+        except AssertionError:
+            _check_metrics(polls, job)  # to show which one differs
+            raise
         job.kubectl("delete", "fj", "polled")
 
 
@@ -203,7 +212,7 @@ def _check_metrics(operator, job):
         input=f"{plain}\n",
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=HANG_SECONDS,
     )
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
 
@@ -242,7 +251,7 @@ async def _wrong_data(cluster, job: Job):
         await asyncio.to_thread(_tamper_with_children, job)
         await nodes.end(key)
         await asyncio.to_thread(job.wait_end)
-        await asyncio.to_thread(wait_until, "no budget", lambda: not job.get("pdb")["items"])
+        await asyncio.to_thread(eventually, lambda: not job.get("pdb")["items"], "no budget")
 
 
 def _tamper_with_children(job: Job):
@@ -252,9 +261,9 @@ def _tamper_with_children(job: Job):
         items = job.get("services,networkpolicies,pdb", "--selector=fedcore.dev/job")["items"]
         return {(item["kind"], item["metadata"]["name"]): item["spec"] for item in items}
 
-    wait_until(
-        "the budget",
+    eventually(
         lambda: children()["PodDisruptionBudget", "wrong-workers"]["minAvailable"] == 2,
+        "the budget",
     )
     original = children()
     for kind, name, spec in (
@@ -264,9 +273,9 @@ def _tamper_with_children(job: Job):
     ):
         job.kubectl("patch", kind, name, "--type=merge", f"--patch={json.dumps({'spec': spec})}")
     job.kubectl("delete", "networkpolicy", "wrong-coordinator", "--wait=false")
-    wait_until("the original children", lambda: children() == original)
+    eventually(lambda: children() == original, "the original children")
     job.kubectl("label", "service", "wrong", "fedcore.dev/job-")
-    wait_until("the label", lambda: children() == original)
+    eventually(lambda: children() == original, "the label")
 
 
 def test_a_wrong_change_does_not_harm_a_job_that_runs(place, namespace):
@@ -332,9 +341,9 @@ def test_helm_waits_for_the_verdict_on_a_job_and_not_for_its_end(place, namespac
         operator.wait_ready()
         is_stalled("JobForbidden")
         fails("profile=unknown")
-        place.cluster.helm(*release, "--timeout=180s")
+        place.cluster.helm(*release, f"--timeout={HANG_SECONDS}s")
         asyncio.run(end())
-        place.cluster.helm(*release, "--timeout=180s", "--set=cleanPodPolicy=All")
+        place.cluster.helm(*release, f"--timeout={HANG_SECONDS}s", "--set=cleanPodPolicy=All")
         fails("rounds=1001")
         is_stalled("CannotContinue")
         place.cluster.helm("uninstall", "charted", f"--namespace={namespace}")

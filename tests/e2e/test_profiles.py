@@ -12,6 +12,7 @@ import yaml
 
 from bench.seaweedfs import BUCKET, find_seaweedfs, start_seaweedfs
 from fedcore.runs.object_storage.bucket import Bucket
+from support.limits import HANG_SECONDS
 from support.programs import leave_out
 from tests.cluster.fixtures import own_cluster
 from tests.cluster.network import Addresses
@@ -85,7 +86,7 @@ def failed_test(cluster):
     """Return the errors of a ``helm test`` that must fail, sorted by profile."""
     command = [cluster.helm_program, "test", "fedcore", "--namespace=system", "--logs"]
     done = subprocess.run(
-        command, env=cluster.environment(), capture_output=True, text=True, timeout=400
+        command, env=cluster.environment(), capture_output=True, text=True, timeout=HANG_SECONDS
     )
     assert done.returncode != 0, done.stdout
     return sorted(line for line in done.stdout.splitlines() if line.startswith("error: "))
@@ -146,7 +147,7 @@ def test_helm_test_names_what_is_missing_until_a_job_reaches_its_bucket(tmp_path
                 "--namespace=system",
                 "--create-namespace",
                 "--wait",
-                "--timeout=180s",
+                f"--timeout={HANG_SECONDS}s",
             ]
             cluster.helm(
                 "upgrade",

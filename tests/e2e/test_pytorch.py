@@ -7,7 +7,7 @@ import time
 import pytest
 import yaml
 
-from tests.cluster.commands import PATIENCE
+from support.limits import HANG_SECONDS
 from tests.cluster.places import REPOSITORY
 from tests.e2e.fedjob import Fedjob
 from tests.e2e.figures import record_figure
@@ -61,9 +61,9 @@ def train_and_lose_a_worker(job, prometheus):
     reads the last value of a series.
     """
     began = time.monotonic()
-    job.wait_asked(2, seconds=3 * PATIENCE)
+    job.wait_asked(2, seconds=2 * HANG_SECONDS)
     job.delete_pod("worker-0-1")
-    assert job.wait_end(seconds=5 * PATIENCE) == "Completed"
+    assert job.wait_end(seconds=3 * HANG_SECONDS) == "Completed"
     status = job.status()
     record_figure(f"accuracy of {job.name}", 100 * float(status.progress.accuracy), "%")
     assert float(status.progress.accuracy) >= 0.97

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import pytest
 
 from fedcore.spec.times import format_time
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 from tests.e2e.fedjob import Fedjob
 from tests.e2e.figures import record_figure
 from tests.e2e.jobs import Job, apply_job
@@ -220,7 +220,7 @@ def test_a_job_waits_until_the_cluster_takes_its_objects(place, tmp_path):
                     job.kubectl("delete", manifest["kind"], manifest["metadata"]["name"])
         for job in jobs.values():
             job.wait("pods", lambda status: status.coordinator.started and status.workers.started)
-            wait_until("its event", lambda job=job: "Started" in job.events())
+            eventually(lambda job=job: "Started" in job.events(), "its event")
             job.kubectl("delete", "fj", JOB)
         assert operator.stop() == 0, operator.log()
 
@@ -297,11 +297,11 @@ def test_what_a_node_refuses_or_cannot_mount_is_said(place, tmp_path):
         warn(job, "coordinator-1", "FailedMount", 'configmap "settings" not found')
         began = time.monotonic()
         for attempt in range(1, 5):  # the fourth restart waits
-            wait_until(
-                "its pod",
+            eventually(
                 lambda attempt=attempt: any(
                     pod["metadata"]["name"] == f"{JOB}-worker-0-{attempt}" for pod in job.pods()
                 ),
+                "its pod",
             )
             refused = {
                 "phase": "Failed",

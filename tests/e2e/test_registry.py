@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 from images.build import IMAGES
+from support.limits import HANG_SECONDS
 from tests.cluster import commands, images
 from tests.cluster.places import REPOSITORY
 from tests.cluster.registry import registry
@@ -183,7 +184,7 @@ def test_a_project_of_ones_own_becomes_a_worker(
     subprocess.run(
         [sys.executable, "-m", "fedcore.cli.main", "init", "fitted", "-C", tmp_path],
         check=True,
-        timeout=60,
+        timeout=HANG_SECONDS,
     )
     dockerfile = tmp_path / "fitted/Dockerfile"
     text = dockerfile.read_text()
@@ -206,8 +207,8 @@ def test_a_project_of_ones_own_becomes_a_worker(
             f"--build-arg=BASE_IMAGE={pushed.reference('worker-numpy')}",
             f"--tag={image}",
         ]
-        commands.run([*buildah, "build", *options, tmp_path / "fitted"], seconds=120)
-        commands.run([*buildah, "push", "--tls-verify=false", image], seconds=120)
+        commands.run([*buildah, "build", *options, tmp_path / "fitted"])
+        commands.run([*buildah, "push", "--tls-verify=false", image])
         commands.run([*buildah, "rmi", image])
     manifest = yaml.safe_load((tmp_path / "fitted/job.yaml").read_text())
     manifest["spec"]["workers"]["image"] = image

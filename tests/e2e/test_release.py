@@ -9,6 +9,7 @@ import sys
 import pytest
 import yaml
 
+from support.limits import HANG_SECONDS
 from tests.cluster import images
 from tests.cluster.build import programs
 from tests.cluster.places import REPOSITORY
@@ -49,7 +50,7 @@ def test_the_wheel_runs_a_job(dist, tmp_path):
         [program / "fedcore", "run", tmp_path / "first/job.yaml"],
         cwd=tmp_path,
         check=True,
-        timeout=300,
+        timeout=HANG_SECONDS,
     )
 
 
@@ -81,7 +82,7 @@ def test_the_plugin_needs_no_python(dist, operator, local_cluster, tmp_path):
         env=environment,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=HANG_SECONDS,
     )
     assert (done.returncode, "nothing" in done.stderr) == (2, True), done.stderr
 

@@ -15,9 +15,11 @@ import pytest
 import yaml
 
 from fedcore.tasks.mnist.dataset import load_mnist
+from support.limits import HANG_SECONDS
 from support.proxies import FRONT, forwarding, running, signing_anew
+from support.waiting import eventually
 from tests.cluster.build import programs
-from tests.cluster.commands import PATIENCE, run, wait_until
+from tests.cluster.commands import run
 from tests.cluster.errors import ClusterError
 from tests.cluster.fixtures import own_cluster
 from tests.cluster.images import reference
@@ -138,7 +140,7 @@ def lone_machine(name, folder, network):
     finally:
         os.close(lifeline)
         for process in machine.processes:
-            process.wait(timeout=PATIENCE)
+            process.wait(timeout=HANG_SECONDS)
 
 
 @contextmanager
@@ -226,7 +228,7 @@ def site_on_a_cluster(name, folder, gateway):
                 "site",
                 chart,
                 "--wait",
-                "--timeout=180s",
+                f"--timeout={HANG_SECONDS}s",
                 files,
                 f"--set={values}",
                 *image,
@@ -243,7 +245,7 @@ def insist(execute, *command):
             said.append(execute(*command))
         return said
 
-    wait_until(f"{' '.join(command)} at a site", succeeds)
+    eventually(succeeds, f"{' '.join(command)} at a site")
     return said[0]
 
 

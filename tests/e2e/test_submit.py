@@ -18,8 +18,8 @@ from safetensors.numpy import load_file, save_file
 
 from fedcore.cli.init import init
 from support import private_index
+from support.waiting import eventually
 from support.wheels import wheel
-from tests.cluster.commands import wait_until
 from tests.e2e.conftest import INDEX, INDEX_NAMESPACE, INDEX_PORT
 from tests.e2e.fedjob import Fedjob
 from tests.e2e.figures import record_figure
@@ -124,7 +124,7 @@ def test_three_commands_bring_the_model_to_the_laptop(
     assert job.get("fj", "mine")["metadata"]["uid"] != uid
     assert shipped(job) == before != []
     job.kubectl("delete", "fj", "mine")
-    wait_until("the deletion of the project", lambda: not shipped(job))
+    eventually(lambda: not shipped(job), "the deletion of the project")
 
 
 @pytest.mark.long
@@ -205,7 +205,7 @@ def test_a_strategy_that_failed_in_round_3_is_fixed_and_goes_on_with_the_command
         if one["event"] == "code_changed"
     ] == [[3, *codes]]
     job.kubectl("delete", "fj", "fixed")
-    wait_until("the deletion of both projects", lambda: not shipped(job))
+    eventually(lambda: not shipped(job), "the deletion of both projects")
 
 
 def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothing(
@@ -228,8 +228,8 @@ def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothin
                 f"--clusterrole={operator.namespace}-{operator.release}-{role}",
                 "--user=author",
             )
-        wait_until(
-            "the roles", lambda: may in job.kubectl("auth", "can-i", "--list", "--as=author")
+        eventually(
+            lambda: may in job.kubectl("auth", "can-i", "--list", "--as=author"), "the roles"
         )
         return fedjob.ended(
             fedjob.start(
@@ -243,7 +243,7 @@ def test_a_user_with_the_charts_roles_may_submit_and_a_refused_job_leaves_nothin
     )
     assert "hostname: set by the operator" in submit_with(["submit"], "configmaps", 2)
     assert job.get("fj")["items"] == []
-    wait_until("the deletion of the project", lambda: not shipped(job))
+    eventually(lambda: not shipped(job), "the deletion of the project")
 
 
 @pytest.fixture
@@ -276,9 +276,9 @@ def index(cluster, namespace, numpy_worker_image):
     )
     cluster.kubectl("create", "namespace", INDEX_NAMESPACE)
     try:
-        wait_until(
-            "a service account",
+        eventually(
             lambda: cluster.get("serviceaccounts", f"--namespace={INDEX_NAMESPACE}")["items"],
+            "a service account",
         )
         objects = [
             {"apiVersion": "v1", "kind": "ConfigMap", **wheels},

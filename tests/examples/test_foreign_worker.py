@@ -104,7 +104,7 @@ class Observed:
 
     def wait(self, timeout=HANG_SECONDS):
         code = self.process.wait(timeout)
-        self._reader.join(10)
+        self._reader.join(HANG_SECONDS)
         return code
 
     def end(self):

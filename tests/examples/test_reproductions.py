@@ -4,7 +4,7 @@ import json
 import re
 import subprocess
 import threading
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from fedcore.federation.site.joining import add_dataset
 from fedcore.protocol.run_files import JOB
 from fedcore.spec.loading import load_job
 from support.federation import WarmFederation
+from support.waiting import eventually
 from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page
 from tests.examples.reproductions.cohorts import HEART, SITES, load_cohorts
@@ -124,10 +125,13 @@ def run_session(federation, reproduction):
         else:
             outcome.set_result(variables)
 
-    threading.Thread(target=execute, daemon=True).start()
-    while not wait([outcome], timeout=0.5).done:
+    def approve_until_done():
         for site in SITES:
             approve_studies(federation.steward(site))
+        return outcome.done()
+
+    threading.Thread(target=execute, daemon=True).start()
+    eventually(approve_until_done, "the analysis")
     return outcome.result()
 
 

@@ -6,14 +6,13 @@ import json
 import os
 import resource
 import subprocess
-import time
 from contextlib import suppress
 
 import pytest
 import xxhash
 
-from support.limits import HANG_SECONDS
 from support.programs import leave_out
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -126,7 +125,7 @@ def test_a_full_spool_only_makes_uploads_wait(runs, disk):
     # 40 MB: more than the spool keeps in memory
     process = runs.start({"spec.task.parameters.values": "10000000"})
     log = runs.run_dir / "logs" / "worker-0.log"
-    wait_for_text(log, "HTTP 503")
+    eventually(lambda: log.exists() and "HTTP 503" in log.read_text(), "a refusal", log=log)
     assert not (runs.run_dir / "versions" / "000000.json").exists()
     held.close()
     done = runs.finish(process)
@@ -138,9 +137,3 @@ def test_a_full_spool_only_makes_uploads_wait(runs, disk):
     ) == ("Succeeded", 4, 0)
     assert "cannot store the upload" in log.read_text()
     assert {row["result"] for row in done.updates} == {"accepted"}
-
-
-def wait_for_text(path, text):
-    deadline = time.monotonic() + HANG_SECONDS
-    while not path.exists() or text not in path.read_text():
-        assert time.monotonic() < deadline, f"no {text!r} in {path}"

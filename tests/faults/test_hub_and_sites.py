@@ -18,11 +18,11 @@ from fedcore.cli.main import app
 from fedcore.client.exit_status import PublicCause
 from fedcore.federation.site.gate.audit import read_audit
 from support.advice import advised
-from support.coordinator import until
 from support.federation import WarmFederation
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
 from support.programs import program
+from support.waiting import eventually
 
 SUPPORT = Path(__file__).parents[1] / "support"
 THREE = ("hospital", "insurer", "lab")
@@ -210,7 +210,7 @@ def test_sites_continue_a_run_and_repeat_a_masked_round_after_their_approval(sub
     fedcore("resume", "study", "--rounds=4", "--detach")
     study.approve_at(THREE, study.job)
     for name in THREE:
-        until(lambda name=name: "repeat rounds, from round 3 on" in study.at(name).why)
+        eventually(lambda name=name: "repeat rounds, from round 3 on" in study.at(name).why)
         assert len(study.events("round_closed")) == 3
         study.approve_at([name], study.job)
     study.finish()
@@ -253,7 +253,7 @@ def task(context):
     (study.job.path / "versions/000005.json").write_text("{")
     fedcore("resume", "study", "--rounds=6", "--detach")
     study.approve_at(study.sites, study.job)
-    until(lambda: any(study.at(site).held for site in study.sites))
+    eventually(lambda: any(study.at(site).held for site in study.sites))
     for hold in holds:
         hold.unlink()
     questions = {}
@@ -266,7 +266,7 @@ def task(context):
                 study.approve_at([site], study.job)
         return study.job.current_status().has_ended
 
-    until(approve_repetitions)
+    eventually(approve_repetitions)
     assert study.job.current_status().phase == "Succeeded"
     assert set(questions.values()) == {"the coordinator says that it has to repeat rounds"}
 
@@ -297,7 +297,7 @@ def test_a_coordinator_that_asks_for_more_than_its_hub_offered_gets_no_update(su
     study = submit()
     study.start(HUB, program=(sys.executable, "-c", DISHONEST))
     study.begin()
-    until(lambda: "its worker has refused" in study.at().why)
+    eventually(lambda: "its worker has refused" in study.at().why)
     assert study.at().state == "waiting"
     assert "1 epoch in one round, at most 0.5 are allowed" in study.audit("refused")[-1]["problem"]
     assert not [line for line in study.audit("sent") if line.get("round")]
@@ -309,13 +309,13 @@ def test_a_stolen_key_is_noticed_and_its_owner_outlasts_an_outage_of_the_hub(sub
     study.turn_off_sandbox()
     shutil.copytree("hospital", "thief")
     study.begin()
-    until(lambda: study.events("round_closed"))
+    eventually(lambda: study.events("round_closed"))
 
     study.start("thief")
     study.approve_at(["thief"], study.job)
-    until(lambda: "another live process" in Path("thief.log").read_text())
+    eventually(lambda: "another live process" in Path("thief.log").read_text())
     assert "registration_refused" in (study.job.path / "logs/coordinator.log").read_text()
-    until(lambda: study.audit("contested"))
+    eventually(lambda: study.audit("contested"))
     assert "another process with the key of hospital" in Path("hospital.log").read_text()
     study.kill("thief")
 
@@ -330,7 +330,7 @@ def test_a_stolen_key_is_noticed_and_its_owner_outlasts_an_outage_of_the_hub(sub
 def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(submit):
     study = submit(rounds=ENDLESS)
     study.begin()
-    until(lambda: study.events("round_closed"))
+    eventually(lambda: study.events("round_closed"))
     hospital = psutil.Process(study.processes["hospital"].pid)
     audit = Path("hospital/site/audit.jsonl")
 
@@ -340,9 +340,9 @@ def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(submit):
                 process.rlimit(psutil.RLIMIT_FSIZE, (size, psutil.RLIM_INFINITY))
 
     limit_files(audit.stat().st_size + 10)
-    until(lambda: study.events("worker_left"))
+    eventually(lambda: study.events("worker_left"))
     limit_files(0)
-    until(
+    eventually(
         lambda: "Missing hospital: its disk is full." in " ".join(fedcore("why", "study").split())
     )
     _, *words = advised(fedcore("why", "study"), "fedcore site jobs")
@@ -351,7 +351,7 @@ def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(submit):
 
     closed = len(study.events("round_closed"))
     limit_files(psutil.RLIM_INFINITY)
-    until(lambda: len(study.events("round_closed")) > closed + 1)
+    eventually(lambda: len(study.events("round_closed")) > closed + 1)
     received = {event["round"] for event in study.events("update")}
     assert received <= {line.get("round") for line in study.audit("sent")}
 
@@ -363,7 +363,7 @@ def test_a_worker_runs_through_a_launcher_and_does_not_outlive_its_site(submit, 
     with Path("hospital/site.yaml").open("a") as policy:
         policy.write(f"launcher: {json.dumps([sys.executable, '-c', LAUNCHER])}")
     study.begin()
-    until(lambda: study.events("round_closed"))
+    eventually(lambda: study.events("round_closed"))
     children = psutil.Process(study.processes["hospital"].pid).children(recursive=True)
     assert any(child.cmdline()[1:3] == ["-c", LAUNCHER] for child in children)
     study.kill("hospital", children=False)
@@ -373,7 +373,7 @@ def test_a_worker_runs_through_a_launcher_and_does_not_outlive_its_site(submit, 
             return process.status() != psutil.STATUS_ZOMBIE
         return False
 
-    until(lambda: not any(map(is_alive, children)))
+    eventually(lambda: not any(map(is_alive, children)))
     Path("hold").unlink()
     study.start("hospital")
     study.finish()
@@ -413,8 +413,8 @@ def test_code_that_exceeds_a_limit_pauses_its_job_while_another_finishes(submit,
 
     # The steward learns which limit it was, and the organizer gets a fixed sentence.
     paused = re.compile(r"study: paused \(.*sandbox\.diskGigabytes")
-    until(lambda: paused.search(fedcore("site", "jobs", "--state-dir=hospital/site")))
-    until(lambda: PublicCause.LIMIT in " ".join(fedcore("why", "study").split()))
+    eventually(lambda: paused.search(fedcore("site", "jobs", "--state-dir=hospital/site")))
+    eventually(lambda: PublicCause.LIMIT in " ".join(fedcore("why", "study").split()))
 
     study.approve_at(study.sites, modest)
     assert study.wait_for_end(modest) == "Succeeded"

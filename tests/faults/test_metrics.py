@@ -38,7 +38,7 @@ def test_counters_of_a_resumed_coordinator_are_what_it_wrote_itself(runs):
     )
     runs.wait_for(process, "run_started")
     url = f"http://127.0.0.1:{port}"
-    last = scrape_until(url, lambda seen: seen.value("fedcore_run_end_timestamp_seconds"), 60)
+    last = scrape_until(url, lambda seen: seen.value("fedcore_run_end_timestamp_seconds"))
     done = runs.finish(process)
     assert done.exit_code == 0, done.stderr
     assert last.one("fedcore_finished", "reason") == done.summary["reason"] == "Completed"

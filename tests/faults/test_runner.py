@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from support.runs import children, wait_for_end
+from support.runs import children, has_ended, wait_for_end
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +33,7 @@ def test_killed_it_takes_its_children_along_and_the_run_can_be_resumed(runs, und
     assert set(found) == {"coordinator", "0", "1", "2"}
     process.kill()
     for child in found.values():
-        wait_for_end(child.pid, seconds=5)
+        wait_for_end(child.pid)
     assert not (runs.run_dir / "summary.json").exists()
     assert_goes_on(runs, fields, reference, stopped_at=3)
 
@@ -44,7 +44,7 @@ def test_interrupted_it_says_so_and_the_run_can_be_resumed(runs, undisturbed):
     runs.wait_for(process, "round_closed", "round=3/8")
     found = children(process)
     process.send_signal(signal.SIGINT)
-    stopped = runs.finish(process, limit=15)
+    stopped = runs.finish(process)
     assert stopped.exit_code == 130, stopped.stderr
     assert (stopped.summary["phase"], stopped.summary["reason"], stopped.summary["exit_code"]) == (
         "Interrupted",
@@ -53,5 +53,5 @@ def test_interrupted_it_says_so_and_the_run_can_be_resumed(runs, undisturbed):
     )
     assert stopped.summary["rounds_completed"] >= 3
     for child in found.values():
-        wait_for_end(child.pid, seconds=0.1)
+        assert has_ended(child.pid)
     assert_goes_on(runs, fields, reference, stopped_at=stopped.summary["rounds_completed"])

@@ -14,9 +14,10 @@ import pytest
 from fedcore.engine.sessions import SITE_REMOVED
 from fedcore.protocol.auth.keys import Challenger, create_site_key, public_text, read_site_key
 from support import warm
-from support.coordinator import KEY, Worker, start_coordinator, stop_coordinator, until
+from support.coordinator import KEY, Worker, start_coordinator, stop_coordinator
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
+from support.waiting import eventually
 
 SUPPORT = Path(__file__).parents[1] / "support"
 
@@ -134,11 +135,11 @@ def test_nobody_else_gets_the_slot_of_a_site(study):
 @pytest.mark.slow
 def test_a_second_holder_of_a_key_is_refused_while_the_first_is_there(study):
     study.worker("hospital", 0)
-    until(lambda: study.coordinator.events("worker_registered"))
+    eventually(lambda: study.coordinator.events("worker_registered"))
     second = study.worker("hospital", 0)
     assert second.wait(timeout=HANG_SECONDS) == 2
     assert "another live process" in second.stderr.read()
-    until(
+    eventually(
         lambda: any(
             "registration_refused" in line and "worker-0" in line for line in study.coordinator.log
         )
@@ -150,16 +151,18 @@ def test_a_site_that_is_suspended_is_out_at_once_and_the_round_closes_without_it
     job = study.job.replace("percent: 100", "percent: 50").replace("rounds: 3", "rounds: 1000")
     (tmp_path / "job.yaml").write_text(job)
     # Or the three rounds may be over before it reads the file.
-    until(lambda: study.coordinator.events("spec_changed"))
+    eventually(lambda: study.coordinator.events("spec_changed"))
     hospital, _bank = study.worker("hospital", 0), study.worker("bank", 1)
-    until(lambda: any(one["accepted"] == 2 for one in study.coordinator.events("round_closed")))
+    eventually(
+        lambda: any(one["accepted"] == 2 for one in study.coordinator.events("round_closed"))
+    )
     (tmp_path / "job.yaml").write_text(
         job.replace('indexes: "0"', 'indexes: "0"\n        suspended: true')
     )
     assert hospital.wait(timeout=HANG_SECONDS) == 2
     assert "the site may be suspended" in hospital.stderr.read()
     assert study.coordinator.events("worker_left")[0]["reason"] == SITE_REMOVED
-    until(lambda: study.coordinator.events("round_closed")[-1]["accepted"] == 1)
+    eventually(lambda: study.coordinator.events("round_closed")[-1]["accepted"] == 1)
 
 
 @pytest.mark.slow
@@ -218,10 +221,12 @@ def test_a_site_that_was_away_at_the_end_gets_the_model(study, tmp_path):
     )
     study.restart(job, resume=False)
     away = study.worker("bank", 1, "--slow", "1000", "--model-file", "unused.safetensors")
-    until(lambda: study.coordinator.events("worker_registered"))
+    eventually(lambda: study.coordinator.events("worker_registered"))
     away.kill()
     study.worker("hospital", 0)
-    until(lambda: any("waiting_for_sites sites=bank" in line for line in study.coordinator.log))
+    eventually(
+        lambda: any("waiting_for_sites sites=bank" in line for line in study.coordinator.log)
+    )
     summary = json.loads((tmp_path / "run/summary.json").read_text())
     assert (summary["phase"], summary["sites_undelivered"]) == ("Succeeded", ["bank"])
     study.coordinator.process.terminate()

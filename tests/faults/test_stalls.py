@@ -9,9 +9,10 @@ import psutil
 import pytest
 
 from support import warm
-from support.coordinator import FEDCORE, start_coordinator, stop_coordinator, token_of, until
+from support.coordinator import FEDCORE, start_coordinator, stop_coordinator, token_of
 from support.limits import HANG_SECONDS
 from support.runs import wait_for_end
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -131,7 +132,7 @@ def start(tmp_path, request):
 
 def assert_all_ended(folder):
     for pid in (folder / "hung").read_text().split():
-        wait_for_end(int(pid), 30)
+        wait_for_end(int(pid))
 
 
 @pytest.mark.parametrize(
@@ -172,7 +173,7 @@ def test_a_hang_in_c_code_costs_only_time(start, hang, script):
 @pytest.mark.long
 def test_a_worker_that_hangs_still_stops_on_a_signal(start):
     folder, _, worker = start("training", stall_seconds=1000, options=["--drain-seconds=0"])
-    until((folder / "hung").exists)
+    eventually((folder / "hung").exists)
     worker.send_signal(signal.SIGTERM)
     assert worker.wait(timeout=HANG_SECONDS) == 0
     assert_all_ended(folder)
@@ -181,11 +182,11 @@ def test_a_worker_that_hangs_still_stops_on_a_signal(start):
 @pytest.mark.linux
 def test_a_worker_that_hangs_dies_with_its_watchdog(start):
     folder, _, worker = start("training", stall_seconds=1000)
-    until((folder / "hung").exists)
+    eventually((folder / "hung").exists)
     hanging, helper = map(int, (folder / "hung").read_text().split())
     psutil.Process(helper).kill()
     worker.kill()
-    wait_for_end(hanging, 30)
+    wait_for_end(hanging)
 
 
 @pytest.mark.long

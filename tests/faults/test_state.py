@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import time
 
 import pytest
 import safetensors.numpy
 
-from support.limits import HANG_SECONDS
 from support.runs import TASK, children, wait_for_end
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -61,7 +60,7 @@ def test_a_resumed_run_goes_on_with_all_personal_layers(runs):
     process.kill()
     process.communicate()
     for pid in workers:
-        wait_for_end(pid, 10)
+        wait_for_end(pid)
     done = runs.run(PERSONAL)
     assert done.exit_code == 0, done.stderr
     for worker in WORKERS:
@@ -86,10 +85,7 @@ def test_restarts_while_workers_finish(runs):
     gate = runs.folder / "gate"
     process = runs.start({**PERSONAL, "spec.rounds": 1, "spec.task.parameters.gate": str(gate)})
     calls = [runs.run_dir / "state" / worker / "calls" for worker in WORKERS]
-    deadline = time.monotonic() + HANG_SECONDS
-    while not all(path.exists() for path in calls):
-        assert time.monotonic() < deadline, "the workers are not told to finish"
-        time.sleep(0.02)
+    eventually(lambda: all(path.exists() for path in calls), "the order to finish")
     processes = children(process)
     for name in ("coordinator", "1"):
         os.kill(processes[name].pid, signal.SIGKILL)

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import socket
 import struct
-import time
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +16,8 @@ import safetensors.numpy
 
 from fedcore.coordinator.server.limits import Limits
 from support.coordinator import Worker, model, start_coordinator, stop_coordinator
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -63,19 +64,12 @@ def sockets(coordinator):
     return sum(place.startswith("socket:") for place in places)
 
 
-def wait_until(condition, seconds=30.0):
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, condition
-        time.sleep(0.02)  # between two looks
-
-
 def finish(coordinator, workers, base, body):
     """Deliver the round as if nothing had been, and require that it closes with exactly these
     updates.
     """
     assert [worker.deliver(1, base["id"], body) for worker in workers] == ["accepted"] * 2
-    wait_until(lambda: coordinator.events("round_closed"))
+    eventually(lambda: coordinator.events("round_closed"))
     assert coordinator.events("round_closed")[0]["accepted"] == 2
     assert {event["result"] for event in coordinator.events("update")} == {"accepted"}
     assert "Traceback" not in "".join(coordinator.log), "".join(coordinator.log)[-3000:]
@@ -113,7 +107,7 @@ def test_an_upload_cut_at_any_byte_counts_for_nothing(opened):
                     sock.shutdown(ending)
                     with contextlib.suppress(ConnectionError):
                         assert b"201" not in sock.recv(1024)
-    wait_until(lambda: sockets(coordinator) <= before)
+    eventually(lambda: sockets(coordinator) <= before)
     assert len(list((coordinator.run_dir / "spool").iterdir())) <= Limits().upload_slots + 1
     assert coordinator.progress()["accepted"] == 0
     finish(coordinator, workers, base, body)
@@ -139,8 +133,8 @@ def test_who_sends_a_byte_a_second_or_stops_reading_is_cut_off(opened):
                 break
             slow.send(b"x")
         assert told.startswith(b"HTTP/1.1 408")
-        wait_until(lambda: sockets(coordinator) <= before)
-        deaf.settimeout(30)
+        eventually(lambda: sockets(coordinator) <= before)
+        deaf.settimeout(HANG_SECONDS)
         # The deaf one finds what the buffers held, and then the end in the middle of the weights.
         received = 0
         with contextlib.suppress(ConnectionError):

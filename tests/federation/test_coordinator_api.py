@@ -29,8 +29,9 @@ from fedcore.shipping.archive import read_archive
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
 from fedcore.worker.worker import WorkerLoop
-from support.coordinator import KEY, until
+from support.coordinator import KEY
 from support.limits import HANG_SECONDS
+from support.waiting import eventually
 from tests.coordinator.conftest import weights
 from tests.reference.harness import release_locks
 
@@ -145,7 +146,7 @@ def serve(tmp_path, monkeypatch):
         )
 
         def play():
-            until(lambda: coordinator.ports)
+            eventually(lambda: coordinator.ports)
             address = f"http://127.0.0.1:{coordinator.ports['port']}"
             with xmlrpc.client.ServerProxy(f"{address}/site/RPC2", use_builtin_types=True) as rpc:
                 act(*(CallingSite(name, address, rpc, weights()) for name in names))
@@ -267,7 +268,7 @@ def test_a_site_that_was_away_downloads_the_final_model_and_finishes(
         clinic.train(leaves=True)
 
     def come_back(clinic, bank):
-        until(lambda: fault(bank.model, 1) != FaultCode.BUSY)
+        eventually(lambda: fault(bank.model, 1) != FaultCode.BUSY)
         assert fault(bank.model, 1) == FaultCode.UNAUTHORIZED, "it has not taken part"
         assert fault(clinic.model, 1) == FaultCode.UNAUTHORIZED, "the slot is the bank's"
         assert fault(clinic.model, 0, -1) == FaultCode.BAD_REQUEST

@@ -187,7 +187,7 @@ class Runs:
     def wait_for_ends(self, pids):
         """Wait until all these processes are gone."""
         for pid in pids:
-            wait_for_end(pid, HANG_SECONDS)
+            wait_for_end(pid)
 
     def children(self):
         """Return the ids of processes that work on this run directory."""

@@ -12,9 +12,8 @@ import pytest
 from fedcore.supervision.processes import Process, child_environment, start_process
 from fedcore.supervision.signals import SignalWaiter
 from fedcore.supervision.supervisor import Exited
-from tests.cluster.commands import wait_until
-
-SECONDS_MS = 30_000
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 
 
 @pytest.fixture
@@ -41,7 +40,7 @@ def started(tmp_path):
 
 
 def ended(process: Process) -> Exited:
-    wait_until("the end of the process", lambda: process.ended)
+    eventually(lambda: process.ended, "the end of the process")
     return process.reap()
 
 
@@ -89,7 +88,7 @@ def test_an_end_wakes_the_loop_and_is_no_request_to_stop(started):
         process = started("--version")
         poll = select.poll()
         poll.register(signals.waiting, select.POLLIN)
-        assert poll.poll(SECONDS_MS)
+        assert poll.poll(1000 * HANG_SECONDS)
         assert signals.drain_stop_requests() == 0
         assert process.ended
 
@@ -106,6 +105,6 @@ def test_the_termination_message_wins(started, tmp_path):
 @pytest.mark.slow
 def test_a_signal_to_a_process_that_has_ended_is_lost(started):
     process = started("--version")
-    wait_until("the end of the process", lambda: process.ended)
+    eventually(lambda: process.ended, "the end of the process")
     process.send(signal.SIGTERM)
     assert process.reap().exit_code == 0

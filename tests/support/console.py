@@ -12,8 +12,8 @@ from html import unescape
 from typing import NamedTuple
 from urllib.parse import urlencode, urljoin, urlsplit
 
-from support.coordinator import until
 from support.limits import HANG_SECONDS
+from support.waiting import eventually
 
 
 class ConsoleAnswer(NamedTuple):
@@ -75,7 +75,7 @@ def approve(url, job, by="Data Steward", *, comparison=False):
         ), page.text
         return 'value="approve"' in page.html
 
-    until(is_offered)
+    eventually(is_offered)
     ticked = {
         name: "on"
         for name in re.findall(r'type="checkbox" id="(\w+)"', page.html)

@@ -14,7 +14,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 import xmlrpc.client
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,6 +27,7 @@ from support import warm
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
 from support.programs import ON_LINUX
+from support.waiting import eventually
 
 if TYPE_CHECKING:
     import ssl
@@ -72,7 +72,7 @@ class Coordinator:
     def rest_of_log(self):
         """All that a process which has ended has logged."""
         self.process.wait(timeout=HANG_SECONDS)
-        self.reader.join(timeout=20)
+        self.reader.join(timeout=HANG_SECONDS)
         return self.log
 
     def peak_mb(self):
@@ -86,14 +86,16 @@ class Coordinator:
         return int(re.search(r"VmHWM:\s+(\d+)", status)[1]) / 1000
 
     def progress(self):
-        connection = http.client.HTTPConnection("127.0.0.1", self.metrics_port, timeout=10)
+        connection = http.client.HTTPConnection(
+            "127.0.0.1", self.metrics_port, timeout=HANG_SECONDS
+        )
         connection.request("GET", "/progress")
         progress = json.loads(connection.getresponse().read())
         connection.close()
         return progress
 
     def connect(self):
-        sock = socket.create_connection(("127.0.0.1", self.port), timeout=30)
+        sock = socket.create_connection(("127.0.0.1", self.port), timeout=HANG_SECONDS)
         return (
             sock
             if self.asking is None
@@ -162,17 +164,18 @@ class Worker:
         self.session = self.rpc.fedcore.register(hello)["session"]
         return self
 
-    def task(self, wait=20.0):
-        """Return the next task, or ``wait`` after so many seconds.
+    def poll(self, seconds=5.0):
+        """Return the next task, or one of the kind ``wait`` after so many seconds."""
+        return self.rpc.fedcore.next_task(self.session, seconds)
 
-        One poll ends after five at the latest.
-        """
-        deadline = time.monotonic() + wait
-        while (task := self.rpc.fedcore.next_task(self.session, wait))[
-            "kind"
-        ] == "wait" and time.monotonic() < deadline:
-            pass
-        return task
+    def task(self):
+        """Wait for the next task, and return it."""
+
+        def assigned():
+            task = self.poll()
+            return None if task["kind"] == "wait" else task
+
+        return eventually(assigned, "a task")
 
     def put(self, round_number, base, body, *, length=None, headers=()):
         """Upload, and return the status and the answer."""
@@ -272,14 +275,6 @@ def stop_coordinator(coordinator):
     for proxy in coordinator.proxies:
         proxy("close")()
     coordinator.process.send_signal(signal.SIGKILL)
-    coordinator.process.wait(timeout=10)
-    coordinator.reader.join(timeout=10)
+    coordinator.process.wait(timeout=HANG_SECONDS)
+    coordinator.reader.join(timeout=HANG_SECONDS)
     coordinator.process.stderr.close()
-
-
-def until(condition):
-    """Wait for something that a process does in its own time."""
-    deadline = time.monotonic() + HANG_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, "it did not happen"
-        time.sleep(0.02)

@@ -14,9 +14,9 @@ import yaml
 from bench.federation.processes import HUB, write_project
 from fedcore.federation.site.gate.audit import AUDIT
 from fedcore.federation.site.joining import add_dataset
-from support.coordinator import until
 from support.federation import WarmFederation
 from support.programs import program
+from support.waiting import eventually
 
 _ALLOWED = ["read_approved_column"]
 """Shows that the attempts were made."""
@@ -94,7 +94,7 @@ def check_escapes(folder, spec, files, sandbox, *, trial_moments=("import", "tra
             expected = {(moment, name) for moment in moments for name in achieved}
             assert markers == expected, f"{process}: {markers ^ expected}"
         if is_confined:
-            until(lambda: not _find_orphans(home))
+            eventually(lambda: not _find_orphans(home))
         else:
             assert _find_orphans(home)
 

@@ -124,7 +124,7 @@ def _port(run_dir: Path) -> int:
 
 
 def _train_task(worker: Worker) -> dict:
-    while (task := worker.task(5.0))["kind"] != "train":
+    while (task := worker.poll())["kind"] != "train":
         pass
     return task
 

@@ -4,7 +4,8 @@ import os
 
 from bench.federation.processes import HUB, LocalFederation
 from support import warm
-from support.coordinator import FEDCORE, until
+from support.coordinator import FEDCORE
+from support.waiting import eventually
 
 
 class WarmFederation(LocalFederation):
@@ -26,7 +27,7 @@ class WarmFederation(LocalFederation):
                 [*program, *words], cwd=home, env=os.environ | variables, stdout=log, stderr=log
             )
         if name == HUB:
-            until(self.hub.read_server)  # a site that finds no hub pauses for some seconds
+            eventually(self.hub.read_server)  # a site that finds no hub pauses for some seconds
 
     def start_all(self):
         """Start whatever is not running yet."""
@@ -37,8 +38,8 @@ class WarmFederation(LocalFederation):
     def approve_at(self, sites, job):
         """Wait for each site's question, and approve."""
         for site in sites:
-            until(lambda site=site: self.approve(site, job))
-            until(lambda site=site: self._has_taken_decisions(site, job))
+            eventually(lambda site=site: self.approve(site, job))
+            eventually(lambda site=site: self._has_taken_decisions(site, job))
 
     def _has_taken_decisions(self, site, job):
         steward = self.steward(site)
@@ -47,6 +48,6 @@ class WarmFederation(LocalFederation):
 
     def wait_for_end(self, job):
         """Wait until all sites are done with a job, and return its phase."""
-        until(lambda: job.current_status().has_ended)
-        until(lambda: all(self.delivered(site, job) for site in self.sites))
+        eventually(lambda: job.current_status().has_ended)
+        eventually(lambda: all(self.delivered(site, job) for site in self.sites))
         return job.current_status().phase

@@ -11,7 +11,6 @@ import json
 import socket
 import ssl
 import threading
-import time
 
 from aiohttp import web
 
@@ -23,6 +22,7 @@ from fedcore.coordinator.server.xmlrpc import RpcEndpoint
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import FaultCode, UploadReply
+from support.limits import HANG_SECONDS
 
 TOKEN = "job-token"
 SESSION = "s3ss10n"
@@ -169,7 +169,7 @@ class Running:
         self.url = self.server.url
 
     def run(self, coroutine):
-        return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(20)
+        return asyncio.run_coroutine_threadsafe(coroutine, self.loop).result(HANG_SECONDS)
 
     def release(self):
         self.loop.call_soon_threadsafe(self.app.release.set)
@@ -184,7 +184,7 @@ class Running:
     def reach(self, source="127.0.0.1"):
         """Connect, and no more."""
         return socket.create_connection(
-            ("127.0.0.1", self.port), timeout=20, source_address=(source, 0)
+            ("127.0.0.1", self.port), timeout=HANG_SECONDS, source_address=(source, 0)
         )
 
     def connect(self):
@@ -194,13 +194,6 @@ class Running:
             if self.asking is None
             else self.asking.wrap_socket(sock, server_hostname="localhost")
         )
-
-    def until(self, condition):
-        """Wait for something the server does in its own time."""
-        deadline = time.monotonic() + 20
-        while not condition():
-            assert time.monotonic() < deadline, "it did not happen"
-            time.sleep(0.005)
 
 
 class Client:
@@ -264,7 +257,7 @@ class Client:
         except ssl.SSLWantReadError:
             return False
         finally:
-            self.sock.settimeout(20)
+            self.sock.settimeout(HANG_SECONDS)
 
     def closed(self):
         return self.file.read(1) == b""

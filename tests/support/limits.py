@@ -5,3 +5,6 @@ HANG_SECONDS = 400
 fifth of it, and the summary lists those that did. It is below pytest's own timeout, which ends the
 whole run.
 """
+
+NEVER_SECONDS = 2 * HANG_SECONDS
+"""For a timer that must not fire during a test. A wait that depends on it fails as a hang."""

@@ -9,7 +9,6 @@ import http.client
 import json
 import subprocess
 import threading
-import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 from urllib.parse import quote, urlencode
@@ -18,13 +17,12 @@ import yaml
 
 from support.limits import HANG_SECONDS
 from support.programs import program
+from support.waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
     from pathlib import Path
 
-START_SECONDS = 30
-_PAUSE_SECONDS = 0.1
 _SCRAPE = {"scrape_interval": "1s", "scrape_timeout": "1s", "evaluation_interval": "1s"}
 
 
@@ -59,7 +57,7 @@ class Server:
         except subprocess.TimeoutExpired:
             self.process.kill()
             self.process.wait(timeout=HANG_SECONDS)
-        self._reader.join(timeout=20)
+        self._reader.join(timeout=HANG_SECONDS)
         self.process.stderr.close()
 
     def _find(self, words: str) -> str | None:
@@ -86,7 +84,7 @@ class Prometheus:
     def ask(self, path: str, **parameters: str | float) -> object:
         """Ask the API and return its data."""
         with contextlib.closing(
-            http.client.HTTPConnection("127.0.0.1", self.port, timeout=30)
+            http.client.HTTPConnection("127.0.0.1", self.port, timeout=HANG_SECONDS)
         ) as connection:
             connection.request("GET", f"/api/v1/{path}?{urlencode(parameters, quote_via=quote)}")
             answer = json.loads(connection.getresponse().read())
@@ -127,15 +125,15 @@ class Prometheus:
         return samples[0][1] if samples else None
 
     def wait_for(
-        self, what: str, wanted: Callable[[Prometheus], object], seconds: float = 30
+        self, what: str, wanted: Callable[[Prometheus], object], seconds: float = HANG_SECONDS
     ) -> object:
         """Ask again and again until the answer is true, and return it."""
-        deadline = time.monotonic() + seconds
-        while not (answer := wanted(self)):
+
+        def answer() -> object:
             assert self.server.process.poll() is None, "".join(self.server.log)
-            assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-            time.sleep(_PAUSE_SECONDS)
-        return answer
+            return wanted(self)
+
+        return eventually(answer, what, seconds=seconds)
 
 
 @contextlib.contextmanager
@@ -173,8 +171,8 @@ def serve(
     ]
     server = Server([*bound, prometheus, *where, "--log.format=json"])
     try:
-        address = json.loads(server.logged("Listening on", START_SECONDS))["address"]
-        server.logged("Server is ready", START_SECONDS)
+        address = json.loads(server.logged("Listening on", HANG_SECONDS))["address"]
+        server.logged("Server is ready", HANG_SECONDS)
         yield Prometheus(int(address.rpartition(":")[2]), server)
     finally:
         server.stop()

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 
 from bench.ports import free_port
 from fedcore.protocol.auth.certificates import authority
-from support.coordinator import until
 from support.programs import program
 from support.prometheus import Server
 from support.tls import DAY
+from support.waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -113,7 +113,7 @@ def running(
         command = [part.format(folder=folder, config=folder / "config") for part in _COMMANDS[name]]
         server = Server([program(command[0]), *command[1:]])
         try:
-            until(lambda: server.process.poll() is not None or _listens(address, port))
+            eventually(lambda: server.process.poll() is not None or _listens(address, port))
             assert server.process.poll() is None, server.log
             yield Proxy(port, folder, server.process.pid)
         finally:

@@ -20,7 +20,7 @@ import psutil
 from support import warm
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 
 TASK = Path(__file__).with_name("drift_task.py")
 JOB = {
@@ -220,12 +220,12 @@ def wait_for_file(path: Path):
         assert time.monotonic() < deadline
 
 
-def wait_for_end(pid, seconds):
+def wait_for_end(pid):
     """Wait until a process that is not ours has ended."""
-    wait_until(f"the end of process {pid}", lambda: _has_ended(pid), seconds=seconds)
+    eventually(lambda: has_ended(pid), f"the end of process {pid}")
 
 
-def _has_ended(pid):
+def has_ended(pid):
     """A zombie has ended once its other threads have: in a container, there may be nobody to reap
     it.
     """

@@ -5,7 +5,6 @@ promtool and by the catalogue.
 from __future__ import annotations
 
 import subprocess
-import time
 import urllib.request
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -15,6 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from fedcore._util.process.metrics import Kind
 from support.limits import HANG_SECONDS
 from support.programs import program
+from support.waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -117,23 +117,28 @@ def scrape(url: str, patience: float = 20) -> Scrape:
     request = urllib.request.Request(
         f"{url}/metrics", headers={"X-Prometheus-Scrape-Timeout-Seconds": f"{patience:f}"}
     )
-    with urllib.request.urlopen(request, timeout=20) as answer:
+    with urllib.request.urlopen(request, timeout=HANG_SECONDS) as answer:
         return Scrape(answer.read().decode())
 
 
-def scrape_until(url: str, wanted: Callable[[Scrape], object], seconds: float = 30.0) -> Scrape:
+def scrape_until(url: str, wanted: Callable[[Scrape], object]) -> Scrape:
     """Scrape until what is wanted is there; a server that is not there yet is waited for."""
-    deadline = time.monotonic() + seconds
     seen = None
-    while time.monotonic() < deadline:
+
+    def is_there() -> object:
+        nonlocal seen
         try:
             seen = scrape(url)
         except OSError:
-            seen = None
-        if seen is not None and wanted(seen):
-            return seen
-        time.sleep(0.05)
-    raise AssertionError(f"not within {seconds} s; last seen:\n{seen and seen.text}")
+            return False
+        return wanted(seen)
+
+    try:
+        eventually(is_there, f"the metrics at {url}")
+    except AssertionError as error:
+        error.add_note(f"last seen:\n{seen and seen.text}")
+        raise
+    return seen
 
 
 def series_names(metric) -> tuple[str, ...]:

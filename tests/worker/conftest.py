@@ -27,6 +27,7 @@ from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
 from fedcore.worker.worker import WorkerLoop
 from support.checksum import sum64
+from support.limits import HANG_SECONDS
 from support.tls import certificate_files
 
 HERE = Path(__file__).parent
@@ -214,9 +215,9 @@ class ScriptedCoordinator:
     def params_of(self, method):
         return [params for name, params in self.calls if name == method]
 
-    def wait_for(self, condition, timeout=20.0):
+    def wait_for(self, condition):
         with self.changed:
-            assert self.changed.wait_for(condition, timeout), [
+            assert self.changed.wait_for(condition, HANG_SECONDS), [
                 (name, str(params)[:100]) for name, params in self.calls[-12:]
             ]
 
@@ -369,7 +370,7 @@ def start(tmp_path):
         thread = threading.Thread(target=lambda: statuses.append(worker.run()), daemon=True)
         thread.start()
 
-        def end(timeout=20.0):
+        def end(timeout=HANG_SECONDS):
             thread.join(timeout)
             assert statuses, "the worker has not ended"
             return statuses[0]

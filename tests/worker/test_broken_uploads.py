@@ -13,8 +13,9 @@ from fedcore.client.transport.errors import TransientError
 from fedcore.client.transport.http import HttpClient
 from fedcore.client.transport.observer import Observer
 from fedcore.coordinator.server.limits import Limits
-from support.coordinator import until
+from support.limits import HANG_SECONDS
 from support.proxies import FRONT, forwarding, running, signing_anew
+from support.waiting import eventually
 from tests.docs.pages import pages
 
 BODY = memoryview(bytes(100 * 2**20))
@@ -147,10 +148,10 @@ def test_what_the_coordinator_gets(proxied, name, monkeypatch):
     with proxied(name) as (coordinator, proxy, upload):
         upload()
         if TABLE[name][0] == "nothing":
-            until((proxy.folder / "access.log").read_text)
+            eventually((proxy.folder / "access.log").read_text)
             assert not coordinator.connected.is_set()
         else:
-            assert coordinator.ended.wait(20)
+            assert coordinator.ended.wait(HANG_SECONDS)
 
 
 def test_the_page_has_the_table():

@@ -73,7 +73,7 @@ class Tap:
             with contextlib.suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
         for thread in self._threads:
-            thread.join(timeout=20)
+            thread.join(timeout=HANG_SECONDS)
         for end in self._sockets:
             end.close()
 

@@ -8,6 +8,7 @@ import re
 import pytest
 
 from fedcore.worker.metrics import CATALOGUE
+from support.limits import HANG_SECONDS
 from support.scraped import scrape_until
 
 pytestmark = pytest.mark.slow
@@ -52,7 +53,7 @@ def test_metrics_count_training_transfers_and_calls(server, spawn):
         1,
     )
     server.stop_worker()
-    assert process.wait(30) == 0
+    assert process.wait(HANG_SECONDS) == 0
 
 
 def test_training_loss_is_missing_before_the_first_task(server, spawn):
@@ -105,7 +106,7 @@ def test_lost_session_and_missing_answers_are_counted(server, spawn):
 def test_port_in_use_ends_the_worker_as_invalid(server, spawn, tmp_path):
     _, url = start(spawn, "Toy")
     port = url.rpartition(":")[2]
-    assert spawn("Toy", FEDCORE_METRICS_PORT=port).wait(30) == 2
+    assert spawn("Toy", FEDCORE_METRICS_PORT=port).wait(HANG_SECONDS) == 2
     termination = json.loads((tmp_path / "end.json").read_text())
     assert termination["reason"] == "invalid"
     assert (

@@ -22,8 +22,10 @@ from fedcore.client.transport import http as client_module
 from fedcore.client.transport.http import HttpClient
 from fedcore.client.transport.proxy import find_proxy
 from fedcore.protocol.messages import REPORT_HEADER, UpdateReport
-from support.coordinator import JOB, start_coordinator, stop_coordinator, token_of, until
+from support.coordinator import JOB, start_coordinator, stop_coordinator, token_of
+from support.limits import NEVER_SECONDS
 from support.proxies import FRONT, forwarding, running, signing_anew
+from support.waiting import eventually
 from tests.docs.pages import pages
 
 COORDINATOR = "coordinator.example.org"
@@ -331,7 +333,7 @@ def test_what_a_proxy_answers_after_the_registration_is_an_outage(server, start,
         before = log.read_text().count(status)
         (proxy.folder / "closed").touch()
         server.supersede(1)
-        until(lambda: log.read_text().count(status) >= before + 4)
+        eventually(lambda: log.read_text().count(status) >= before + 4)
         (proxy.folder / "closed").unlink()
         server.add_tasks(server.train(2))
         server.supersede(2)
@@ -410,7 +412,7 @@ def test_an_upload_that_no_one_answers_ends_when_the_coordinator_is_given_up(ser
     def swallow(method, params):
         note(method, params)
         if method == "PUT":
-            gone.wait(60)
+            gone.wait(NEVER_SECONDS)
 
     server.note = swallow
     server.add_tasks(server.train(1))

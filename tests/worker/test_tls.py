@@ -15,8 +15,9 @@ import safetensors.numpy
 from fedcore.client.exit_status import ExitReason
 from fedcore.client.transport.http import HttpClient, TransientError
 from fedcore.protocol.auth.certificates import authority
-from support.coordinator import until
+from support.limits import HANG_SECONDS
 from support.tls import DAY
+from support.waiting import eventually
 
 BODY = memoryview(os.urandom(3_000_000))
 
@@ -57,7 +58,7 @@ def peer(files):
 
     yield serve
     for thread in threads:
-        thread.join(20)
+        thread.join(HANG_SECONDS)
     listener.close()
 
 
@@ -151,7 +152,7 @@ def test_renewed_ca_file_is_read_again(tls_server, files, start):
     right = files.ca.read_bytes()
     break_trust("another authority", files)
     run = start(tls_server.url, ca_file=files.ca)
-    until(lambda: tls_server.server.handshakes >= 2)
+    eventually(lambda: tls_server.server.handshakes >= 2)
     files.ca.write_bytes(right)
     tls_server.stop_worker()
     assert run.end().exit_code == 0
@@ -161,9 +162,9 @@ def test_ca_file_that_is_being_replaced_is_waited_for(tls_server, files, start, 
     right = files.ca.read_bytes()
     break_trust("another authority", files)
     run = start(tls_server.url, ca_file=files.ca)
-    until(lambda: tls_server.server.handshakes)
+    eventually(lambda: tls_server.server.handshakes)
     files.ca.unlink()
-    until(lambda: "No such file" in capsys.readouterr().err)
+    eventually(lambda: "No such file" in capsys.readouterr().err)
     files.ca.write_bytes(right)
     tls_server.stop_worker()
     assert run.end().exit_code == 0
@@ -211,7 +212,7 @@ def test_early_answer_ends_the_upload_and_is_returned(peer, status, size):
     def function(sock):
         sock.recv(1)
         sock.sendall(answer(status, stale("x" * size)))
-        done.wait(20)
+        done.wait(HANG_SECONDS)
 
     client = peer(function)
     reply = client.upload(1, "base", large, "session")

@@ -21,7 +21,7 @@ import yaml
 import fedcore
 from fedcore.federation.site.steward import Steward
 
-from .heart_study import COLUMNS, FEDCORE, FILES, HeartStudy, free_port, has_arrived, until
+from .heart_study import COLUMNS, FEDCORE, FILES, HeartStudy, eventually, free_port, has_arrived
 
 STUDY = """
 title: Exercise tests and heart disease
@@ -105,7 +105,7 @@ class MappedStudy(HeartStudy):
 
     def try_and_approve(self, site):
         steward = Steward(self.folder / site / "site")
-        until(lambda: has_arrived(steward, "trial"))
+        eventually(lambda: has_arrived(steward, "trial"))
         for variable, settings in MAPPINGS[site].items():
             for setting in settings:
                 self.leave_out(site, variable, setting)

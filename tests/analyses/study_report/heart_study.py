@@ -20,8 +20,9 @@ sys.path[:0] = [str(ROOT / "tests"), str(ROOT)]  # as pytest does
 from bench.ports import free_port  # noqa: E402
 from fedcore.federation.site.steward import Steward  # noqa: E402
 from support.browser import PRINT_MARGINS, Tab  # noqa: E402
-from support.coordinator import FEDCORE, until  # noqa: E402
+from support.coordinator import FEDCORE  # noqa: E402
 from support.limits import HANG_SECONDS  # noqa: E402
+from support.waiting import eventually  # noqa: E402
 
 PAGE = ROOT / "docs/assets/reports/heart-study.html"
 FILES = {
@@ -108,7 +109,9 @@ class HeartStudy(ExitStack):
         submitted = self.start("organizer", *words, f"--sites={','.join(sites)}")
         for site in sites:
             steward = Steward(self.folder / site / "site")
-            until(lambda steward=steward: submitted.poll() is not None or has_arrived(steward, job))
+            eventually(
+                lambda steward=steward: submitted.poll() is not None or has_arrived(steward, job)
+            )
             needs = steward.job(job).needs
             if "study" in needs:
                 choices = ["--share-comparison"] if site in TRAINING else []

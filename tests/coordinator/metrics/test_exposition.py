@@ -15,8 +15,10 @@ from safetensors.numpy import save
 
 from fedcore.coordinator.metrics.catalogue import CATALOGUE, METHOD_LABELS
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Rejection
-from support.coordinator import Worker, model, start_coordinator, stop_coordinator, until
+from support.coordinator import Worker, model, start_coordinator, stop_coordinator
+from support.limits import HANG_SECONDS
 from support.scraped import scrape, scrape_until
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -98,7 +100,9 @@ def test_exposition_is_the_catalogue_from_the_first_moment_on(start):
 
 
 def ask(coordinator, method="GET", **headers):
-    connection = http.client.HTTPConnection("127.0.0.1", coordinator.metrics_port, timeout=20)
+    connection = http.client.HTTPConnection(
+        "127.0.0.1", coordinator.metrics_port, timeout=HANG_SECONDS
+    )
     connection.request(
         method,
         "/metrics",
@@ -290,7 +294,7 @@ def finish(coordinator):
 def test_finished_coordinator_ends_at_once_when_nobody_scrapes(start):
     coordinator = start(linger=600)
     finish(coordinator)
-    assert coordinator.process.wait(20) == 0
+    assert coordinator.process.wait(HANG_SECONDS) == 0
     assert coordinator.events("run_finished")[0]["linger_s"] == 0
 
 
@@ -304,7 +308,7 @@ def test_finished_coordinator_waits_for_one_scrape_that_sees_the_end(start):
         "Succeeded",
     )
     assert seen.value("fedcore_rounds_total") == 3
-    assert coordinator.process.wait(20) == 0
+    assert coordinator.process.wait(HANG_SECONDS) == 0
     assert coordinator.events("run_finished")[0]["linger_s"] == 600
     assert (coordinator.run_dir / "summary.json").is_file()
 
@@ -313,31 +317,31 @@ def test_finished_coordinator_waits_on_when_the_last_scrape_came_too_late(start)
     coordinator = start(linger=600)
     scrape(url(coordinator))
     finish(coordinator)
-    until(lambda: any(" lingering " in line for line in coordinator.log))
+    eventually(lambda: any(" lingering " in line for line in coordinator.log))
     for _ in range(5):  # Prometheus has given each of them up
         assert (
             scrape(url(coordinator), patience=1e-6).one("fedcore_finished", "reason") == "Completed"
         )
     assert coordinator.process.poll() is None
     scrape(url(coordinator), patience=60)
-    assert coordinator.process.wait(20) == 0
+    assert coordinator.process.wait(HANG_SECONDS) == 0
 
 
 def test_signal_ends_the_wait_and_the_exit_code_stays(start):
     coordinator = start(linger=600)
     scrape(url(coordinator))
     finish(coordinator)
-    until(lambda: any(" lingering " in line for line in coordinator.log))
+    eventually(lambda: any(" lingering " in line for line in coordinator.log))
     assert coordinator.process.poll() is None
     coordinator.process.send_signal(signal.SIGTERM)
-    assert coordinator.process.wait(20) == 0
+    assert coordinator.process.wait(HANG_SECONDS) == 0
 
 
 def test_wait_without_a_scrape_ends_after_its_seconds(start):
     coordinator = start(linger=1)
     scrape(url(coordinator))
     finish(coordinator)
-    assert coordinator.process.wait(20) == 0
+    assert coordinator.process.wait(HANG_SECONDS) == 0
 
 
 # -- ends ------------------------------------------------------------------------------------------
@@ -397,7 +401,7 @@ def test_failed_coordinator_says_why_to_the_last_scrape(
         seen = scrape_until(url(coordinator), lambda seen: seen.one("fedcore_finished", "reason"))
         for worker in workers:
             assert worker.task()["reason"] == reason
-        code = coordinator.process.wait(20)
+        code = coordinator.process.wait(HANG_SECONDS)
         summary = json.loads((coordinator.run_dir / "summary.json").read_text())
     finally:
         stop_coordinator(coordinator)

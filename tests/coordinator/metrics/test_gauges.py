@@ -30,6 +30,7 @@ from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import read_events
 from fedcore.spec import Spec
 from support.events import make_event
+from support.limits import HANG_SECONDS
 from support.scraped import Scrape
 
 HEARTBEATS = 15.0
@@ -204,7 +205,7 @@ def ended(tmp_path):
             service = Runtime(engine, *parts, meter, ScrapeTracker())
             try:
                 end_by(service, reason)
-                code = await asyncio.wait_for(service.done, 10)
+                code = await asyncio.wait_for(service.done, HANG_SECONDS)
                 page = generate_latest(MetricsPage(service, "demo", tls=False).snapshot())
             finally:
                 service.stop()

@@ -8,6 +8,7 @@ import math
 import pytest
 
 from fedcore.coordinator.metrics.last_scrape import ScrapeTracker, linger_seconds, seconds_to_spare
+from support.limits import HANG_SECONDS, NEVER_SECONDS
 
 
 @pytest.mark.parametrize(
@@ -29,7 +30,7 @@ def test_linger_seconds(limit, monitored, scraped, expected):
 def test_wait_is_for_an_answer_that_has_the_final_values():
     async def job():
         scrapes = ScrapeTracker()
-        waiting = asyncio.ensure_future(scrapes.wait(20))
+        waiting = asyncio.ensure_future(scrapes.wait(NEVER_SECONDS))
         scrapes.begun()
         scrapes.answered(final=False)
         await asyncio.sleep(0)
@@ -37,9 +38,9 @@ def test_wait_is_for_an_answer_that_has_the_final_values():
         await asyncio.sleep(0)
         assert not waiting.done()  # begun is not answered
         scrapes.answered(final=True)
-        return await waiting, await scrapes.wait(20)
+        return await waiting, await scrapes.wait(NEVER_SECONDS)
 
-    assert asyncio.run(asyncio.wait_for(job(), 10)) == (True, True)
+    assert asyncio.run(asyncio.wait_for(job(), HANG_SECONDS)) == (True, True)
 
 
 def test_who_has_begun_to_scrape_will_come_again():
@@ -56,7 +57,7 @@ def test_wait_ends_when_nobody_comes():
     async def job():
         return await ScrapeTracker(monitored=True).wait(0.01)
 
-    assert not asyncio.run(asyncio.wait_for(job(), 10))
+    assert not asyncio.run(asyncio.wait_for(job(), HANG_SECONDS))
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import pytest
 
 from fedcore.coordinator.server.limits import FairSemaphore
 from fedcore.http_server.errors import HttpError
+from support.limits import HANG_SECONDS
 
 
 class Queue:
@@ -44,7 +45,7 @@ def in_queue(count, queue_seconds=60.0):
             async def whole():
                 queue = Queue(count, queue_seconds)
                 try:
-                    await asyncio.wait_for(test(queue), 10)
+                    await asyncio.wait_for(test(queue), HANG_SECONDS)
                 finally:
                     rest = asyncio.all_tasks() - {asyncio.current_task()}
                     for task in rest:

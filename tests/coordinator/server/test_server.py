@@ -8,7 +8,6 @@ import resource
 import select
 import socket
 import ssl
-import time
 import tracemalloc
 import xmlrpc.client
 from collections import Counter
@@ -29,6 +28,7 @@ from support import http_app
 from support.checksum import sum64
 from support.programs import leave_out
 from support.tls import certificate_files
+from support.waiting import eventually
 
 SESSION, OTHERS, TOKEN = http_app.SESSION, http_app.OTHERS, http_app.TOKEN
 
@@ -492,7 +492,7 @@ def test_only_so_many_inline_submits_at_once(serve):
     with running.connect() as first, running.connect() as second:
         first.request("POST", "/RPC2", Content_Length=len(call))
         first.send(call[:100_000])
-        running.until(lambda: running.rpc._submits.full)
+        eventually(lambda: running.rpc._submits.full)
         second.request("POST", "/RPC2", Content_Length=len(other))
         second.send(other[:100_000])
         assert fault(second.answer()) == (503, FaultCode.BUSY)
@@ -509,7 +509,7 @@ def test_anonymous_bytes_are_bounded_over_all(serve):
             client.request("POST", "/RPC2", Content_Length=len(body))
             client.send(body[:50_000])
         # Which three is the scheduler's choice.
-        running.until(lambda: sum(client.answered() for client in clients) == 3)
+        eventually(lambda: sum(client.answered() for client in clients) == 3)
         for client in (client for client in clients if client.answered()):
             assert fault(client.answer()) == (503, FaultCode.BUSY)
         assert running.app.refusals == ["busy"] * 3
@@ -526,7 +526,7 @@ def test_two_hundred_parked_polls_are_answered(running):
             clients.append(stack.enter_context(running.connect()))
             # Send now: the server closes connections that stay silent.
             clients[-1].request("POST", "/RPC2", POLL)
-        running.until(lambda: running.app.parked == 200)
+        eventually(lambda: running.app.parked == 200)
         running.release()
         assert all(parse_response(client.answer()[2]) == {"kind": "wait"} for client in clients)
     assert running.app.cancelled == 0
@@ -535,15 +535,15 @@ def test_two_hundred_parked_polls_are_answered(running):
 def test_client_that_goes_away_while_parked_cancels_the_call(running, client):
     with running.connect() as gone:
         gone.request("POST", "/RPC2", POLL)
-        running.until(lambda: running.app.parked == 1)
-    running.until(lambda: running.app.cancelled == 1)
+        eventually(lambda: running.app.parked == 1)
+    eventually(lambda: running.app.cancelled == 1)
     client.request("POST", "/RPC2", STATUS)
     assert client.answer()[0] == 200
 
 
 def test_request_sent_behind_a_parked_one_waits_its_turn(running, client):
     client.request("POST", "/RPC2", POLL)
-    running.until(lambda: running.app.parked == 1)
+    eventually(lambda: running.app.parked == 1)
     client.request("POST", "/RPC2", STATUS)
     running.release()
     assert parse_response(client.answer()[2]) == {"kind": "wait"}
@@ -564,7 +564,7 @@ def test_five_hundred_idle_connections_do_not_starve_a_worker(serve):
         newcomer.request("POST", "/RPC2", STATUS)
         assert newcomer.answer()[0] == 200
         assert idle[0].closed()
-        running.until(lambda: running.server.connections <= 64)
+        eventually(lambda: running.server.connections <= 64)
 
 
 @pytest.mark.slow
@@ -586,13 +586,13 @@ def test_strangers_who_hold_back_a_body_do_not_starve_a_worker(serve, sent):
     with contextlib.ExitStack() as stack:
         parked = stack.enter_context(running.connect())
         parked.request("POST", "/RPC2", POLL)
-        running.until(lambda: running.app.parked == 1)
+        eventually(lambda: running.app.parked == 1)
         for _ in range(200):
             stack.enter_context(running.connect()).send(sent)
         worker = stack.enter_context(running.connect())
         worker.request("POST", "/RPC2", STATUS)
         assert worker.answer()[0] == 200
-        running.until(lambda: running.server.connections <= 64)
+        eventually(lambda: running.server.connections <= 64)
         running.release()
         assert parse_response(parked.answer()[2]) == {"kind": "wait"}
 
@@ -604,7 +604,7 @@ def test_a_flood_from_one_address_displaces_only_itself(serve):
         newcomer = stack.enter_context(running.connect())
         for _ in range(30):
             stack.enter_context(running.reach(source="127.0.0.2"))
-        running.until(lambda: running.app.refusals.count("busy") >= 23)
+        eventually(lambda: running.app.refusals.count("busy") >= 23)
         newcomer.request("POST", "/RPC2", STATUS)
         assert newcomer.answer()[0] == 200
 
@@ -639,20 +639,20 @@ def test_upload_of_a_client_that_is_gone_before_it_is_told_to_go_on_is_discarded
     monkeypatch.setattr(running.app, "admit_upload", upload)
     client = running.connect()
     client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000, Expect="100-continue")
-    running.until(lambda: offered)
+    eventually(lambda: offered)
     # Closed with a reset.
     client.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\x01\0\0\0\0\0\0\0")
     client.file.close()
     client.sock.close()
     running.release()
-    running.until(lambda: running.app.discarded == 1)
+    eventually(lambda: running.app.discarded == 1)
 
 
 def test_half_an_upload_is_discarded(running):
     with running.connect() as client:
         client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
         client.send(bytes(500_000))
-    running.until(lambda: running.app.discarded == 1 and running.app.refusals == ["incomplete"])
+    eventually(lambda: running.app.discarded == 1 and running.app.refusals == ["incomplete"])
 
 
 @pytest.mark.slow
@@ -679,7 +679,7 @@ def test_slow_reader_is_dropped(serve, tmp_path):
     running.app.weights_path.write_bytes(bytes(50_000_000))
     with running.connect() as client:
         client.request("GET", "/v1/weights/7", **AUTH)
-        running.until(lambda: running.app.refusals == ["stalled"])
+        eventually(lambda: running.app.refusals == ["stalled"])
 
 
 def test_refusal_in_mid_body_reaches_a_client_that_goes_on_sending(running, client):
@@ -715,11 +715,11 @@ def test_uploads_that_wait_for_a_slot_are_not_read(serve):
     with running.connect() as first, running.connect() as waiting:
         first.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
         first.send(bytes(600_000))
-        running.until(lambda: running.app.pieces)
+        eventually(lambda: running.app.pieces)
         waiting.request("PUT", "/v1/uploads/3", bytes(60_000), **put(OTHERS[0]))
-        running.until(lambda: OTHERS[0] in running.transfers._newest_connections)
+        eventually(lambda: OTHERS[0] in running.transfers._newest_connections)
         connection = running.transfers._newest_connections[OTHERS[0]]
-        running.until(lambda: not connection.transport.is_reading())
+        eventually(lambda: not connection.transport.is_reading())
         assert connection._exchange.request.content.total_bytes < Limits().head_bytes
         first.send(bytes(400_000))
         assert (first.answer()[0], waiting.answer()[0]) == (201, 201)
@@ -730,7 +730,7 @@ def test_upload_without_a_slot_is_told_to_come_again(serve):
     with running.connect() as first, running.connect() as second:
         first.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
         first.send(bytes(600_000))
-        running.until(lambda: running.app.pieces)
+        eventually(lambda: running.app.pieces)
         second.request("PUT", "/v1/uploads/3", **put(OTHERS[0]), Content_Length=4)
         status, headers, _ = second.answer()
         assert (status, headers["retry-after"]) == (503, "1")
@@ -745,7 +745,7 @@ def test_newer_upload_of_a_session_breaks_off_the_older(serve):
         for number, client in enumerate(older, 1):
             client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
             client.send(bytes(600_000))
-            running.until(lambda: len(running.app.pieces) == number)  # noqa: B023 - called at once
+            eventually(lambda: len(running.app.pieces) == number)  # noqa: B023 - called at once
             # A moment for two, until the older one has let go.
             assert running.transfers._upload_slots._free >= 6
         other = stack.enter_context(running.connect())
@@ -762,12 +762,12 @@ def test_upload_that_waits_is_given_up_for_a_newer_one(serve):
     with running.connect() as first, running.connect() as older, running.connect() as newer:
         first.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
         first.send(bytes(600_000))
-        running.until(lambda: running.app.pieces)
+        eventually(lambda: running.app.pieces)
         uploading = running.transfers._newest_connections
         for client, body in ((older, b"old"), (newer, b"newer")):
             before = uploading.get(OTHERS[0])
             client.request("PUT", "/v1/uploads/3", body, **put(OTHERS[0]))
-            running.until(lambda: uploading.get(OTHERS[0]) is not before)  # noqa: B023 - called at once
+            eventually(lambda: uploading.get(OTHERS[0]) is not before)  # noqa: B023 - called at once
         first.send(bytes(400_000))
         assert first.answer()[0] == 201
         assert UploadReply.model_validate_json(newer.answer()[2]).bytes == 5
@@ -804,11 +804,13 @@ def test_one_session_cannot_take_every_download_slot(serve, tmp_path):
 @pytest.mark.slow
 def test_bodies_in_transit_are_signs_of_life(running, client):
     client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=10_000_000)
-    deadline = time.monotonic() + 4
-    while not running.app.heards and time.monotonic() < deadline:
+
+    def is_heard_after_more_bytes():
         client.send(bytes(1000))
-        time.sleep(0.01)  # the sender's own slowness is what is tested
-    assert running.app.heards
+        return running.app.heards
+
+    eventually(is_heard_after_more_bytes)
+    assert not client.answered(), "the body is still in transit"
 
 
 @pytest.mark.parametrize(
@@ -848,9 +850,9 @@ def test_weights_and_ranges(running, client, tmp_path, asked, status, part):
             assert body == content[part]
             assert headers["etag"] == '"abc"'
     went_out = 0 if part is None else 2 * len(content[part])
-    running.until(lambda: running.app.bytes_sent == went_out)
+    eventually(lambda: running.app.bytes_sent == went_out)
     if part is not None:
-        running.until(lambda: running.app.timed_transfers == 2)
+        eventually(lambda: running.app.timed_transfers == 2)
 
 
 @pytest.mark.slow
@@ -946,7 +948,7 @@ def test_close_cuts_what_does_not_end():
         poll.request("POST", "/RPC2", POLL)
         upload.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
         upload.send(bytes(600_000))
-        running.until(lambda: running.app.parked and running.app.pieces)
+        eventually(lambda: running.app.parked and running.app.pieces)
         running.close()
     assert (running.app.cancelled, running.app.discarded) == (1, 1)
 
@@ -997,7 +999,7 @@ def test_answer_is_counted_with_its_code(running, client, request_, counted):
         method, path, body, **{name.replace("-", "_"): value for name, value in headers.items()}
     )
     client.answer()
-    running.until(lambda: running.app.answers)
+    eventually(lambda: running.app.answers)
     assert running.app.answers == [counted]
     assert 0 <= running.app.seconds[0] < 10
 
@@ -1015,7 +1017,7 @@ def test_what_the_application_says_of_an_upload_is_counted(running, client, stat
         **{name.replace("-", "_"): value for name, value in PUT.items()},
     )
     assert client.answer()[0] == status
-    running.until(lambda: running.app.answers)
+    eventually(lambda: running.app.answers)
     assert running.app.answers == [("put_upload", code)]
 
 
@@ -1025,12 +1027,12 @@ def test_time_of_a_long_poll_is_not_handling(running, client, monkeypatch):
         "fedcore.coordinator.server.xmlrpc.time", SimpleNamespace(monotonic=lambda: clock.now)
     )
     client.request("POST", "/RPC2", POLL)
-    running.until(lambda: running.app.parked)
+    eventually(lambda: running.app.parked)
     running.run(asyncio.sleep(0))  # the loop has come round: it has looked at the clock
     clock.now = 60.0
     running.release()
     client.answer()
-    running.until(lambda: running.app.answers)
+    eventually(lambda: running.app.answers)
     assert list(zip(running.app.answers, running.app.seconds, strict=True)) == [
         (("next_task", "ok"), 0.0)
     ]
@@ -1039,6 +1041,6 @@ def test_time_of_a_long_poll_is_not_handling(running, client, monkeypatch):
 def test_who_goes_away_is_not_answered(running):
     with running.connect() as client:
         client.request("POST", "/RPC2", POLL)
-        running.until(lambda: running.app.parked)
-    running.until(lambda: running.app.cancelled)
+        eventually(lambda: running.app.parked)
+    eventually(lambda: running.app.cancelled)
     assert running.app.answers == []

@@ -32,7 +32,9 @@ from fedcore.coordinator.server.limits import Limits
 from fedcore.coordinator.server.tls import ServerCertificate
 from fedcore.protocol.xmlrpc import encode_call, parse_response
 from support import http_app
+from support.limits import HANG_SECONDS
 from support.tls import DAY, certificate_files
+from support.waiting import eventually
 
 SESSION = http_app.SESSION
 STATUS = encode_call("fedcore.status", [SESSION])
@@ -92,14 +94,14 @@ def test_these_versions_are_spoken(running, files, version):
 def test_older_versions_are_refused_and_counted(running, files):
     with running.reach() as sock, pytest.raises(ssl.SSLError):
         files.asking(newest=ssl.TLSVersion.TLSv1_1).wrap_socket(sock, server_hostname="localhost")
-    running.until(lambda: running.app.refusals == ["certificate"])
+    eventually(lambda: running.app.refusals == ["certificate"])
     assert works(running)
 
 
 def test_a_client_that_does_not_trust_is_counted(running):
     with running.reach() as sock, pytest.raises(ssl.SSLCertVerificationError):
         ssl.create_default_context().wrap_socket(sock, server_hostname="localhost")
-    running.until(lambda: running.app.refusals == ["certificate"])
+    eventually(lambda: running.app.refusals == ["certificate"])
 
 
 @pytest.mark.slow
@@ -136,8 +138,8 @@ def test_noise_after_the_first_byte_is_counted_and_closed(running, capsys):
         client.send(b"\x16\x03\x01" + struct.pack(">H", 200) + os.urandom(200))
         with contextlib.suppress(ConnectionError):
             client.file.read()
-        running.until(lambda: running.app.refusals == ["certificate"])
-        running.until(lambda: running.server.connections == 0)
+        eventually(lambda: running.app.refusals == ["certificate"])
+        eventually(lambda: running.server.connections == 0)
     assert "Traceback" not in capsys.readouterr().err
 
 
@@ -153,7 +155,7 @@ def test_a_client_that_goes_away_during_the_handshake_costs_nothing(
 ):
     with running.reach() as sock:
         sock.sendall(hello(files)[:part])
-    running.until(lambda: running.server.connections == 0 and running.app.refusals == counted)
+    eventually(lambda: running.server.connections == 0 and running.app.refusals == counted)
     assert works(running)
     assert "Traceback" not in capsys.readouterr().err
 
@@ -172,7 +174,7 @@ def test_a_handshake_that_does_not_go_on_ends_like_a_slow_head(serve, files, par
     with http_app.Client(running.reach()) as client:
         client.send(greeting)
         client.file.read()  # until it is closed
-        running.until(lambda: running.app.refusals == counted)
+        eventually(lambda: running.app.refusals == counted)
 
 
 @pytest.mark.parametrize(
@@ -193,14 +195,14 @@ def test_strangers_in_a_handshake_make_room(serve, files, part):
         for client in (worker, newcomer):
             client.request("POST", "/RPC2", STATUS)
             assert client.answer()[0] == 200
-        running.until(lambda: running.server.connections <= 32)
+        eventually(lambda: running.server.connections <= 32)
 
 
 def test_handshakes_that_hang_do_not_hold_up_the_end(files):
     running = http_app.Running(Limits(), files=files)
     with running.reach() as silent, running.reach() as half:
         half.sendall(hello(files)[:50])
-        running.until(lambda: running.server.connections == 2)
+        eventually(lambda: running.server.connections == 2)
         running.close()
         assert silent.recv(1) == b""
 
@@ -231,7 +233,7 @@ def test_a_body_cut_at_any_byte_is_discarded(running, capsys, cut, farewell):
                 client.sock.settimeout(0)
                 client.sock.unwrap()
         socket.socket.shutdown(client.sock, socket.SHUT_RDWR)
-        running.until(lambda: running.app.discarded == 1 and running.app.refusals == ["incomplete"])
+        eventually(lambda: running.app.discarded == 1 and running.app.refusals == ["incomplete"])
     assert works(running)
     assert "Traceback" not in capsys.readouterr().err
 
@@ -240,7 +242,7 @@ def test_a_record_that_was_tampered_with_ends_the_body(running, capsys):
     with running.connect() as client:
         client.request("PUT", "/v1/uploads/3", bytes(300_000), **PUT, Content_Length=1_000_000)
         socket.socket.sendall(client.sock, b"\x17\x03\x03" + struct.pack(">H", 100) + bytes(100))
-        running.until(lambda: running.app.discarded == 1)
+        eventually(lambda: running.app.discarded == 1)
     assert "Traceback" not in capsys.readouterr().err
 
 
@@ -250,14 +252,14 @@ def test_a_client_that_goes_away_while_parked_is_noticed(running, farewell):
         client.request(
             "POST", "/RPC2", POLL + b"POST /RPC2 HTTP/1.1\r\nHo", Content_Length=len(POLL)
         )
-        running.until(lambda: running.app.parked == 1)
+        eventually(lambda: running.app.parked == 1)
         if farewell:
             with contextlib.suppress(OSError):
                 client.sock.settimeout(0)
                 client.sock.unwrap()
         else:
             socket.socket.shutdown(client.sock, socket.SHUT_RDWR)
-        running.until(lambda: running.app.cancelled == 1)
+        eventually(lambda: running.app.cancelled == 1)
 
 
 def test_what_was_decrypted_behind_a_body_is_not_forgotten(running):
@@ -298,7 +300,7 @@ def test_cutting_a_body_lets_no_ciphertext_pass_as_weights(files):
         def write(self, piece):
             seen.extend(piece)
             entered.set()
-            go_on.wait(20)
+            go_on.wait(HANG_SECONDS)
 
     async def upload(*_):
         return Slow(running.app)
@@ -309,12 +311,12 @@ def test_cutting_a_body_lets_no_ciphertext_pass_as_weights(files):
         client.request(
             "PUT", "/v1/uploads/3", bytes(piece_bytes), **PUT, Content_Length=piece_bytes + 20_000
         )
-        entered.wait(20)
+        entered.wait(HANG_SECONDS)
         client.send(bytes(20_000))  # it waits in the kernel or in asyncio, still encrypted
         (connection,) = running.server._connections
         running.loop.call_soon_threadsafe(connection.abort)
         go_on.set()
-        running.until(lambda: running.server.connections == 0)
+        eventually(lambda: running.server.connections == 0)
         running.close()
     assert seen == bytes(len(seen))
 

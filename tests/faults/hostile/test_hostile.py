@@ -18,6 +18,7 @@ from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.xmlrpc import parse_response
 from support.coordinator import JOB, Worker, model, start_coordinator, stop_coordinator
+from support.limits import HANG_SECONDS
 
 pytestmark = pytest.mark.slow
 
@@ -189,7 +190,7 @@ def test_entity_bomb_is_a_fault(coordinator, unharmed, bomb, known):
     if known:
         headers["Authorization"] = f"Bearer {coordinator.workers[0].session}"
     with contextlib.closing(
-        http.client.HTTPConnection("127.0.0.1", coordinator.port, timeout=20)
+        http.client.HTTPConnection("127.0.0.1", coordinator.port, timeout=HANG_SECONDS)
     ) as connection:
         connection.request("POST", "/RPC2", bomb, headers)
         answer = connection.getresponse().read()

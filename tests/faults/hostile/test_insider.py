@@ -10,7 +10,8 @@ import xmlrpc.client
 import pytest
 from safetensors.numpy import save
 
-from support.coordinator import Worker, model, start_coordinator, stop_coordinator, token_of, until
+from support.coordinator import Worker, model, start_coordinator, stop_coordinator, token_of
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -50,7 +51,7 @@ def refused(coordinator, **claims):
 
 
 def logged(coordinator, event):
-    until(lambda: any(f" {event} " in line and ATTACKER in line for line in coordinator.log))
+    eventually(lambda: any(f" {event} " in line and ATTACKER in line for line in coordinator.log))
 
 
 def finish(workers):

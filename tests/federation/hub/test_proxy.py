@@ -8,6 +8,7 @@ from fedcore.federation.hub.proxy import forward, open_session
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.xmlrpc import encode_call
 from support.http_app import SESSION, Running
+from support.waiting import eventually
 
 
 @pytest.fixture
@@ -54,8 +55,8 @@ def test_only_a_client_that_the_coordinator_knows_keeps_its_connection(
 def test_a_long_poll_ends_when_its_client_leaves(running):
     with running.connect() as client:
         client.request("POST", "/RPC2", encode_call("fedcore.next_task", [SESSION, 60.0]))
-        running.until(lambda: running.app.parked == 1)
-    running.until(lambda: running.app.cancelled == 1)
+        eventually(lambda: running.app.parked == 1)
+    eventually(lambda: running.app.cancelled == 1)
 
 
 def test_an_upload_arrives_whole(running):

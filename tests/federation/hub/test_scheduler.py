@@ -17,7 +17,7 @@ from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.summary import End, end_event
 from fedcore.supervision.supervisor import Exited
-from support.coordinator import until
+from support.waiting import eventually
 
 
 class Hub:
@@ -48,7 +48,7 @@ class Hub:
         return {offer.name: offer for offer in offers}
 
     def wait_for(self, job, phase):
-        until(lambda: self.runner.step() or job.current_status().phase == phase)
+        eventually(lambda: self.runner.step() or job.current_status().phase == phase)
 
 
 @pytest.fixture
@@ -173,7 +173,7 @@ def test_a_restored_hub_ends_a_job_that_its_sites_have_finished(hub, fedcore):
 
     # Right after a resume, the same report may just be out of date.
     fedcore("resume", "one", "--detach")
-    until(lambda: hub.runner.step() or job.read_status().continuations)
+    eventually(lambda: hub.runner.step() or job.read_status().continuations)
     hub.poll("a", one="done")
     assert hub.runner.jobs[job.id].is_open
     hub.now += AWAY_SECONDS

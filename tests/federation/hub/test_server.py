@@ -30,8 +30,8 @@ from fedcore.jobs.hub.backend import HubJobHandle
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.version import build_version
-from support.coordinator import until
 from support.limits import HANG_SECONDS
+from support.waiting import eventually
 
 
 class Hub:
@@ -153,7 +153,7 @@ def test_code_and_results_are_only_for_the_sites_of_a_job(hub, federation):
     with pytest.raises(RpcFaultError, match="has not ended"):
         hub.call("a", "fedcore.results", offer=offer)
     hub.job.stop()
-    until(lambda: hub.step() or hub.job.read_status().has_ended)
+    eventually(lambda: hub.step() or hub.job.read_status().has_ended)
     with pytest.raises(RpcFaultError, match="has not taken part"):
         hub.call("a", "fedcore.results", offer=offer)
     with pytest.raises(RpcFaultError, match="is not owed the final model"):
@@ -240,14 +240,14 @@ def test_news_gets_through_a_long_poll_in_both_directions(hub, watcher, fedcore,
         return hub.runner.polls._changed._waiters
 
     watcher.start()
-    until(is_held)
+    eventually(is_held)
     (offer,), _ = watcher.answers[-1]
     assert offer.analysis_version == analysis_version()
     watcher.update(SiteReport(states={offer.uid: "ready"}), ())
-    until(lambda: watcher.answers[-1][0][0].pending == ("b", "c"))
-    until(is_held)
+    eventually(lambda: watcher.answers[-1][0][0].pending == ("b", "c"))
+    eventually(is_held)
     hub.poll("b", states="ready")
-    until(lambda: watcher.answers[-1][0][0].pending == ("c",))
+    eventually(lambda: watcher.answers[-1][0][0].pending == ("c",))
     assert [error for _, error in watcher.answers] == [""] * 3
     assert f"a: version {build_version()}" in fedcore("sites")
     watcher.stop()
@@ -261,7 +261,7 @@ def test_a_hub_that_a_site_has_removed_is_not_contacted(hub, federation):
     settings = SiteSettings(home / "a.key", home / "site.yaml", home / "site")
     hub.step()
     with closing(SiteRunner(settings, write_receipt)) as site:
-        until(lambda: site.step() or federation.record("a", hub.job))
+        eventually(lambda: site.step() or federation.record("a", hub.job))
         (watcher,) = site._watchers.values()
         settings.policy.write_text("hubs: []")
         site.step()

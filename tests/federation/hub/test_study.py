@@ -21,8 +21,8 @@ from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.protocol.events import WorkerRegistered
 from fedcore.runs.event_reader import read_events
 from fedcore.version import build_version
-from support.coordinator import until
 from support.federation import WarmFederation
+from support.waiting import eventually
 
 PLAIN = {"security": {"secureAggregation": {"mode": "off"}}}
 STUDY = """
@@ -72,11 +72,11 @@ def submit(federation, fedcore):
 
 def approve(federation, job, sites="abc", **choices):
     for site in sites:
-        until(lambda site=site: federation.approve(site, job, **choices))
+        eventually(lambda site=site: federation.approve(site, job, **choices))
 
 
 def delivered(federation, site, job):
-    until(lambda: federation.delivered(site, job))
+    eventually(lambda: federation.delivered(site, job))
     return federation.delivered(site, job)
 
 
@@ -105,7 +105,7 @@ def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, s
         "c (validation) has yet to approve",
         "Waiting for c.",
     )
-    until(lambda: all(map(fedcore("why", "network").__contains__, told)))
+    eventually(lambda: all(map(fedcore("why", "network").__contains__, told)))
     approve(federation, job, "c")
     said = fedcore("watch", "network")
     assert all(words in said for words in ("Succeeded", "test_accuracy 0.750", "will not share")), (
@@ -124,7 +124,7 @@ def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, s
     (job.path / "status.json").unlink()
     second = submit("network", PLAIN, "--validation-sites", "c")
     federation.start(HUB)
-    until(lambda: federation.record("a", second) and job.read_status().has_ended)
+    eventually(lambda: federation.record("a", second) and job.read_status().has_ended)
     assert (job.path / "events.jsonl").read_bytes() == events
     assert "Succeeded" in fedcore("report", job.id)
     assert f"Stopped {second.id}" in fedcore("stop", "network")
@@ -172,7 +172,7 @@ def test_a_session_asks_each_site_once_and_everyone_gets_the_results(federation,
     # The result is stored until a site refreshes its data.
     assert Study(file, on="hub").glm("age ~ ill").run_dir == fit.run_dir
     federation.steward("a").manage(federation.record("a", job).study_id, "refreshed", STEWARD)
-    until(lambda: not federation.hub.read_server().data["a"]["ages"])
+    eventually(lambda: not federation.hub.read_server().data["a"]["ages"])
     assert study.glm("age ~ ill").run_dir != fit.run_dir
 
     with pytest.raises(RunError, match="refuses the job: "):
@@ -187,7 +187,7 @@ def test_a_large_upload_passes_the_hub_over_a_link_that_keeps_breaking(tmp_path)
         files = {"task.py": TASK.replace("zeros(2,", "zeros(25_000_000,"), "schema.json": "1"}
         job = own.add_job(write_project(tmp_path / "large", PLAIN, files))
         own.start(HUB)
-        until(own.hub.read_server)
+        eventually(own.hub.read_server)
         with closing(BreakingLink(port, 30e6)) as link:
             policy.write_text(
                 policy.read_text().replace(f"127.0.0.1:{port}", f"127.0.0.1:{link.port}")
@@ -226,7 +226,7 @@ def test_a_job_is_stopped_resumed_and_given_more_rounds(federation, fedcore, sub
         task=held(tmp_path / "hold", 2, 4),
     )
     approve(federation, job)
-    until((tmp_path / "hold.reached").exists)
+    eventually((tmp_path / "hold.reached").exists)
     assert "is running" in fedcore("why", "again")
     fedcore("stop", "again")
     (tmp_path / "hold").unlink()
@@ -234,7 +234,7 @@ def test_a_job_is_stopped_resumed_and_given_more_rounds(federation, fedcore, sub
         delivered(federation, site, job)
         assert federation.steward(site).job("again").why == "the job has ended: Interrupted"
     federation.steward("a").tell("again", STEWARD, "Our disk was full.")
-    until(lambda: 'a says: "Our disk was full."' in fedcore("why", "again"))
+    eventually(lambda: 'a says: "Our disk was full."' in fedcore("why", "again"))
     assert "4 rounds" in fedcore("resume", "again")
     assert "resume it with more rounds" in fedcore("resume", "again", code=2)
     fedcore("resume", "again", "--rounds", 5, "--detach")
@@ -251,7 +251,7 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_results_later(
     spec = PLAIN | {"rounds": 4, "quorum": {"percent": 60, "graceSeconds": 60}}
     job = submit("away", spec, task=held(tmp_path / "hold", 2, 4))
     approve(federation, job)
-    until((tmp_path / "hold.reached").exists)
+    eventually((tmp_path / "hold.reached").exists)
     federation.kill("c")
     fedcore("watch", "away")
     assert "c gets the model and the results when it returns" in fedcore("why", "away")
@@ -260,14 +260,16 @@ def test_a_site_that_was_away_at_the_end_gets_model_and_results_later(
         federation.start(name)
     assert model(folder := delivered(federation, "c", job)) == [4, 0]
     assert (folder / "results/report.html").exists()
-    until(lambda: "sites_undelivered" not in json.loads((job.path / "summary.json").read_text()))
+    eventually(
+        lambda: "sites_undelivered" not in json.loads((job.path / "summary.json").read_text())
+    )
 
 
 @pytest.mark.long
 def test_a_job_goes_on_without_a_validation_site_that_declines(federation, fedcore, submit):
     job = submit("unvalidated", PLAIN, "--validation-sites", "c")
     approve(federation, job, "ab")
-    until(lambda: federation.record("c", job))
+    eventually(lambda: federation.record("c", job))
     federation.steward("c").decline("unvalidated", STEWARD, "Not this year.")
     assert "Not this year." in fedcore("watch", "unvalidated").partition("✔")[2]
     assert not (delivered(federation, "c", job) / "results").exists()

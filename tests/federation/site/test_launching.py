@@ -6,7 +6,7 @@ import sys
 import psutil
 import pytest
 
-from support.coordinator import until
+from support.waiting import eventually
 
 AGENT = """
 import sys
@@ -36,9 +36,9 @@ def has_ended(process):
 def test_a_built_in_trial_is_a_fork_that_dies_with_the_agent(tmp_path):
     command = [sys.executable, "-c", AGENT]
     with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE) as agent:
-        until((tmp_path / "strategy.sock").exists)
+        eventually((tmp_path / "strategy.sock").exists)
         family = psutil.Process(agent.pid).children(recursive=True)
         (trial,) = [process for process in family if "absent:" in " ".join(process.cmdline())]
         assert "forkserver" in " ".join(trial.parent().cmdline())
         agent.kill()
-    until(lambda: all(map(has_ended, family)))
+    eventually(lambda: all(map(has_ended, family)))

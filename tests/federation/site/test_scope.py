@@ -7,7 +7,7 @@ import pytest
 
 from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.shipping.archive import pack_files
-from support.coordinator import until
+from support.waiting import eventually
 from tests.federation.site.conftest import HUB
 from tests.federation.site.test_consent import (
     BASE,
@@ -96,7 +96,7 @@ def test_the_notify_command_gets_the_question(site, tmp_path):
     mail.touch()
     site.set_policy(**site.rules, notify=["tee", mail])
     site.offer(regression())
-    until(mail.read_text)
+    eventually(mail.read_text)
     assert mail.read_text() == (
         "The site clinic needs its steward.\nThe job study needs an approval.\n"
     )

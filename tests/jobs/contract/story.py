@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 import fedcore
 from fedcore.cli.main import app
 from fedcore.spec import API_VERSION, KIND
-from support.coordinator import until
+from support.waiting import eventually
 
 WORKERS = 2
 HELD_ROUND = 3
@@ -70,7 +70,6 @@ class Venue:
     """Further fields that a job needs there."""
     release: Callable[[], object] = Path("released").touch
     """Lets the stopped job pass `HELD_ROUND` once it is resumed."""
-    until: Callable[[Callable[[], object]], object] = until
 
 
 class RefusedError(Exception):
@@ -208,7 +207,7 @@ def tell_story(venue, user):
 
     user.submit(folder, rounds=HELD_ROUND)
     try:
-        venue.until(lambda: user.state() == ("Running", HELD_ROUND - 1))
+        eventually(lambda: user.state() == ("Running", HELD_ROUND - 1))
         logs = user.logs()
         assert "round_closed" in logs, logs
         with pytest.raises(user.error, match=r"has not ended|is running"):

@@ -7,9 +7,8 @@ import signal
 import pytest
 
 from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
-from support.coordinator import until
-from support.limits import HANG_SECONDS
 from support.runs import wait_for_end
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 KUBECTL = """#!/bin/sh
@@ -43,13 +42,13 @@ def test_the_proxy_starts_when_needed_again_after_its_death_and_ends_with_its_us
 
     (pid,) = proxies()
     os.kill(pid, signal.SIGKILL)
-    until(lambda: kubectl._proxy.socket() != first)
+    eventually(lambda: kubectl._proxy.socket() != first)
     second = kubectl._proxy.socket()
     assert not first.parent.exists()
 
     kubectl = None
     gc.collect()
-    wait_for_end(proxies()[1], HANG_SECONDS)
+    wait_for_end(proxies()[1])
     assert not second.parent.exists()
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from support.limits import HANG_SECONDS
 from support.programs import program
-from tests.cluster.commands import wait_until
+from support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -58,16 +58,14 @@ def test_a_resized_terminal_shows_the_job_once_and_all_it_says(tmux, tmp_path):
             (90, "1000 rounds"),
         ):
             tmux("resize-window", "-x", str(width), "-y", "50")
-            wait_until(
-                "the program is told the size, which tmux does later",
+            eventually(
                 lambda width=width: columns(tmux) == width,
-                seconds=25,
+                "the program is told the size, which tmux does later",
             )
             print(file=again, flush=True)
-            wait_until(
-                f"the header for {width} columns",
+            eventually(
                 lambda end=end: end in tmux("capture-pane", "-p"),
-                seconds=25,
+                f"the header for {width} columns",
             )
             screen = tmux("capture-pane", "-p")
             assert screen.count("fedcore 0") == 1, screen

@@ -251,7 +251,7 @@ input()
     assert phase == "Running"
     runner = find_process(tmp_path / run_dir)
     os.kill(process.pid, signal.SIGKILL)
-    wait_for_end(runner, HANG_SECONDS)
+    wait_for_end(runner)
     assert Run(run_dir).summary["reason"] == "Interrupted"
 
 

@@ -21,6 +21,7 @@ from fedcore_operator.metrics.exposition import StateCollector, metrics_handler
 from fedcore_operator.runtime.cache import JobCache, JobKey
 from fedcore_operator.runtime.work_queue import WorkQueue
 from support.cluster_model import Cluster
+from support.limits import HANG_SECONDS
 from support.programs import program
 
 JOB = {"namespace": "ns", "federatedjob": "mnist"}
@@ -103,7 +104,10 @@ def test_format_and_encoding_follow_the_request(operator):
 def test_promtool_finds_no_problem(operator):
     body, _ = scrape(operator.registry)
     done = subprocess.run(
-        [program("promtool"), "check", "metrics"], input=body, capture_output=True, timeout=60
+        [program("promtool"), "check", "metrics"],
+        input=body,
+        capture_output=True,
+        timeout=HANG_SECONDS,
     )
     assert (done.returncode, done.stdout + done.stderr) == (0, b"")
 

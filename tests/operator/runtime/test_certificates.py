@@ -15,8 +15,9 @@ from fedcore.protocol.errors import RpcFaultError
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
 from fedcore_operator.clients.job_credentials import OperatorCredentials
-from support.coordinator import start_coordinator, stop_coordinator, until
+from support.coordinator import start_coordinator, stop_coordinator
 from support.kubelet_volume import write_volume
+from support.waiting import eventually
 from tests.operator.runtime.test_reconciler import CREDENTIALS, MemoryApi, reconcile
 
 NOW = datetime.now(UTC)
@@ -80,7 +81,7 @@ def test_a_running_job_follows_a_change_of_authority(api, tmp_path):
         assert job.is_trusted()
         job.change_authority(NEW)
         assert certificates(api, "mnist-coordinator-1") != issued
-        until(job.is_trusted)  # the coordinator looks for new files once a second
+        eventually(job.is_trusted)  # the coordinator looks for new files once a second
         write_volume(tmp_path / "ca", {"ca.crt": OLD.certificate.decode()})
         assert not job.is_trusted()
     finally:

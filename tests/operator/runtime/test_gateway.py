@@ -25,6 +25,7 @@ from fedcore.protocol.auth.keys import (
 from fedcore.protocol.errors import RpcFaultError
 from fedcore_operator.clients.kubernetes_api import ApiResponse
 from fedcore_operator.runtime.gateway import Hub
+from support.waiting import eventually_async
 
 HUB_KEY = "a key for this test, and for no other"
 COORDINATOR = f"ed25519:{'c' * 43}="
@@ -116,8 +117,7 @@ async def serving(cluster):
             client.close()
 
     async def jobs(name, key, report=None, seen="", **more):
-        while hub.jobs.unlisted or hub.sites.unlisted:  # noqa: ASYNC110 - a few turns of the loop
-            await asyncio.sleep(0)
+        await eventually_async(lambda: not hub.jobs.unlisted and not hub.sites.unlisted)
         return await asyncio.to_thread(
             ask, name, key, {"version": "1.2", "refused": report or {}, **more}, seen
         )
@@ -387,8 +387,7 @@ def test_a_poll_is_held_until_the_offers_change(keys, monkeypatch):
         async with serving(cluster) as jobs:
             seen = digest_offers(encode_offers([]))
             poll = asyncio.create_task(jobs("hospital", hospital, seen=seen))
-            while not cluster.statuses:  # noqa: ASYNC110 - until the report has arrived
-                await asyncio.sleep(0)
+            await eventually_async(lambda: cluster.statuses)  # the report has arrived
             added = {"type": "ADDED", "object": job("team", "new", "hospital")}
             cluster.changes["FederatedJob"].put_nowait(added)
             assert [offer.name for offer in await poll] == ["new"]

@@ -11,6 +11,7 @@ from fedcore_operator.runtime import progress_poller
 from fedcore_operator.runtime.cache import JobKey
 from fedcore_operator.runtime.progress_poller import PollFailure, ProgressPoller, fetch_progress
 from fedcore_operator.runtime.work_queue import WorkQueue
+from support.limits import HANG_SECONDS
 from support.operator_objects import make_progress
 
 A, B = JobKey("n", "a"), JobKey("n", "b")
@@ -32,7 +33,7 @@ def fetch(text, status=200, headers=None):
         await site.start()
         try:
             port = site._server.sockets[0].getsockname()[1]
-            async with aiohttp.ClientSession() as session, asyncio.timeout(20):
+            async with aiohttp.ClientSession() as session, asyncio.timeout(HANG_SECONDS):
                 return await fetch_progress(session, "127.0.0.1", port)
         finally:
             await runner.cleanup()

@@ -32,6 +32,7 @@ from fedcore_operator.runtime.work_queue import WorkQueue
 from support.cluster_model import Cluster, secret_of
 from support.operator_objects import SETTINGS
 from support.status_invariants import check_status
+from support.waiting import eventually_async
 
 CREDENTIALS = OperatorCredentials(
     authority("a", now=datetime.now(UTC), valid=timedelta(days=3650)), b"k" * 32
@@ -626,9 +627,7 @@ def run_until(api, result):
         reconciler, queue, value = start(api)
         queue.add(KEY)
         running = asyncio.create_task(reconciler.run(1))
-        async with asyncio.timeout(20):
-            while not value("reconcile_duration_seconds_count", result=result):  # noqa: ASYNC110 - it is the reconciler's own time that passes
-                await asyncio.sleep(0.01)
+        await eventually_async(lambda: value("reconcile_duration_seconds_count", result=result))
         running.cancel()
         return value
 

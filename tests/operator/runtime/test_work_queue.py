@@ -4,6 +4,7 @@ import asyncio
 
 from fedcore_operator.runtime.cache import JobKey
 from fedcore_operator.runtime.work_queue import WorkQueue
+from support.limits import HANG_SECONDS
 
 A, B = JobKey("n", "a"), JobKey("n", "b")
 
@@ -12,7 +13,7 @@ def run(scenario):
     """Run a scenario with a queue; return the waits that the queue reported."""
 
     async def with_timeout():
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(HANG_SECONDS):
             await scenario(WorkQueue(asyncio.get_running_loop().time, waits.append))
 
     waits = []

@@ -26,8 +26,10 @@ from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.manifest import MANIFEST, PARTS, Manifest
 from fedcore.runs.object_storage.working_copy import WorkingCopy
-from support.coordinator import KEY, Coordinator, Worker, model, until
+from support.coordinator import KEY, Coordinator, Worker, model
 from support.json_lines import read_json_lines
+from support.limits import HANG_SECONDS
+from support.waiting import eventually
 
 URL = "s3://bucket/run"
 pytestmark = pytest.mark.usefixtures("memory")
@@ -93,7 +95,7 @@ class Pod:
         """Yield a registered worker. ``exit_code`` is a future."""
         with ThreadPoolExecutor(1) as thread:
             self.exit_code = thread.submit(coordinate, self.options)
-            until(
+            eventually(
                 lambda: (
                     self.exit_code.done()
                     or (self.stopped and len(self.events("listening")) > self.restored)
@@ -142,7 +144,7 @@ def complete(pod):
         while rounds[-1] < json.loads(pod.options.job.read_text())["spec"]["rounds"]:
             rounds.append(answer(worker))
         assert worker.task()["kind"] == "stop"
-        assert pod.exit_code.result(60) == 0
+        assert pod.exit_code.result(HANG_SECONDS) == 0
     return rounds
 
 
@@ -155,7 +157,7 @@ class Outage:
         def put(store, key, content, **options):
             if not self.end.is_set() and applies(key, content):
                 self.reached.set()
-                assert self.end.wait(60)
+                assert self.end.wait(HANG_SECONDS)
                 raise GenericError("connection refused")
             return self._put(store, key, content, **options)
 
@@ -178,8 +180,10 @@ def test_a_coordinator_says_that_its_bucket_is_blocked_and_starts_when_it_is_not
 
     def ask():
         try:
-            until(lambda: servers and servers[0].port)
-            with urllib.request.urlopen(f"{servers[0].url}/progress", timeout=60) as response:
+            eventually(lambda: servers and servers[0].port)
+            with urllib.request.urlopen(
+                f"{servers[0].url}/progress", timeout=HANG_SECONDS
+            ) as response:
                 return Progress.model_validate_json(response.read())
         finally:
             allowed.set()
@@ -210,13 +214,13 @@ def test_a_model_that_is_not_committed_is_not_served_and_its_round_is_repeated(
     pod = Pod(tmp_path / "old")
     with pod.running() as worker:
         assert [answer(worker), answer(worker)] == [0, 1]
-        assert outage.reached.wait(60)
+        assert outage.reached.wait(HANG_SECONDS)
         assert (pod.options.run_dir / "versions" / "000001.json").exists()
-        assert worker.task(0.0)["kind"] == "wait"
+        assert worker.poll(0.0)["kind"] == "wait"
         with pytest.raises(Exception, match="version 1 no longer exists"):
             worker.rpc.fedcore.weights(worker.session, 1)
         outage.end.set()
-        assert pod.exit_code.result(60) == 1
+        assert pod.exit_code.result(HANG_SECONDS) == 1
     assert (pod.termination["final"], pod.termination["reason"]) == (False, "BucketUnavailable")
     assert pod.termination["message"] == f"{URL} is unavailable: connection refused"
     new = Pod(tmp_path / "new")
@@ -232,12 +236,12 @@ def test_workers_are_not_told_of_an_end_that_is_not_committed(tmp_path, monkeypa
     pod = Pod(tmp_path / "old", rounds=1)
     with pod.running() as worker, ThreadPoolExecutor(1) as thread:
         assert [answer(worker), answer(worker)] == [0, 1]
-        assert outage.reached.wait(60)
+        assert outage.reached.wait(HANG_SECONDS)
         asking = thread.submit(worker.task)
-        until(lambda: pod.events("run_finished"))
+        eventually(lambda: pod.events("run_finished"))
         outage.end.set()
-        assert pod.exit_code.result(60) == 1
-        assert isinstance(asking.exception(60), OSError)
+        assert pod.exit_code.result(HANG_SECONDS) == 1
+        assert isinstance(asking.exception(HANG_SECONDS), OSError)
     assert not pod.termination["final"]
 
 
@@ -246,10 +250,10 @@ def test_a_supervisor_is_told_of_the_end_only_when_the_results_are_published(tmp
     pod = Pod(tmp_path / "old", rounds=1)
     with pod.running() as worker:
         assert [answer(worker), answer(worker), worker.task()["kind"]] == [0, 1, "stop"]
-        assert outage.reached.wait(60)
+        assert outage.reached.wait(HANG_SECONDS)
         assert not pod.options.termination_file.exists()
         outage.end.set()
-        assert pod.exit_code.result(60) == 1
+        assert pod.exit_code.result(HANG_SECONDS) == 1
     assert not pod.termination["final"]
     bucket, key = (
         Bucket(URL, 0),
@@ -272,7 +276,7 @@ def test_an_idle_coordinator_commits_its_events_and_notices_its_successor(tmp_pa
     monkeypatch.setattr(bucket_storage, "EVENTS_SECONDS", 0.02)
     old = Pod(tmp_path / "old")
     with old.running():
-        until(
+        eventually(
             lambda: (
                 sum(part.size_bytes for part in manifest().files[EVENTS])
                 == (old.options.run_dir / EVENTS).stat().st_size
@@ -280,7 +284,7 @@ def test_an_idle_coordinator_commits_its_events_and_notices_its_successor(tmp_pa
         )
         new = Pod(tmp_path / "new")
         with new.running():
-            assert old.exit_code.result(60) == 2
+            assert old.exit_code.result(HANG_SECONDS) == 2
     assert (old.termination["final"], old.termination["reason"]) == (False, "Superseded")
     assert len(new.events("worker_registered")) == 2
 

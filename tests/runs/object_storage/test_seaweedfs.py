@@ -23,10 +23,12 @@ from fedcore.protocol.run_files import EVENTS, MODEL, SUM, SUMMARY
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.errors import BucketError, BucketUnavailableError
 from fedcore.runs.object_storage.manifest import PARTS, Manifest
-from support.coordinator import FEDCORE, until
+from support.coordinator import FEDCORE
 from support.json_lines import read_json_lines
+from support.limits import HANG_SECONDS
 from support.messenger import Transcript
 from support.runs import JOB, TASK, Runs
+from support.waiting import eventually
 
 SPEC = {
     **JOB["spec"],
@@ -274,13 +276,13 @@ def test_coordinator_killed_and_its_disk_wiped_ten_times(study):
     ]
     for number in range(1, 11):
         coordinator = study.start_coordinator(port)
-        until(lambda: " listening " in study.log(number))  # noqa: B023 - called at once
-        until(lambda: moments[number % len(moments)](number))  # noqa: B023
+        eventually(lambda: " listening " in study.log(number))  # noqa: B023 - called at once
+        eventually(lambda: moments[number % len(moments)](number))  # noqa: B023
         coordinator.kill()
         assert coordinator.wait() == -signal.SIGKILL
         shutil.rmtree(study.run_dir)
-    assert study.start_coordinator(port).wait(120) == 0, study.log(11)
-    assert [worker.wait(60) for worker in workers] == [0, 0, 0]
+    assert study.start_coordinator(port).wait(HANG_SECONDS) == 0, study.log(11)
+    assert [worker.wait(HANG_SECONDS) for worker in workers] == [0, 0, 0]
     assert study.model == expected
     events = [json.loads(line) for line in study.bucket.get(EVENTS)[0].splitlines()]
     names = [event["event"] for event in events]
@@ -300,14 +302,14 @@ def test_old_coordinator_continued_after_its_successor_has_started(study):
     study, expected = study
     port = free_port()
     old, workers = study.start_coordinator(port), study.start_workers(port)
-    until(lambda: study.has_logged("update", 3))
+    eventually(lambda: study.has_logged("update", 3))
     old.send_signal(signal.SIGSTOP)
     port = free_port()
     new = study.start_coordinator(port)
-    until(lambda: " listening " in study.log(2))
+    eventually(lambda: " listening " in study.log(2))
     taken = study.manifest
     old.send_signal(signal.SIGCONT)  # its workers are still there, and complete its round
-    assert old.wait(60) == 2
+    assert old.wait(HANG_SECONDS) == 2
     assert f"error: another coordinator has taken over {study.bucket.url}" in study.log(1)
     assert study.manifest.writer == taken.writer
     assert study.bucket.get(MODEL) is None
@@ -318,5 +320,5 @@ def test_old_coordinator_continued_after_its_successor_has_started(study):
         worker.kill()
         worker.wait()
     study.start_workers(port, attempt=2)
-    assert new.wait(120) == 0, study.log(2)
+    assert new.wait(HANG_SECONDS) == 0, study.log(2)
     assert study.model == expected

@@ -7,12 +7,9 @@ from __future__ import annotations
 import csv
 import json
 import os
-import re
 import struct
 import subprocess
 import sys
-import time
-import urllib.request
 
 import pytest
 
@@ -20,6 +17,8 @@ from support import warm
 from support.coordinator import start_coordinator, stop_coordinator
 from support.limits import HANG_SECONDS
 from support.runs import TASK, hold, release
+from support.scraped import scrape_until
+from support.waiting import eventually
 
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
@@ -106,12 +105,11 @@ def folder(tmp_path_factory):
         stderr=subprocess.PIPE,
         text=True,
     ) as process:
-        deadline = time.monotonic() + HANG_SECONDS
-        while time.monotonic() < deadline and not all(
-            any(path.glob(one)) for one in ("run/tensorboard/*", "mlruns/*/*/params/rounds")
-        ):
-            time.sleep(0.1)
-        release(path)
+        try:
+            eventually(lambda: any(path.glob("run/tensorboard/*")))
+            eventually(lambda: any(path.glob("mlruns/*/*/params/rounds")))
+        finally:
+            release(path)
         _, errors = process.communicate(timeout=HANG_SECONDS)
     assert process.returncode == 0, errors
     return path
@@ -304,20 +302,10 @@ def test_failures_are_in_the_metrics(tmp_path, monkeypatch):
     coordinator = start_coordinator(tmp_path, JOB, "--tracker", "own_trackers:Raises")
     try:
         url = f"http://127.0.0.1:{coordinator.metrics_port}/metrics"
-        deadline = time.monotonic() + HANG_SECONDS
-        found = None
+        labels = 'federatedjob="tracked",tracker="own_trackers:Raises"'
+        counted = f"fedcore_tracker_errors_total{{{labels}}} 1.0"
         # Its thread makes the call when it comes to it.
-        while found != "1.0" and time.monotonic() < deadline:
-            text = urllib.request.urlopen(url, timeout=10).read().decode()
-            found = re.search(
-                (
-                    r'^fedcore_tracker_errors_total{federatedjob="tracked",tracker="own_trackers:Raises"} '  # noqa: E501
-                    r"(.*)$"
-                ),
-                text,
-                re.MULTILINE,
-            )[1]
-        assert found == "1.0"
+        scrape_until(url, lambda seen: counted in seen.text.splitlines())
     finally:
         stop_coordinator(coordinator)
 
@@ -328,12 +316,9 @@ def test_one_that_keeps_the_interpreter_does_not_keep_the_process(tmp_path, monk
     monkeypatch.setenv("PYTHONPATH", import_path(tmp_path))
     coordinator = start_coordinator(tmp_path, JOB, "--tracker", "own_trackers:Keeps")
     try:
-        deadline = time.monotonic() + HANG_SECONDS
-        while not (coordinator.run_dir / "blocked").exists():
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        eventually((coordinator.run_dir / "blocked").exists)
         coordinator.process.terminate()
-        assert coordinator.process.wait(60) == 143
+        assert coordinator.process.wait(HANG_SECONDS) == 143
     finally:
         stop_coordinator(coordinator)
 

@@ -8,8 +8,8 @@ import pytest
 
 from fedcore.runs.trackers import RunInfo, Trackers
 from fedcore.runs.trackers.background_calls import CALL_SECONDS, MAX_CONSECUTIVE_FAILURES, WAITING
+from support.limits import HANG_SECONDS
 
-LIMIT_SECONDS = 30
 RUN = RunInfo("mnist", "r1", 0, {"rounds": 3}, run_dir=None)
 
 
@@ -38,7 +38,7 @@ class Recorder:
 
     def wait_for(self, number):
         with self.seen:
-            assert self.seen.wait_for(lambda: len(self.calls) >= number, LIMIT_SECONDS), self.calls
+            assert self.seen.wait_for(lambda: len(self.calls) >= number, HANG_SECONDS), self.calls
 
 
 class Clock:
@@ -53,7 +53,7 @@ def tell(trackers, rounds=3):
     for number in range(1, rounds + 1):
         trackers.log_round({"round": number})
     trackers.on_run_end({"reason": "Completed"})
-    trackers.close(LIMIT_SECONDS)
+    trackers.close(HANG_SECONDS)
 
 
 def raising(*methods):
@@ -178,7 +178,7 @@ def gate():
 
 
 def blocking(gate):
-    return lambda method, argument: gate.wait(LIMIT_SECONDS) if method == "round" else None
+    return lambda method, argument: gate.wait(HANG_SECONDS) if method == "round" else None
 
 
 def test_one_that_blocks_keeps_nobody_and_counts_when_it_takes_too_long(gate, capfd):
@@ -210,7 +210,7 @@ def test_an_answer_that_comes_at_last_is_not_counted_twice(gate):
     trackers.log_round({"round": 2})  # lost: it would wait behind the other
     assert trackers.errors == {"one": 2}
     gate.set()
-    trackers.close(LIMIT_SECONDS)
+    trackers.close(HANG_SECONDS)
     assert trackers.errors == {"one": 2}
 
 
