@@ -20,13 +20,14 @@ from fedcore.coordinator.input_files import read_token_key, read_trackers
 from fedcore.coordinator.job_file import JobFile, JobInput, changes
 from fedcore.coordinator.late_delivery import announce_wait, has_only_to_deliver
 from fedcore.coordinator.metrics.exposition import MetricsPage
+from fedcore.coordinator.repeated_errors import RepeatedErrors
 from fedcore.coordinator.server.limits import Limits
 from fedcore.coordinator.server.transfers import TransferEndpoint
 from fedcore.coordinator.server.xmlrpc import RpcEndpoint
 from fedcore.coordinator.start_or_resume import RunOpener, make_storage
 from fedcore.coordinator.status_endpoint import StatusEndpoint
 from fedcore.http_server.server import HttpServer
-from fedcore.protocol.events import Listening
+from fedcore.protocol.events import ErrorRepeated, Listening
 from fedcore.runs.locks import name_process
 from fedcore.runs.trackers import END_SECONDS, INTERRUPTED_SECONDS
 
@@ -80,6 +81,7 @@ class Coordinator:
         self._token_key = read_token_key(options.token_key)
         self.trackers = read_trackers(options.tracker)
         self.ports: dict[str, int] = {}
+        self._errors = RepeatedErrors(self._report_error)
         # These are set, in this order, as `run` gets further.
         self._storage: RunStorage
         self._stopped: asyncio.Future[None]
@@ -152,6 +154,8 @@ class Coordinator:
         status = StatusEndpoint(self._runtime)
         server = self._make_worker_server()
         monitor = self._make_monitoring_server(status)
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(self._errors.handle_loop_error)
         try:
             await _start_listening(server, "--port")
             await _start_listening(monitor, "--metrics-port")
@@ -177,7 +181,13 @@ class Coordinator:
         finally:
             await server.close()
             await monitor.close()
+            loop.set_exception_handler(None)
         return has_ended
+
+    def _report_error(self, event: ErrorRepeated) -> None:
+        # The end of a job must remain its last event.
+        if self._runtime.engine.end is None:
+            self._runtime.carry_out([event])
 
     # -- listening ---------------------------------------------------------------------------------
 
@@ -195,7 +205,13 @@ class Coordinator:
         routes = RpcEndpoint(api, limits).routes() + TransferEndpoint(api, limits).routes()
         tls = None if self._certificate is None else self._certificate.context
         return HttpServer(
-            options.host, options.port, routes, limits=limits, tls=tls, on_refusal=api.refused
+            options.host,
+            options.port,
+            routes,
+            limits=limits,
+            tls=tls,
+            on_refusal=api.refused,
+            on_failure=self._errors.count,
         )
 
     def _make_monitoring_server(self, status: StatusEndpoint) -> HttpServer:
@@ -207,7 +223,12 @@ class Coordinator:
         )
         routes = [web.get("/metrics", metrics.page)]
         routes += status.routes()
-        return HttpServer(self._options.metrics_host, self._options.metrics_port, routes)
+        return HttpServer(
+            self._options.metrics_host,
+            self._options.metrics_port,
+            routes,
+            on_failure=self._errors.count,
+        )
 
     def _announce(
         self, resumed: StoredVersion | None, server: HttpServer, monitor: HttpServer

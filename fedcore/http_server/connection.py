@@ -16,6 +16,7 @@ import asyncio
 import asyncio.sslproto
 import socket
 import ssl
+import sys
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
@@ -44,6 +45,8 @@ _RECEIVE_BYTES = 256 * 1024
 _UNSENT_BYTES = 256 * 1024
 """How much the kernel queues for a client. With its default of megabytes, a slow reader would seem
 to stand still for a minute."""
+_TCP_NOTSENT_LOWAT = 0x201 if sys.platform == "darwin" else 25
+"""The socket option for that. conda's Python is built with old headers, and lacks its name."""
 
 # asyncio gives each TLS connection a buffer of this size. Its default of 256 KB would take 500 MB
 # for a thousand workers.
@@ -314,7 +317,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         self._stream.set_write_buffer_limits(high=1, low=0)
         # macOS refuses options if the peer has already reset the connection
         with suppress(OSError):
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+            self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
         super().connection_made(transport)
 
     def get_buffer(self, _size_hint: int) -> memoryview:

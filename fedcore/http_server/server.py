@@ -63,6 +63,8 @@ class HttpServer:
         Called with the reason of each refusal, which is also logged: unauthorized, certificate (the
         TLS handshake failed), too_large, no_length, gzip, stalled, incomplete, busy, or that of a
         route's own `HttpError`.
+    on_failure : callable, optional
+        Called with each unexpected exception of a route or a connection, which is also logged.
 
     Attributes
     ----------
@@ -81,6 +83,7 @@ class HttpServer:
         middlewares: Iterable[Middleware] = (),
         headers: Mapping[str, str] | None = None,
         on_refusal: Callable[[str], object] | None = None,
+        on_failure: Callable[[BaseException], object] | None = None,
     ) -> None:
         """Build the aiohttp application from the routes. Nothing listens until `start`."""
         self.host = host
@@ -91,6 +94,7 @@ class HttpServer:
         self._max_strangers = self._limits.unauthenticated_connections
         self._default_headers = dict(headers or {})
         self._on_refusal = on_refusal
+        self._on_failure = on_failure
         self._listeners: list[socket.socket] = []
         self._is_accepting = False
         self._connections: dict[ClientConnection, asyncio.Task[None]] = {}
@@ -207,7 +211,7 @@ class HttpServer:
         self._strangers.discard(connection)
         error = None if task.cancelled() else task.exception()
         if error is not None:
-            log_failure("connection_failed", error, address=connection.address)
+            self._report_failure("connection_failed", error, connection.address)
         self._start_accepting()
 
     def _evict_stranger(self) -> None:
@@ -220,6 +224,11 @@ class HttpServer:
         log_repeated("request_refused", "", reason=reason, address=address)
         if self._on_refusal is not None:
             self._on_refusal(reason)
+
+    def _report_failure(self, event: str, error: BaseException, address: str) -> None:
+        log_failure(event, error, address=address)
+        if self._on_failure is not None:
+            self._on_failure(error)
 
     # -- requests ----------------------------------------------------------------------------------
 
@@ -246,7 +255,7 @@ class HttpServer:
             connection.abort()
             refusal = HttpError(400, str(error))
         except Exception as error:  # noqa: BLE001 - a bug in a route must not end the server
-            refusal = _refusal_for(error, connection.address)
+            refusal = self._refusal_for(error, connection.address)
         if refusal.reason:
             connection.report_refusal(refusal.reason)
         if request.writer.output_size:
@@ -254,6 +263,20 @@ class HttpServer:
             # it.
             connection.abort()
         return refusal.to_response()
+
+    def _refusal_for(self, error: Exception, address: str) -> HttpError:
+        """Return the response to a route's exception, and log one that is a bug."""
+        match error:
+            case HttpError():
+                return error
+            case StalledError():
+                message = f"the request is too slow: {error}"
+                return HttpError(408, message, body=json_refusal("stalled", message))
+            case IncompleteBodyError():
+                return HttpError(400, str(error))
+            case _:
+                self._report_failure("request_failed", error, address)
+                return HttpError(500, "internal error; see the server's log")
 
     async def _finish_headers(self, request: web.Request, response: web.StreamResponse) -> None:
         del response.headers["Server"]  # it names the versions of Python and aiohttp
@@ -288,21 +311,6 @@ def _check_framing(request: web.Request) -> None:
         raise HttpError(417, "Expect: only 100-continue is supported")
     if request.method in {"GET", "HEAD"} and request.content_length:
         raise HttpError(400, f"a {request.method} must not have a body")
-
-
-def _refusal_for(error: Exception, address: str) -> HttpError:
-    """Return the response to a route's exception, and log one that is a bug."""
-    match error:
-        case HttpError():
-            return error
-        case StalledError():
-            message = f"the request is too slow: {error}"
-            return HttpError(408, message, body=json_refusal("stalled", message))
-        case IncompleteBodyError():
-            return HttpError(400, str(error))
-        case _:
-            log_failure("request_failed", error, address=address)
-            return HttpError(500, "internal error; see the server's log")
 
 
 def _routing_refusal(request: web.Request, error: web.HTTPException) -> HttpError:

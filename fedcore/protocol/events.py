@@ -690,6 +690,18 @@ class WorkerWarned(Event):
     warning: ModelWarning
 
 
+class ErrorRepeated(Event):
+    """The coordinator has raised the same type of unexpected exception three times.
+
+    The job goes on, but workers may be unable to take part. The coordinator's log has the
+    tracebacks.
+    """
+
+    event: Literal["error_repeated"] = "error_repeated"
+    error: str
+    """Type and message of the exception."""
+
+
 class RunFinished(Event):
     """The job has ended. If the run is continued, ``run_continued`` replaces this line."""
 
@@ -771,6 +783,7 @@ LogEvent: TypeAlias = (
     | EpsilonClaimed
     | FinishFailed
     | WorkerWarned
+    | ErrorRepeated
     | RunFinished
     | ModelDelivered
     | ResultsDelivered

@@ -10,6 +10,7 @@ from fedcore._util.text import count, printable
 from fedcore.protocol.events import (
     CoordinatorExited,
     CoordinatorResumed,
+    ErrorRepeated,
     Event,
     JobMessage,
     JobStatus,
@@ -90,6 +91,8 @@ class LiveState:
     unknown there."""
     notes: dict[str, str] = field(default_factory=dict)
     """The latest note of each site."""
+    repeated_error: str = ""
+    """The exception that the coordinator keeps raising, if any."""
     _openings: deque[RoundOpened] = field(
         default_factory=lambda: deque(maxlen=_REMEMBERED_ROUNDS + 1)
     )
@@ -169,6 +172,9 @@ class LiveState:
                 self._store_site_report(event)
             case CoordinatorResumed():
                 self.status = "resumed"
+                self.repeated_error = ""
+            case ErrorRepeated():
+                self.repeated_error = printable(event.error)
             case CoordinatorExited():
                 self.status = (
                     f"coordinator ended: {_describe_cause(event)}, {_describe_restart(event)}"
@@ -234,9 +240,12 @@ class LiveState:
             if worker.state is WorkerState.WAITING or (event.reason and worker.is_absent):
                 worker.change(WorkerState.WAITING, printable(event.reason) or _STARTING)
 
-    def site_notes(self) -> list[str]:
-        """Return a sentence for each site that has sent a note."""
-        return [describe_note(site, note) for site, note in self.notes.items() if note]
+    def remarks(self) -> list[str]:
+        """Return a sentence for each site's note, and for a repeated error of the coordinator."""
+        remarks = [describe_note(site, note) for site, note in self.notes.items() if note]
+        if self.repeated_error:
+            remarks.append(f"The coordinator keeps raising {self.repeated_error}; see its log")
+        return remarks
 
     def _feed_membership(self, event: Event, worker: WorkerStatus) -> None:
         """Handle what the coordinator knows of a worker's presence. Other events are ignored."""
@@ -312,7 +321,7 @@ class LiveState:
             elif worker.was_late_since(self.completed):
                 late_round = worker.last_late_round
                 yield f"{worker.label} was late in round {late_round}{self._late(worker)}"
-        yield from self.site_notes()
+        yield from self.remarks()
 
     def _late(self, worker: WorkerStatus) -> str:
         """Explain why a worker was late, if known."""

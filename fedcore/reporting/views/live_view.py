@@ -113,7 +113,7 @@ def render(state: LiveState, header: str, now: datetime, width: int) -> Renderab
     if warning:
         lines.append(Text(warning, style="yellow"))
     lines.append(_workers(state, now, width))
-    lines += [Text(note, style="yellow") for note in state.site_notes()]
+    lines += [Text(remark, style="yellow") for remark in state.remarks()]
     return Group(*lines)
 
 

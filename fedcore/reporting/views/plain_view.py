@@ -42,6 +42,7 @@ _IMPORTANT = {
     "round_progressed",
     "finish_failed",
     "worker_warned",
+    "error_repeated",
     "spec_changed",
     "job_status",
     "job_event",
