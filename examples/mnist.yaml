@@ -14,7 +14,6 @@ spec:
       batchSize: "32"
       partition: random        # or iid; or dirichlet(0.5) or shards(2), which give each worker mostly a few of the digits
   workload:
-    policy: aimd               # a late worker gets half the work, and then gradually more again
     epochs: 2
   quorum:
     percent: 75                # 4 of 5

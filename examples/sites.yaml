@@ -9,8 +9,6 @@ spec:
   rounds: 5
   task:
     entrypoint: fedcore.tasks.mnist:numpy_task
-  workload:
-    policy: aimd               # a site with slow machines gets less work, so that the others need not wait
   quorum:
     percent: 75                # 3 of 4: a round can do without one site
     roundTimeoutSeconds: 300

@@ -109,7 +109,7 @@ def test_round_closes_full_when_everybody_has_answered(bottle):
 
 
 def test_round_closes_on_quorum_after_the_grace_and_tells_the_straggler(bottle):
-    job = bottle(4, quorum={"percent": 75})
+    job = bottle(4, quorum={"percent": 75}, workload={"policy": "aimd"})
     job.begin()
     job.now += 8
     beat = job.beat(3, 1, wait=60)
@@ -531,7 +531,7 @@ def test_resume_after_the_last_round_measures_and_completes(bottle):
 
 
 def test_scale_down_retires_and_keeps_what_was_accepted(bottle):
-    job = bottle(4, quorum={"percent": 75})
+    job = bottle(4, quorum={"percent": 75}, workload={"policy": "aimd"})
     job.begin()
     job.submit(3, 1)
     parked = job.ask(3)

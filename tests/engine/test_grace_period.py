@@ -61,6 +61,16 @@ def test_a_slow_worker_is_awaited_only_if_it_cannot_be_given_less_work(
     assert job.submit(SLOW, 1).result == ("accepted" if is_awaited else "stale")
 
 
+def test_by_default_a_site_with_four_times_the_data_counts_fully_in_every_round(bottle):
+    job = begin(bottle, {})
+    for number in range(1, 9):
+        assert job.task(SLOW).work.epochs == 1
+        wait(job, 2)
+        reach_quorum(job)
+        wait(job, 6)
+        assert job.submit(SLOW, number).result == "accepted"
+
+
 def test_grace_seconds_limits_the_wait(bottle):
     job = begin(bottle, {"policy": "fixed"}, graceSeconds=3)
     job.task(SLOW)

@@ -196,7 +196,7 @@ def check_participation(scenario, job, record, timing, expected):
     for (_, number), epochs in timing.epochs.items():
         assert (
             epochs == job.epochs
-            if spec.get("workload.policy") == "fixed" or number == 1
+            if spec.get("workload.policy", "fixed") == "fixed" or number == 1
             else lowest <= epochs <= highest
         )
     is_only_slow = (

@@ -81,7 +81,7 @@ class Job:
         self.min_epochs = get(
             "workload.minEpochs", max(self.epochs / 2, 0.1) if self.secure else 0.1
         )
-        if get("workload.policy") == "fixed":
+        if get("workload.policy", "fixed") == "fixed":
             self.min_epochs = self.epochs
         self.coarse = self.secure and self.sites and get("task.disclosure") != "detailed"
         self.colluding = get("security.secureAggregation.colluding", 1)

@@ -10,6 +10,7 @@ REGRESSIONS = [
     Scenario(
         272,
         {
+            "workload.policy": "aimd",
             "rounds": 1,
             "workers.replicas": 4,
             "quorum.percent": 50,
@@ -42,6 +43,7 @@ REGRESSIONS = [
     Scenario(
         1405,
         {
+            "workload.policy": "aimd",
             "rounds": 3,
             "workers.replicas": 4,
             "quorum.percent": 100,
@@ -73,6 +75,7 @@ REGRESSIONS = [
     Scenario(
         1524,
         {
+            "workload.policy": "aimd",
             "rounds": 1,
             "workers.replicas": 4,
             "quorum.percent": 75,
@@ -100,6 +103,7 @@ REGRESSIONS = [
     Scenario(
         1637,
         {
+            "workload.policy": "aimd",
             "rounds": 3,
             "workers.replicas": 4,
             "quorum.percent": 100,
@@ -128,6 +132,7 @@ REGRESSIONS = [
     Scenario(
         1794,
         {
+            "workload.policy": "aimd",
             "rounds": 3,
             "workers.replicas": 4,
             "quorum.percent": 100,
@@ -158,6 +163,7 @@ REGRESSIONS = [
     Scenario(
         2435,
         {
+            "workload.policy": "aimd",
             "rounds": 3,
             "workers.replicas": 4,
             "quorum.percent": 100,
@@ -184,6 +190,7 @@ REGRESSIONS = [
     Scenario(
         2555,
         {
+            "workload.policy": "aimd",
             "rounds": 3,
             "workers.replicas": 4,
             "quorum.percent": 75,
@@ -241,6 +248,7 @@ REGRESSIONS = [
     Scenario(
         5050,
         {
+            "workload.policy": "aimd",
             "rounds": 3,
             "workers.replicas": 5,
             "quorum.percent": 75,
@@ -274,6 +282,7 @@ REGRESSIONS = [
     Scenario(
         5388,
         {
+            "workload.policy": "aimd",
             "rounds": 3,
             "workers.replicas": 6,
             "quorum.percent": 100,

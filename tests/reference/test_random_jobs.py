@@ -77,6 +77,7 @@ def test_each_former_bug_can_still_be_put_back():
 def test_a_worker_that_is_always_slow_counts_in_every_round_if_it_cannot_be_given_less_work(mode):
     options = {
         "quorum.percent": 75,
+        "workload.policy": "aimd",
         "workload.minEpochs": 1.0,
         "security.secureAggregation.mode": mode,
     }

@@ -73,7 +73,7 @@ def test_every_default_is_the_documented_one():
             "disclosure": None,
             "stallSeconds": None,
         },
-        "workload": {"policy": "aimd", "epochs": 1.0, "minEpochs": 0.1, "maxEpochs": None},
+        "workload": {"policy": "fixed", "epochs": 1.0, "minEpochs": 0.1, "maxEpochs": None},
         "evaluation": {
             "everyRounds": 1,
             **dict.fromkeys(("metric", "mode", "target", "patience", "minDelta")),
@@ -654,8 +654,8 @@ def test_the_default_quorum_is_one_that_secure_aggregation_allows(
 @pytest.mark.parametrize(
     ("workload", "epochs"),
     [
-        ({"epochs": 4}, (2, 4)),
-        ({"epochs": 4, "minEpochs": 1, "maxEpochs": 5}, (1, 5)),
+        ({"epochs": 4, "policy": "aimd"}, (2, 4)),
+        ({"epochs": 4, "policy": "aimd", "minEpochs": 1, "maxEpochs": 5}, (1, 5)),
         ({"epochs": 4, "policy": "fixed"}, (4, 4)),
     ],
 )

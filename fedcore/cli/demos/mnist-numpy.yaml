@@ -7,7 +7,7 @@ spec:
   rounds: 10
   task:
     entrypoint: fedcore.tasks.mnist:numpy_task
-  workload: {policy: aimd, epochs: 2}
+  workload: {epochs: 2}
   quorum: {percent: 75, roundTimeoutSeconds: 60}
   workers: {replicas: 5}
   failurePolicy: {restartBackoffSeconds: 1}     # local processes start quickly; the default is for pods

@@ -8,7 +8,7 @@ spec:
   task:
     entrypoint: fedcore.tasks.mnist:task
     parameters: {learningRate: "0.05", momentum: "0.5"}
-  workload: {policy: aimd, epochs: 2}
+  workload: {epochs: 2}
   quorum: {percent: 75, roundTimeoutSeconds: 120}
   workers: {replicas: 5}
   failurePolicy: {restartBackoffSeconds: 1}     # local processes start quickly; the default is for pods

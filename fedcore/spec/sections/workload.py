@@ -23,9 +23,10 @@ class Workload(Model):
         )
     )
 
-    policy: Literal["aimd", "deadline", "fixed"] = "aimd"
+    policy: Literal["aimd", "deadline", "fixed"] = "fixed"
     """``fixed``: ``epochs`` for all. ``aimd``: less after a late update, more after a timely one.
-    ``deadline``: based on measured speed."""
+    ``deadline``: based on measured speed. The last two reduce a slow worker's influence on the
+    model."""
     epochs: float = Field(1.0, ge=0.01, le=1000)
     """Passes over a worker's data per round. Fractions are allowed."""
     min_epochs: float = Field(0.1, ge=0.01, le=1000, json_schema_extra=DEPENDENT_DEFAULT)

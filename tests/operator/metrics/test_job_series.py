@@ -50,7 +50,7 @@ def test_a_running_job():
         for key, value in found.items()
         if key[0] not in {metrics.JOB_PHASE, metrics.JOB_PODS}
     } == {
-        (metrics.JOB_INFO, ("my.task:make", "aimd")): 1,
+        (metrics.JOB_INFO, ("my.task:make", "fixed")): 1,
         (metrics.JOB_TARGET_ROUNDS, ()): 20,
         (metrics.JOB_DESIRED_WORKERS, ()): 4,
         (metrics.JOB_CURRENT_ROUND, ()): 7,

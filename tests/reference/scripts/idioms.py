@@ -200,6 +200,7 @@ def draw(seed):
     spec = {
         "rounds": rounds,
         "workers.replicas": workers,
+        "workload.policy": "aimd",
         "workload.epochs": rng.randint(1, 3),
         "quorum.percent": 66,
         "quorum.graceSeconds": 5,  # a straggler needs up to 2 s to learn that its round has closed

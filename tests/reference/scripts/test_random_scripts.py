@@ -99,6 +99,7 @@ def test_a_straggler_trains_fewer_whole_epochs():
         "workers.replicas": 3,
         "quorum.percent": 66,
         "quorum.graceSeconds": 5,
+        "workload.policy": "aimd",
         "workload.epochs": 3,
     }
     scenario = job(options, slow={(2, 1): 30.0})

@@ -737,14 +737,14 @@ spec:
                 description: How much each worker trains in a round.
                 type: object
                 default:
-                  policy: aimd
+                  policy: fixed
                   epochs: 1.0
                 properties:
                   policy:
-                    description: '``fixed``: ``epochs`` for all. ``aimd``: less after a late update, more after a timely one. ``deadline``: based on measured speed.'
+                    description: '``fixed``: ``epochs`` for all. ``aimd``: less after a late update, more after a timely one. ``deadline``: based on measured speed. The last two reduce a slow worker''s influence on the model.'
                     type: string
                     enum: [aimd, deadline, fixed]
-                    default: aimd
+                    default: fixed
                   epochs:
                     description: Passes over a worker's data per round. Fractions are allowed.
                     type: number

@@ -10,7 +10,6 @@ spec:
     parameters:
       learningRate: "0.1"
   workload:
-    policy: aimd                   # or fixed, or deadline
     epochs: 1                      # passes over a worker's data per round, for example 0.5
   quorum:
     # percent: 75                  # the default: a round needs the updates of 3 of the 4 workers
