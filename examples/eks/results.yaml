@@ -17,4 +17,4 @@ spec:
         - {name: results, mountPath: /results, readOnly: true}
   volumes:
     - name: results
-      persistentVolumeClaim: {claimName: my-claim}               # status.checkpointClaim of the job
+      persistentVolumeClaim: {claimName: my-claim, readOnly: true}   # status.checkpointClaim of the job

@@ -128,6 +128,8 @@ def reader_manifest(
         "securityContext": security,
         "volumeMounts": [{"name": "run", "mountPath": _STATE, "readOnly": True}],
     }
+    # Unless the claim is read-only too, the kubelet gives all its files to `fsGroup`.
+    claim = {"claimName": snapshot.claim, "readOnly": True}
     spec = {
         "restartPolicy": "Never",
         "activeDeadlineSeconds": _READER_SECONDS,
@@ -136,7 +138,7 @@ def reader_manifest(
         "enableServiceLinks": False,
         "securityContext": identity,
         "containers": [container],
-        "volumes": [{"name": "run", "persistentVolumeClaim": {"claimName": snapshot.claim}}],
+        "volumes": [{"name": "run", "persistentVolumeClaim": claim}],
     }
     spec |= {key: coordinator_spec[key] for key in READER_FIELDS if key in coordinator_spec}
     # Without the job's labels, because its Service, its policies and the operator must not select

@@ -21,6 +21,7 @@ from fedcore_operator.resources.job_input import job_input
 from fedcore_operator.resources.metadata import Manifest, child_metadata, selector
 from fedcore_operator.resources.pod_group import choose_scheduler, pod_group
 from fedcore_operator.resources.project import add_project, shipped_weights
+from fedcore_operator.resources.read_only_volumes import protect_read_only_volumes
 from fedcore_operator.resources.template_merge import strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source
 from fedcore_operator.resources.worker_data import add_data, data_path, distinct_workers
@@ -126,6 +127,7 @@ def coordinator_pod(
         pod = add_project(job, settings, pod, "initContainers")
     pod = _add_profile(pod, profile.coordinator)
     pod = strategic_merge(pod, job.spec.coordinator.template or {})
+    pod = protect_read_only_volumes(pod)
     return _add_limits(pod, profile, profile.coordinator)
 
 
@@ -212,6 +214,7 @@ def worker_pod(
     pod = _add_profile(pod, profile.workers)
     pod = strategic_merge(pod, job.spec.workers.template or {})
     pod = add_data(job, index, pod, str(Role.WORKER))
+    pod = protect_read_only_volumes(pod)
     return _add_limits(pod, profile, profile.workers)
 
 

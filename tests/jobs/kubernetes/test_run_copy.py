@@ -345,7 +345,9 @@ def test_the_pod_that_reads_goes_where_the_coordinator_could_and_changes_nothing
     spec = manifest["spec"]
     assert (spec["nodeSelector"], spec["tolerations"]) == ({"a": "b"}, [{"key": "gpu"}])
     assert "nodeName" not in spec
-    assert spec["volumes"] == [{"name": "run", "persistentVolumeClaim": {"claimName": "mine"}}]
+    assert spec["volumes"] == [
+        {"name": "run", "persistentVolumeClaim": {"claimName": "mine", "readOnly": True}}
+    ]
     assert spec["containers"][0]["volumeMounts"][0]["readOnly"] is True
     assert spec["containers"][0]["env"] == [
         {"name": "FEDCORE_RUN_DIR", "value": run_dir_of(snapshot)}

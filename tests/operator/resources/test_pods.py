@@ -375,7 +375,10 @@ def test_worker_data():
     }
     pod = worker({"workers.data": DATA, "workers.template": template})
     assert pod["spec"]["volumes"][-2:] == [
-        {"name": "fedcore-data-0", "persistentVolumeClaim": {"claimName": "site-3"}},
+        {
+            "name": "fedcore-data-0",
+            "persistentVolumeClaim": {"claimName": "site-3", "readOnly": True},
+        },
         {"name": "fedcore-data-1", "nfs": {"server": "s", "path": "/p"}},
     ]
     assert pod["spec"]["containers"][0]["volumeMounts"][-2:] == [
