@@ -33,7 +33,7 @@ from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.causes import Decline
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
-from fedcore.tasks.client_methods import call_method, find_methods
+from fedcore.tasks.client_methods import call_method, find_methods, prefer_in_place
 from fedcore.tasks.context import Context, creating_task
 from fedcore.tasks.errors import (
     DeclinedError,
@@ -409,7 +409,8 @@ class TaskRunner:
 
     def _call_task(self, method: str, weights: Weights, work: Work) -> Trained:
         if not self._has_strategy:
-            return self._task.train(weights, work)
+            train = prefer_in_place(self._task.train)
+            return train(weights, work)
         samples = None if self.abilities.samples_unknown else self.abilities.samples
         return call_method(self._task, method, weights, work, samples)
 

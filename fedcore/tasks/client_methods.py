@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from types import MethodType
 from typing import Any, TypeVar, cast
 
 from fedcore.tasks.errors import TaskSetupError
@@ -10,6 +11,7 @@ from fedcore.tasks.task import Trained, Weights, Work
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 _MARK = "_fedcore_client_method"
+_IN_PLACE_VARIANTS: dict[Callable[..., Any], Callable[..., Any]] = {}
 
 
 def client_method(method: _Method) -> _Method:
@@ -45,6 +47,28 @@ def client_method(method: _Method) -> _Method:
     return method
 
 
+def in_place_variant_of(method: Callable[..., Any]) -> Callable[[_Method], _Method]:
+    """Declare that the decorated method does what ``method`` does, but overwrites its weights."""
+
+    def register(variant: _Method) -> _Method:
+        _IN_PLACE_VARIANTS[method] = variant
+        return variant
+
+    return register
+
+
+def prefer_in_place(method: _Method) -> _Method:
+    """Return the in-place variant of a bound method, or else the method itself.
+
+    This saves a copy of the model for a caller that does not use the weights again. A method that
+    overrides or wraps another has no variant, because it may read the weights after training.
+    """
+    if not isinstance(method, MethodType):
+        return method
+    function = _IN_PLACE_VARIANTS.get(method.__func__, method.__func__)
+    return cast("_Method", MethodType(function, method.__self__))
+
+
 def find_methods(task: object) -> Mapping[str, Callable[[Weights, Work], Any]]:
     """Return the methods that a strategy may call with arrays of any shape and dtype."""
     # The stand-in for a task in another process lists them itself.
@@ -63,7 +87,8 @@ def call_method(
 ) -> Trained:
     """Call ``train`` or a marked method with arrays of any shape and dtype.
 
-    If the method returns a plain dict, it is wrapped in a `Trained` with the weight ``samples``.
+    The arrays may be overwritten. If the method returns a plain dict, it is wrapped in a `Trained`
+    with the weight ``samples``.
 
     Raises
     ------
@@ -79,7 +104,8 @@ def call_method(
             f"the task has no method {name}() that is marked with @fedcore.tasks.client_method"
         )
 
-    result = methods[name](weights, work)
+    method = prefer_in_place(methods[name])
+    result = method(weights, work)
     if not isinstance(result, Mapping):
         return cast("Trained", result)
     if samples is None:

@@ -72,6 +72,8 @@ def test_a_step_equals_that_of_pytorch(context, target):
         np.testing.assert_allclose(
             trained.weights[name], (tensor - 0.1 * tensor.grad).detach().numpy(), atol=1e-6
         )
+        update = trained.weights[name] - weights[name]
+        np.testing.assert_allclose(update, -0.1 * tensor.grad.numpy(), atol=1e-6)
 
 
 def with_variables(context, **variables):

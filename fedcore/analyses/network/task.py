@@ -149,8 +149,7 @@ class TableNetwork:
         Parameters
         ----------
         weights : dict of str to ndarray
-            The global model, with the shapes and dtypes of `initial_weights`. It is modified in
-            place.
+            The global model, with the shapes and dtypes of `initial_weights`. It is not modified.
         work : Work
             The number of epochs and the seed.
 
@@ -160,6 +159,7 @@ class TableNetwork:
             Its loss is the cross-entropy, or the mean squared error in the target's unit.
         """
         self._check(weights)
+        weights = {name: array.copy() for name, array in weights.items()}
         batches = Batches(self.samples(), self._batch_size, work.epochs, work.seed)
         losses = []
         for done, rows in enumerate(batches, 1):

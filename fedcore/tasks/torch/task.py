@@ -21,6 +21,7 @@ from torch.utils.data import ConcatDataset, DataLoader
 from fedcore._util.process.log import log_event
 from fedcore._util.process.notes import leave_note
 from fedcore.tasks.batches import Batches
+from fedcore.tasks.client_methods import in_place_variant_of
 from fedcore.tasks.context import Context, current_context
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError
 from fedcore.tasks.labels import labels_fingerprint
@@ -296,8 +297,9 @@ class TorchTask:
         Parameters
         ----------
         weights : dict of str to ndarray
-            The global model, with the names, shapes and dtypes of `initial_weights`. A worker lets
-            training overwrite these arrays. Outside of a worker, they are copied.
+            The global model, with the names, shapes and dtypes of `initial_weights`. They are not
+            modified, so a subclass can subtract them from the result. That takes the memory of a
+            second model, which a worker saves unless this method is overridden.
         work : Work
             The number of epochs, the seed and the round.
 
@@ -313,11 +315,11 @@ class TorchTask:
             ``weights`` does not match the module's shared tensors, or training has changed a frozen
             tensor that is not shared.
         """
-        # A worker does not use the given arrays again, and may not have the memory for a second
-        # model. Any other caller keeps its arrays.
-        if self._context is None:
-            weights = {name: array.copy() for name, array in weights.items()}
+        copies = {name: array.copy() for name, array in weights.items()}
+        return self._train_in_place(copies, work)
 
+    @in_place_variant_of(train)
+    def _train_in_place(self, weights: Weights, work: Work) -> Trained:
         with self._loaded(weights) as module:
             trained = self._train(for_training(module), weights, work)
             self._frozen.check()
