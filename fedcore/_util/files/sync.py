@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import shutil
 from typing import TYPE_CHECKING
@@ -18,6 +17,8 @@ NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 def sync_file(descriptor: int) -> None:
     """Wait until a file is on disk. On macOS, ``fsync`` alone leaves it in the drive's cache."""
+    import fcntl  # Windows lacks it, and a script that runs alone there imports this module
+
     full_sync = getattr(fcntl, "F_FULLFSYNC", None)
     if full_sync is not None:
         try:
