@@ -91,10 +91,9 @@ def _compare(tables: list[pl.DataFrame], parameters: dict[str, str]) -> float | 
                     log=lambda _line: None,
                 )
                 tasks.append(Regression.task(context))
-            weights = run_in_process(
-                Regression.strategy, tasks, rounds=50, task_parameters=parameters
-            ).weights
-        return np.append(weights["coefficients"], np.sqrt(np.diag(weights["covariance"])))
+            run = run_in_process(Regression.strategy, tasks, rounds=50, task_parameters=parameters)
+        estimates = pl.read_csv(run.files["coefficients.csv"])
+        return np.append(estimates["coefficient"], estimates["std_error"])
 
     expected = fit(has_policy=False)
     try:

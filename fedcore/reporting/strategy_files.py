@@ -15,7 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import printable
-from fedcore.protocol.run_files import RESULTS
+from fedcore.protocol.run_files import PRIVATE_SUFFIX, RESULTS
 from fedcore.reporting.html_page import Picture, Section, Table, data_url, number, size
 
 if TYPE_CHECKING:
@@ -46,8 +46,9 @@ _FLOAT = re.compile(r"-?\d+(\.\d+(e[-+]?\d+)?|e[-+]?\d+)")
 
 
 def result_files(run_dir: Path) -> list[Path]:
-    """Return the result files of a run, sorted by name."""
-    return sorted(path for path in (run_dir / RESULTS).glob("[!.]*") if path.is_file())
+    """Return the result files of a run that may be shown and shared, sorted by name."""
+    files = [path for path in (run_dir / RESULTS).glob("[!.]*") if path.is_file()]
+    return sorted(path for path in files if not path.name.endswith(PRIVATE_SUFFIX))
 
 
 def result_tables(run_dir: Path) -> list[Table]:

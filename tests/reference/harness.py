@@ -61,6 +61,7 @@ from fedcore.runs.continuation import check_same_run
 from fedcore.runs.event_reader import read_end, read_event
 from fedcore.simulation.baselines.trainer import BaselineTrainer
 from fedcore.simulation.runner import SimulatedClients
+from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.strategy.server import answer
 from fedcore.worker.errors import SessionLostError
 from fedcore.worker.readiness import ReadinessFile
@@ -570,9 +571,11 @@ class Cluster:
         elif self._token_key:
             options["token_file"] = self._folder / f"worker-{index}.token"
             options["token_file"].write_text(make_token(self._token_key, index, attempt))
-        return WorkerOptions(
-            entrypoint=spec.get("task.script.path") or spec["task.entrypoint"], **options
-        )
+        if "task.analysis" in spec:
+            entrypoint = BUILT_IN_ANALYSES[spec["task.analysis"]].task
+        else:
+            entrypoint = spec.get("task.script.path") or spec["task.entrypoint"]
+        return WorkerOptions(entrypoint=entrypoint, **options)
 
     async def request(self, handle, *, registers=False, if_lost=None):
         """Deliver a request and its reply, unless a fault prevents it.

@@ -1,14 +1,16 @@
 """Run an analysis on tables in this process, with the checks and the arithmetic of a job."""
 
+import csv
 import tempfile
 from dataclasses import replace
 from pathlib import Path
 
 import polars as pl
 
-from fedcore.analyses.base.result import FIT_FILE, RESULT_FILE, AnalysisResult
+from fedcore.analyses.base.result import FIT_FILE, RESULT_FILE, AnalysisResult, ResultTable
 from fedcore.analyses.cohort.drafting import draft_codebook
 from fedcore.analyses.regression.fitted import FittedModel
+from fedcore.protocol.run_files import PRIVATE_SUFFIX
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.strategy import run_in_process
 from fedcore.tasks import Context
@@ -51,4 +53,9 @@ def analyze(analysis, tables, codebook=None, rules=None, **parameters):
     result.model = run.weights
     if FIT_FILE in run.files:
         result.fit = FittedModel.model_validate_json(run.files[FIT_FILE])
+    for file, content in run.files.items():
+        if file.endswith(PRIVATE_SUFFIX):
+            name = file.removesuffix(PRIVATE_SUFFIX)
+            head, *rows = csv.reader(content.decode().splitlines())
+            result.private_tables[name] = ResultTable(title=name, head=head, rows=rows)
     return result

@@ -22,6 +22,7 @@ from fedcore.analyses.base.strategy import AnalysisStrategy
 from fedcore.analyses.cohort.building import CohortAccount, StudyCohort, empty_cohort
 from fedcore.analyses.cohort.loading import load_cohort
 from fedcore.analyses.errors import DataRuleError, DisclosureRiskError
+from fedcore.protocol.run_files import PRIVATE_SUFFIX
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.strategy import Done, StrategyError
 from fedcore.tasks.disclosure_thresholds import DatasetRules
@@ -376,6 +377,8 @@ class Analysis:
             files[FIT_FILE] = result.fit.model_dump_json(exclude_none=True)
         for name, table in result.tables.items():
             files[f"{name}.csv"] = table.to_csv()
+        for name, table in result.private_tables.items():
+            files[name + PRIVATE_SUFFIX] = table.to_csv()
         sentences = [f"{result.title}: {self.account}"]
         sentences += [f"Warning: {warning}" for warning in result.warnings]
         return Done(result.model, ". ".join(sentences), evaluate=False)

@@ -49,6 +49,8 @@ class AnalysisResult(BaseModel):
     """A paragraph for a paper's Methods section, without the numbers of rows."""
     tables: dict[str, ResultTable]
     """The main table comes first. Each is also written to ``NAME.csv``."""
+    private_tables: dict[str, ResultTable] = Field({}, exclude=True)
+    """Tables for the organizer alone. Each is written only to ``NAME.private.csv``."""
     warnings: list[str] = []
     model: dict[str, Any] = Field({}, exclude=True)
     """The arrays of the job's model file, if the analysis has fitted one."""

@@ -46,11 +46,14 @@ if TYPE_CHECKING:
     from fedcore.tasks.parameters import Parameters
     from fedcore.tasks.task import Weights
 
+_CONSTANT = 1e-13
+"""A variance below this share of a column's mean square is rounding noise."""
+
 
 class Regression(RegressionSettings):
     """Fits a linear, logistic, Poisson or Cox model (docs/reference/analyses.md).
 
-    The model has ``coefficients``, ``description`` and, without a penalty, ``covariance``.
+    The model has ``coefficients`` and ``description``.
     """
 
     name = "regression"
@@ -142,15 +145,17 @@ class Regression(RegressionSettings):
             raise StrategyError(f"the model needs more rows than its {len(columns)} parameters")
 
         # 3. Center the columns, if an intercept or a baseline hazard makes up for it.
-        center = np.zeros(len(columns))
+        column_means = np.zeros(len(columns))
         start = np.zeros(len(columns))
         if self.model == "cox":
-            center = means[kept]
+            column_means = means[kept]
         elif not columns[0].factors:
-            center[1:] = means[kept[1:]]
+            column_means[1:] = means[kept[1:]]
             start[0] = _first_intercept(self.model, outcome, offset)
+        squares = totals["squares"][kept]
+        center = _round_means(column_means, squares / rows)
         events = round(outcome * rows)
-        return PooledDesign(levels, columns, center, totals["squares"][kept], start, events)
+        return PooledDesign(levels, columns, column_means, center, squares, start, events)
 
     def draw(self, result: AnalysisResult) -> dict[str, Figure]:
         """Return the forest plot and any splines, unless the model has only an intercept."""
@@ -315,6 +320,22 @@ class Regression(RegressionSettings):
             if vector.shape != (len(self._site_model.columns),) or vector.dtype != np.float64:
                 raise DeclinedError("the request is malformed")
         return self._site_model
+
+
+def _round_means(means: Floats, mean_squares: Floats) -> Floats:
+    """Round each mean to a multiple of the power of two just below its standard deviation.
+
+    The sites receive the result. The exact mean of an interaction would give a sum of products.
+    """
+    variances = mean_squares - means**2
+    varies = variances > _CONSTANT * mean_squares
+    deviations = np.sqrt(variances[varies])
+    steps = 2 ** np.floor(np.log2(deviations))
+
+    # A constant keeps its mean, so that the fit recognizes it.
+    rounded = means.copy()
+    rounded[varies] = np.round(means[varies] / steps) * steps
+    return rounded
 
 
 def _first_intercept(model: str, outcome: float, offset: float) -> float:

@@ -39,8 +39,10 @@ class PooledDesign(NamedTuple):
 
     levels: Levels
     columns: list[DesignColumn]
+    means: Floats
+    """0 for a column that is not centered."""
     center: Floats
-    """What the sites subtract from the columns, which keeps the equations well conditioned."""
+    """The rounded means. The sites subtract them, which keeps the equations well conditioned."""
     squares: Floats
     start: Floats
     """The coefficients of the model that has only an intercept."""
@@ -138,6 +140,11 @@ def _separation(design: PooledDesign, step: Floats, information: Floats) -> Stra
 
 def _check_rank(information: Floats, design: PooledDesign, model: str) -> None:
     """Name the first column that is constant, or a linear combination of those before it."""
+    # Center the columns exactly, or the intercept would be part of every combination.
+    rounding = design.means - design.center
+    recenter = np.eye(len(rounding)) - np.outer(~design.is_slope, rounding)
+    information = recenter.T @ information @ recenter
+
     names = np.array([column.name for column in design.columns])
     variances = np.diag(information)
     constant = names[variances <= 1e-22 * design.squares].tolist()

@@ -72,14 +72,17 @@ class RegressionReport:
         coefficients = uncenter @ self._maximum.coefficients
         estimates = {"coefficient": coefficients}
         model = {"coefficients": coefficients, "description": self._describe_model()}
+        private_tables = {}
 
         # Penalized estimates are biased, so the usual intervals and tests would be wrong.
         if analysis.ridge:
             self._facts["ridge penalty"] = analysis.ridge
         else:
             self._describe_likelihood()
-            model["covariance"] = uncenter @ self._centered_covariance() @ uncenter.T
-            estimates |= self._test_estimates(coefficients, model["covariance"])
+            covariance = uncenter @ self._centered_covariance() @ uncenter.T
+            estimates |= self._test_estimates(coefficients, covariance)
+            # Its inverse gives the sums of products, one of which can be a single person's value.
+            private_tables["covariance"] = self._tabulate_covariance(covariance)
         if self._has_sums("the test of proportional hazards", "time_trend", "time_curvature"):
             self._test_proportional_hazards()
         if self._has_sums("the check for overdispersion", "dispersion"):
@@ -101,6 +104,7 @@ class RegressionReport:
             title=title,
             methods=self._write_methods(title),
             tables=tables,
+            private_tables=private_tables,
             warnings=self._warnings,
             model=model,
             fit=self._describe_fit(coefficients),
@@ -196,15 +200,14 @@ class RegressionReport:
             )
         return robust
 
-    def _test_estimates(self, coefficients: Floats, covariance: Floats) -> dict[str, Floats]:
-        """Add the covariance and the tests of whole terms. Return the tests of the coefficients."""
-        analysis = self._analysis
+    def _tabulate_covariance(self, covariance: Floats) -> ResultTable:
         names = [column.name for column in self._design.columns]
         rows = [[name, *values] for name, values in zip(names, covariance, strict=True)]
-        self._tables["covariance"] = ResultTable(
-            title="Covariance", head=["term", *names], rows=rows, is_printed=False
-        )
+        return ResultTable(title="Covariance", head=["term", *names], rows=rows)
 
+    def _test_estimates(self, coefficients: Floats, covariance: Floats) -> dict[str, Floats]:
+        """Add the tests of whole terms. Return the tests of the coefficients."""
+        analysis = self._analysis
         freedom = None
         if analysis.model == "linear":
             is_clustered = analysis.errors == "clustered"
@@ -322,10 +325,14 @@ class RegressionReport:
 
     def _average_baseline(self) -> BaselineHazard:
         """Return the sites' mean cumulative hazard, and the linear predictor at which it holds."""
+        coefficients = self._maximum.coefficients
+        hazard_at_center = self._sums["baseline"] / self._analysis.account.people
+        # Move it from the rounded center to the means.
+        hazard_ratio = np.exp((self._design.means - self._design.center) @ coefficients)
         return BaselineHazard(
             times=list(self._analysis.risk_times),
-            cumulative_hazard=(self._sums["baseline"] / self._analysis.account.people).tolist(),
-            center=float(self._design.center @ self._maximum.coefficients),
+            cumulative_hazard=(hazard_at_center * hazard_ratio).tolist(),
+            center=float(self._design.means @ coefficients),
         )
 
     def _tabulate_baseline(self) -> None:

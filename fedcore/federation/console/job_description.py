@@ -48,8 +48,8 @@ class _Work(NamedTuple):
 
 
 _RISK_OF_TOTALS = (
-    "Totals can give away the values of a small category, and many answers together can give the "
-    "exact values of one person."
+    "Totals can give away the values of a small category, and a single job can give the "
+    "organizer a person's exact values."
 )
 _TRAINING = _Work(
     "Training of a model",

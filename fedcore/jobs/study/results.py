@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Self
 import polars as pl
 
 from fedcore.analyses.study_report.results import draw_figures, result_section
-from fedcore.protocol.run_files import MODEL
+from fedcore.protocol.run_files import MODEL, PRIVATE_SUFFIX, RESULTS
 from fedcore.reporting.html_page import render_template
 from fedcore.reporting.strategy_files import printed_tables
 from fedcore.reporting.views.terminal import align
@@ -115,8 +115,19 @@ class StudyFit(StudyResult):
         return self._coefficients()[["ci_low", "ci_high"]].set_axis([0, 1], axis="columns")
 
     def cov_params(self) -> pd.DataFrame:
-        """Return the covariance of the coefficients."""
-        return _for_r(self.to_pandas("covariance").set_index("term"))
+        """Return the covariance of the coefficients. Raise KeyError for a fit with ``ridge``.
+
+        Do not publish or share it: its inverse can give the exact values of individuals. Sites
+        do not receive it.
+        """
+        import pandas as pd
+
+        if "std_error" not in self._coefficients():
+            raise KeyError("a fit with a ridge penalty has no covariance")
+        file = self.run_dir / RESULTS / f"covariance{PRIVATE_SUFFIX}"
+        table = pd.read_csv(file, index_col=0, na_filter=False, float_precision="round_trip")
+        table.columns = list(table.index)  # pandas would rename a variable that is called "term"
+        return _for_r(table)
 
     def _coefficients(self) -> pd.DataFrame:
         return _for_r(self.to_pandas("coefficients").set_index("term"))

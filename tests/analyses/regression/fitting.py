@@ -2,6 +2,7 @@
 
 import re
 
+import numpy as np
 import polars as pl
 
 from fedcore.analyses.cohort.drafting import draft_codebook
@@ -21,6 +22,12 @@ def fit_tables(tables, codebook=None, rules=None, **parameters):
     codebook = codebook or draft(tables, parameters["formula"], person)
     analysis = Regression if "model" in parameters else SurvivalCurves
     return analyze(analysis, tables, codebook, rules, **parameters)
+
+
+def read_estimates(result):
+    """Return the coefficients, and the covariance that the organizer keeps."""
+    rows = result.private_tables["covariance"].rows
+    return result.model["coefficients"], np.array([row[1:] for row in rows], float)
 
 
 def read_result(result, name):

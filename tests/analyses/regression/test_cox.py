@@ -8,7 +8,7 @@ from fedcore.analyses.regression.analysis import Regression
 from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.errors import DeclinedError, InvalidParameterError
 from support.analyses import create_sites
-from tests.analyses.regression.fitting import fit_tables
+from tests.analyses.regression.fitting import fit_tables, read_estimates
 
 RULES = DatasetRules(person="id")
 PLAIN = "Surv(stop, died) ~ x"
@@ -69,8 +69,8 @@ def test_huge_risks_at_other_times_cost_no_digits(shift):
     options = {"rules": None, "standardErrors": "robust"}
     shifted = fit(PEOPLE, later, formula=formula, **options)
     expected = fit(PEOPLE, later, **options)
-    for name in ("coefficients", "covariance"):
-        np.testing.assert_allclose(shifted.model[name], expected.model[name], rtol=1e-9)
+    for found, wanted in zip(read_estimates(shifted), read_estimates(expected), strict=True):
+        np.testing.assert_allclose(found, wanted, rtol=1e-9)
 
 
 @pytest.mark.parametrize(

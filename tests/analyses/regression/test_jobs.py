@@ -2,6 +2,7 @@
 and lost ones.
 """
 
+import io
 import shutil
 from pathlib import Path
 
@@ -27,7 +28,7 @@ LONG_FORM = {
     "strategy.entrypoint": "fedcore.analyses.regression.analysis:Regression.strategy",
     "strategy.methods": ["sums"],
 }
-"""The harness does not expand ``task.analysis``."""
+"""What ``task.analysis`` stands for."""
 MASKED = {"security.secureAggregation.mode": "required"}
 
 
@@ -100,12 +101,11 @@ def ending(record):
     )
 
 
-def assert_equal(record, reference):
+def assert_equal(record, files, reference):
     assert ending(record).startswith("Succeeded")
     np.testing.assert_allclose(record.model["coefficients"], reference.params, rtol=0, atol=1e-8)
-    np.testing.assert_allclose(
-        np.sqrt(np.diag(record.model["covariance"])), reference.bse, rtol=0, atol=1e-8
-    )
+    estimates = pd.read_csv(io.BytesIO(files["coefficients.csv"]))
+    np.testing.assert_allclose(estimates.std_error, reference.bse, rtol=0, atol=1e-8)
 
 
 @pytest.mark.slow
@@ -119,12 +119,12 @@ def test_glm_equals_statsmodels_with_the_same_bytes_under_secure_aggregation_and
         "readmitted ~ I(age / 10) + I(1 * (sex == 'male')) + I(1 * (ward == 'geriatric')) + I(1 * "
         "(ward == 'surgical')) + np.log(stay_days)"
     )
-    assert_equal(record, smf.logit(formula, rows).fit(tol=1e-12, disp=False))
+    assert_equal(record, files, smf.logit(formula, rows).fit(tol=1e-12, disp=False))
     assert set(files) == {
         "coefficients.csv",
         "fit.csv",
         "fit.json",
-        "covariance.csv",
+        "covariance.private.csv",
         "result.json",
         "joint_tests.csv",
     }
@@ -146,6 +146,7 @@ def test_cox_equals_statsmodels_under_secure_aggregation(run, data):
     )
     assert_equal(
         record,
+        files,
         sm.PHReg(rows.days, design, rows.status == "died", strata=rows.site, ties="efron").fit(
             tol=1e-12
         ),

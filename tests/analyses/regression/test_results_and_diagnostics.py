@@ -25,7 +25,7 @@ from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError
 from support.analyses import analyze
 from tests.analyses.regression.against_r.cases import SAMPLE, draw_case
 from tests.analyses.regression.against_r.comparison import FIGURES, compare, fit_case
-from tests.analyses.regression.fitting import draft, fit_tables, read_result
+from tests.analyses.regression.fitting import draft, fit_tables, read_estimates, read_result
 
 ROWS = draw_case(0).pooled.drop_nulls().with_columns(site=pl.col("id") % 3)
 AT_FIRST = pl.col("site") == 0
@@ -380,13 +380,8 @@ def test_the_size_of_the_blocks_of_rows_changes_only_the_rounding(job, has_polic
     whole = fit(rules=DatasetRules(person="id") if has_policy else None, person="id", **job)
     monkeypatch.setattr("fedcore.analyses.regression.blocks.BLOCK_ROWS", 7)
     in_blocks = fit(rules=DatasetRules(person="id") if has_policy else None, person="id", **job)
-    for name in "coefficients", "covariance":
-        np.testing.assert_allclose(
-            in_blocks.model[name],
-            whole.model[name],
-            rtol=1e-12,
-            atol=1e-12 * np.abs(whole.model[name]).max(),
-        )
+    for found, expected in zip(read_estimates(in_blocks), read_estimates(whole), strict=True):
+        np.testing.assert_allclose(found, expected, rtol=1e-12, atol=1e-12 * np.abs(expected).max())
     assert in_blocks.tables.keys() == whole.tables.keys()
     for name in {"heterogeneity", "proportional_hazards"} & whole.tables.keys():
         assert_frame_equal(read_result(in_blocks, name), read_result(whole, name), rel_tol=1e-8)
