@@ -11,6 +11,8 @@ from fedcore._util.files.strict_model import Model
 from fedcore._util.text import count, first_names
 from fedcore.analyses.errors import DataRule, DataRuleError
 from fedcore.analyses.tables.categories import as_categories, as_float64, as_text, stored_name
+from fedcore.analyses.tables.columns import match_code, set_missing
+from fedcore.analyses.tables.table_format import TableFormat
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -110,8 +112,7 @@ def _map_column(column: pl.Series, variable: MeasuredVariable, entry: ColumnMapp
     if entry.codes and variable.type != "number":
         raise ValueError("only categories and numbers can have codes")
     if entry.missing:
-        codes = [stored_name(code, column.dtype) for code in entry.missing]
-        column = column.set(as_categories(column).is_in(codes).fill_null(value=False), None)
+        column = _mark_missing(column, entry.missing)
 
     if not column.count():
         return pl.Series(dtype=dtype).clear(len(column))
@@ -130,6 +131,20 @@ def _map_column(column: pl.Series, variable: MeasuredVariable, entry: ColumnMapp
         numbers = (numbers * entry.times + entry.plus).round_sig_figs(_EXACT_DIGITS)
     _check_range(column, numbers, variable)
     return numbers
+
+
+def _mark_missing(column: pl.Series, codes: Sequence[str]) -> pl.Series:
+    # Most values are matched by name, like the mapping's other codes.
+    if column.dtype not in (pl.Date, pl.Datetime):
+        names = [stored_name(code, column.dtype) for code in codes]
+        return set_missing(column, as_categories(column).is_in(names))
+
+    for code in codes:
+        is_missing = match_code(column, code, TableFormat())
+        if is_missing is None:
+            raise ValueError(f"the missing value {code} is not a date; write it like 9999-12-31")
+        column = set_missing(column, is_missing)
+    return column
 
 
 def _map_categories(

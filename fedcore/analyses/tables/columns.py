@@ -6,7 +6,9 @@ A column that can be read in two ways is refused.
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime
+from contextlib import suppress
+from datetime import UTC, datetime, time, timedelta
+from itertools import compress
 from typing import TYPE_CHECKING
 
 import polars as pl
@@ -21,6 +23,8 @@ if TYPE_CHECKING:
 
     from fedcore.analyses.tables.table_format import Selection, TableFormat
 
+_TEXT = (pl.String, pl.Categorical, pl.Enum)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _GROUP_MARKS = {".": r"\.", ",": ",", "'": "['\u2019]", " ": "[ \u00a0\u202f]"}
 _ONE_GROUP = r"^[-+]?[1-9]\d{0,2}[.,]\d{3}$"
 """Matches numbers whose mark may be a decimal mark or a thousands separator."""
@@ -72,16 +76,17 @@ def convert_columns(
     errors = {}
     for name in filter(selection.includes, names):
         codes = selection.codes.get(name, ())
-        column = _mark_missing(read(name), declared, codes)
+        stored = read(name)
+        column = _mark_missing(stored, declared, codes)
         has_declared_type = name in (*declared.text, *declared.numbers, *declared.dates)
-        if name == selection.person:
-            columns.append(column)
-            continue
         try:
-            if codes and column.dtype == pl.String and not has_declared_type:
+            if name == selection.person:
+                pass  # it is read as written
+            elif codes and column.dtype == pl.String and not has_declared_type:
                 column = _to_codes(column, declared, codes)
             else:
                 column = _convert(column, declared, infer=infer, point_is_decimal=point_is_decimal)
+            _check_missing_in(stored, column, declared)
         except _UnclearColumnError as error:
             errors[name] = error
         columns.append(column)
@@ -136,10 +141,10 @@ def _to_codes(column: pl.Series, declared: TableFormat, codes: Collection[str]) 
     """Keep codes as they are written, but for a decimal comma, or a ``.0`` after all integers."""
     # A declared code for a missing value matches by value here too.
     numbers = column.str.replace(",", ".", literal=True).cast(pl.Float64, strict=False)
-    is_missing = numbers.is_not_null() & _mark_missing_numbers(numbers, declared).is_null()
+    is_missing = numbers.is_not_null() & _mark_missing(numbers, declared).is_null()
     is_listed = column.is_in(list(codes))
     is_padded = column.str.contains(_PADDED)
-    column = _without(column, is_missing & ~is_listed & ~is_padded)
+    column = set_missing(column, is_missing & ~is_listed & ~is_padded)
     if not any("," in code for code in codes):
         column = column.str.replace(r"^(-?\d+),(\d+)$", "${1}.${2}")
     is_all_floats = column.str.contains(r"^-?\d+[.,]\d+$").all() and not is_padded.any()
@@ -148,36 +153,98 @@ def _to_codes(column: pl.Series, declared: TableFormat, codes: Collection[str]) 
     return column
 
 
-def _missing_codes(name: str, declared: TableFormat) -> list[str]:
-    return [code.strip() for code in (*declared.missing, *declared.missing_in.get(name, ()))]
-
-
 def _mark_missing(
     column: pl.Series, declared: TableFormat, meaningful: Collection[str] = ()
 ) -> pl.Series:
+    """Replace the codes for missing values by null. ``meaningful`` overrides default codes."""
+    codes = [*declared.missing, *declared.missing_in.get(column.name, ())]
+    if isinstance(column.dtype, _TEXT):
+        codes.append("")
+        if declared.default_missing:
+            codes += [code for code in DEFAULT_MISSING if code not in meaningful]
+        texts = column.cast(pl.String).str.strip_chars()
+        return set_missing(column, texts.is_in([code.strip() for code in codes]))
+
+    if column.dtype.is_float():
+        column = set_missing(column, column.is_nan())
+    for code in codes:
+        is_missing = match_code(column, code, declared)
+        if is_missing is not None:
+            column = set_missing(column, is_missing)
+    return column
+
+
+def _check_missing_in(stored: pl.Series, converted: pl.Series, declared: TableFormat) -> None:
+    """Refuse a code that fits neither a column's type in the file nor its declared type."""
+    # Text can hold any code, and an empty column needs none.
+    if isinstance(stored.dtype, _TEXT) or not stored.count():
+        return
+    for code in declared.missing_in.get(stored.name, ()):
+        if all(match_code(column, code, declared) is None for column in (stored, converted)):
+            raise _UnclearColumnError(
+                "has values of another type than its code for missing values",
+                f"missingIn: {{COLUMN: [CODE]}} with a code of the type {stored.dtype.base_type()}",
+                stored.is_not_null(),
+            )
+
+
+def match_code(column: pl.Series, code: str, declared: TableFormat) -> pl.Series | None:
+    """Parse a code in the type of a column that is not text, and return which rows have it.
+
+    Return None if the code is not a value of that type.
+    """
+    code = code.strip()
     if column.dtype.is_numeric():
-        return _mark_missing_numbers(column, declared)
-    if not isinstance(column.dtype, pl.String | pl.Categorical | pl.Enum | pl.Date):
-        return column
-    codes = ["", *_missing_codes(column.name, declared)]
-    if declared.default_missing:
-        codes += [code for code in DEFAULT_MISSING if code not in meaningful]
-    return _without(column, column.cast(pl.String).str.strip_chars().is_in(codes))
+        return _match_number(column, code, declared)
+    if column.dtype in (pl.Date, pl.Datetime):
+        return _match_date(column, code, declared)
+    if column.dtype == pl.Boolean and code.lower() in {"true", "false"}:
+        return column == (code.lower() == "true")
+    # Without a colon, a number such as 09 would pass for an hour.
+    if column.dtype == pl.Time and ":" in code:
+        with suppress(ValueError):
+            return column == time.fromisoformat(code)
+    return None
 
 
-def _mark_missing_numbers(column: pl.Series, declared: TableFormat) -> pl.Series:
-    dtype = column.dtype if column.dtype.is_float() else pl.Float64
-    values = column.cast(dtype)
-    is_missing = values.is_nan()
-    if codes := _missing_codes(column.name, declared):
-        texts = pl.Series(codes, dtype=pl.String)
-        if declared.decimal == "," or declared.thousands != ",":
-            texts = texts.str.replace(",", ".", literal=True)
-        is_missing |= values.is_in(texts.cast(dtype, strict=False).drop_nulls().to_list())
-    return _without(column, is_missing)
+def _match_number(column: pl.Series, code: str, declared: TableFormat) -> pl.Series | None:
+    if declared.thousands != ",":
+        code = code.replace(",", ".")
+    # The column's own type is exact. Float64 lets -9.0 match the integer -9.
+    own_type = pl.Float64 if column.dtype.is_decimal() else column.dtype
+    for dtype in own_type, pl.Float64:
+        number = pl.Series([code]).cast(dtype, strict=False)
+        if not number.has_nulls():
+            return column.cast(dtype) == number
+    return None
 
 
-def _without(column: pl.Series, is_missing: pl.Series) -> pl.Series:
+def _match_date(column: pl.Series, code: str, declared: TableFormat) -> pl.Series | None:
+    # 1. Parse the code as ISO 8601, or else in the column's format.
+    pattern = None
+    if not re.match(_ISO_DATE, code):
+        pattern = declared.dates.get(column.name, declared.date_format)
+    moment = _parse_date(code, pattern, declared.earliest_year)
+    if moment is None:
+        return None
+
+    # 2. A code with a time zone is an instant, which only a column with a zone can hold.
+    has_zone = isinstance(column.dtype, pl.Datetime) and column.dtype.time_zone is not None
+    if moment.tzinfo is not None:
+        microseconds = (moment - _EPOCH) // timedelta(microseconds=1)
+        return column.dt.epoch("us") == microseconds if has_zone else None
+
+    # 3. Any other code may be meant in UTC or in the column's zone.
+    utc = column.dt.epoch("us").cast(pl.Datetime("us"))
+    local = column.dt.replace_time_zone(None).cast(utc.dtype) if has_zone else utc
+    if _has_time([code], pattern):
+        return (utc == moment) | (local == moment)
+    # A date stands for its whole day, as warehouses also write 9999-12-31 23:59:59.
+    return (utc.dt.date() == moment.date()) | (local.dt.date() == moment.date())
+
+
+def set_missing(column: pl.Series, is_missing: pl.Series) -> pl.Series:
+    """Return a column with null in the rows of a mask."""
     if not is_missing.any():
         return column
     return pl.select(pl.when(~is_missing).then(column).alias(column.name)).to_series()
@@ -209,7 +276,7 @@ def _convert(
 
 def _infer_type(column: pl.Series, declared: TableFormat, *, point_is_decimal: bool) -> pl.Series:
     if column.str.contains("^(?i:true|false)$").all():
-        return column.str.to_lowercase() == "true"
+        return _mark_missing(column.str.to_lowercase() == "true", declared)
     if _is_mostly(column, column.str.contains(_ISO_DATE)):
         return _to_dates(column, None, declared)
     if _is_mostly(column, is_date := column.str.contains(_ANY_DATE)):
@@ -290,8 +357,8 @@ def _to_numbers(column: pl.Series, declared: TableFormat, *, point_is_decimal: b
     column = column.str.replace(",", ".", literal=True).str.replace("\u2212", "-", literal=True)
     integers = column.cast(pl.Int64, strict=False)
     if integers.null_count() == column.null_count():
-        return _mark_missing_numbers(integers, declared)
-    return _mark_missing_numbers(column.cast(pl.Float64), declared)
+        return _mark_missing(integers, declared)
+    return _mark_missing(column.cast(pl.Float64), declared)
 
 
 def _check_mark(column: pl.Series, *, point_is_decimal: bool) -> None:
@@ -335,6 +402,12 @@ def _to_dates(column: pl.Series, pattern: str | None, declared: TableFormat) -> 
         raise _UnclearColumnError(
             "has values that are not dates in its format", settings, ~column.is_in(list(moments))
         )
+
+    # Codes for missing values apply before the conversion to UTC, which can change the day.
+    local_times = [moment.replace(tzinfo=None) for moment in moments.values()]
+    marked = _mark_missing(pl.Series(column.name, local_times, pl.Datetime("us")), declared)
+    moments = dict(compress(moments.items(), marked.is_not_null()))
+
     zoned = [text for text, moment in moments.items() if moment.tzinfo]
     if 0 < len(zoned) < len(moments):
         raise _UnclearColumnError(
@@ -344,8 +417,14 @@ def _to_dates(column: pl.Series, pattern: str | None, declared: TableFormat) -> 
     values = pl.Series(
         [moment.astimezone(UTC) if zoned else moment for moment in moments.values()], dtype=dtype
     )
-    has_time = re.search("%[HIcX]", pattern) if pattern else any(":" in text for text in moments)
     result = column.replace_strict(
         pl.Series(list(moments), dtype=pl.String), values, default=None, return_dtype=dtype
     )
-    return result if has_time else result.cast(pl.Date)
+    result = _mark_missing(result, declared)
+    return result if _has_time(moments, pattern) else result.cast(pl.Date)
+
+
+def _has_time(texts: Collection[str], pattern: str | None) -> bool:
+    if pattern is None:
+        return any(":" in text for text in texts)
+    return re.search("%[HIcX]", pattern) is not None

@@ -395,17 +395,20 @@ def _copy_columns(
 
     declared = read_format(source, {})
     # A format must not name a column that its table lacks.
+    missing_in = {name: codes for name, codes in declared.missing_in.items() if name in names}
     changes: dict[str, object] = {
         "text": tuple(set(declared.text) & set(names)),
         "numbers": tuple(set(declared.numbers) & set(names)),
         "dates": {name: form for name, form in declared.dates.items() if name in names},
-        "missing_in": {name: codes for name, codes in declared.missing_in.items() if name in names},
+        "missing_in": missing_in,
     }
     if names == cells.columns and pseudonyms is None:
         copy_atomically(source, target)
     elif source.suffix.lower() == ".parquet":
         if pseudonyms is not None:
             cells = cells.with_columns(pseudonyms)
+            # A missing id is now null, and its code may not fit a column of integers.
+            missing_in.pop(pseudonyms.name, None)
         _write_parquet(cells[names], target)
     else:
         texts, separator = read_delimited(source, declared)

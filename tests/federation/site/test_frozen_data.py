@@ -231,3 +231,10 @@ def test_refuses_column_rules_that_it_cannot_enforce(
     dataset = SiteDataset(path=path and tmp_path / path, **rule)
     with pytest.raises(ValueError, match=f"cannot be enforced.*{problem}"):
         vault.freeze("heart", dataset, None)
+
+
+def test_a_code_for_a_missing_id_need_not_fit_the_pseudonyms(vault, tmp_path):
+    pl.DataFrame({"id": ["p1", "unknown"]}).write_parquet(tmp_path / "a.parquet")
+    (tmp_path / "format.yaml").write_text("missingIn: {id: [unknown]}")
+    copy = vault.freeze("heart", SiteDataset(path=tmp_path / "a.parquet", person="id"), None)
+    assert read_table(copy.path)["id"].is_null().to_list() == [False, True]
