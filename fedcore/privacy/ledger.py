@@ -139,8 +139,8 @@ def _is_truncated_charge(tail: bytes) -> bool:
 
 def _damaged_line(path: Path | GuardedPath, number: int) -> AccountingError:
     return AccountingError(
-        f"{path}:{number}: this line of the privacy ledger is damaged; restore the file "
-        "from a backup"
+        f"{path}:{number}: this line of the privacy ledger is damaged; restore this line "
+        "from a backup and keep the others, or the budget spent since then is forgotten"
     )
 
 

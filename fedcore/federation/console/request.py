@@ -28,7 +28,7 @@ class SiteOverview:
         self.site = steward.store.read_site() or SiteRecord(site="")
         decisions = defaultdict(Decisions, steward.store.read_decisions())
         self.studies = {
-            study.id: StudyStatus(study, decisions[study.id], time.time())
+            study.id: StudyStatus(study, decisions[study.id], time.time(), self.site)
             for study in self.site.studies.values()
         }
         self.requests: dict[str, JobRequest] = {}
@@ -47,6 +47,7 @@ class StudyStatus:
     record: StudyRecord
     decisions: Decisions
     now: float
+    site: SiteRecord
     requests: list[JobRequest] = field(default_factory=list)
 
     @property
@@ -60,6 +61,8 @@ class StudyStatus:
         terms = decisions.approval.offer.study.terms
         if terms is not None and self.now >= terms.ends_at:
             return "expired"
+        if decisions.approval.at <= self.site.records_lost_at:
+            return "not approved"
         return "paused" if decisions.paused or self.is_held else "approved"
 
     @property

@@ -21,6 +21,7 @@ from pydantic.alias_generators import to_camel
 from pydantic_core import to_json
 
 from fedcore._util.files.fingerprint import fingerprint
+from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.files.lock import lock_file
 from fedcore._util.files.sync import sync_directory, write_atomically
 from fedcore.federation.offers import Offer
@@ -265,7 +266,7 @@ class JobRecord(_Record):
     sharing: Sharing = Sharing()
     """What the policy has fixed."""
     warnings: tuple[Finding, ...] = ()
-    """Earlier studies of the same data with other partners."""
+    """Lost records, and earlier studies of the same data with other partners."""
     risk: str = ""
     """Set if its people nearly equal those of an earlier result. A steward has to accept that."""
     new_partners: bool = False
@@ -379,6 +380,11 @@ class SiteRecord(_Record):
     """The state of a site's agent."""
 
     site: str
+    revision: int = 0
+    """How often it has been written."""
+    records_lost_at: float = 0.0
+    """When this record or the decisions were last found to be missing or out of date. Earlier
+    approvals are void."""
     jobs: list[JobRecord] = []
     """Oldest first."""
     studies: dict[str, StudyRecord] = {}
@@ -407,6 +413,11 @@ class SiteRecord(_Record):
     audit: str = ""
     """Path of the audit log."""
 
+    def has_lost_records_of(self, study: Decisions) -> bool:
+        """Return whether records were lost after a study's first approval."""
+        approvals = [entry for entry in study.history if entry.action == "approved"]
+        return any(entry.at <= self.records_lost_at for entry in approvals)
+
 
 def checksum(*values: object) -> str:
     """Return a short checksum of records and JSON values."""
@@ -427,6 +438,9 @@ class SiteStore:
         self.folder = state_dir / PRIVATE
         self._jobs = self.folder / "jobs.json"
         self._decisions = self.folder / "decisions.json"
+        self._revision = GuardedPath(state_dir) / "revision"
+        """The latest `SiteRecord.revision`. It is outside the folder, so that restoring the whole
+        folder is noticed too."""
         self.run_lock = self.folder / ".run.lock"
         """Held by ``fedcore site run``."""
         self._stale = self.folder / "jobs.stale"
@@ -437,11 +451,33 @@ class SiteStore:
         """Return the jobs, or None if the site has never run."""
         return _read(self._jobs, _SITE)
 
+    def recover_site(self, site: str, now: float) -> SiteRecord:
+        """Return the state with which a site starts, noting whether a later one has been lost."""
+        stored = self.read_site()
+        record = stored or SiteRecord(site=site)
+        # People can decide only on jobs that have been stored.
+        is_missing = stored is None and bool(self.read_decisions())
+        is_outdated = record.revision < self._read_revision()
+        if is_missing or is_outdated:
+            record.records_lost_at = now
+        # A number is never used twice, or another backup could pass for the latest state.
+        record.revision = max(record.revision, self._read_revision())
+        return record
+
+    def _read_revision(self) -> int:
+        try:
+            return int(self._revision.read_bytes())
+        except (OSError, ValueError):
+            return 0  # this says nothing about the jobs, and the next write replaces it
+
     def write_site(self, record: SiteRecord) -> None:
-        """Replace the jobs durably, or raise OSError."""
+        """Increase the record's revision and replace the jobs durably, or raise OSError."""
+        record.revision += 1
         try:
             write_atomically(self._jobs, record.model_dump_json(by_alias=True), 0o600)
             sync_directory(self.folder)
+            # This comes last, so that a crash does not look like a loss.
+            self._revision.write(str(record.revision).encode())
         except OSError:
             self._stale.touch()
             raise
@@ -497,4 +533,7 @@ def _read(file: Path, adapter: TypeAdapter[_T]) -> _T | None:
     except OSError as error:
         raise ValueError(f"cannot read {file}: {error.strerror}") from None
     except ValidationError:
-        raise ValueError(f"{file} is damaged; restore it from a backup, or move it away") from None
+        raise ValueError(
+            f"{file} is damaged; restore it from a backup, or move it away. Unless the backup is "
+            "current, every study then needs a new approval"
+        ) from None

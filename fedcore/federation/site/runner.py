@@ -93,8 +93,8 @@ class SiteRunner:
         self._vault = DataVault(self._store.folder)
 
         # The agent's state.
-        self._stored = self._store.read_site()
-        self._plan = SitePlan(self._stored or SiteRecord(site=settings.site), 0.0)
+        self._stored: SiteRecord | None = None
+        self._plan = SitePlan(self._store.recover_site(settings.site, time.time()), 0.0)
         self._settled: tuple[SiteObservation, float] | None = None
         """An observation that changes nothing, and the period in which that was found."""
         self._storage_problem: PauseReason | None = None

@@ -1,4 +1,4 @@
-"""Warnings for the steward: studies that reuse data with other partners, and withheld metrics."""
+"""Warnings for the steward: lost records, data reused with other partners, withheld metrics."""
 
 from __future__ import annotations
 
@@ -12,6 +12,17 @@ if TYPE_CHECKING:
     from fedcore.federation.offers import Offer
     from fedcore.federation.site.policy import Reveal
     from fedcore.federation.site.records import DataUse, StudyRecord
+
+LOST_RECORDS = Finding(
+    problem=(
+        "This site has lost records since it first approved this study, so what the study has "
+        "used of its jobs and its privacy budget is unknown."
+    ),
+    remedy=(
+        "Look up its jobs and any withdrawal in the audit log before you approve. Lost jobs no "
+        "longer count against its allowance, and new jobs are not compared with them."
+    ),
+)
 
 
 def describe_withheld(offer: Offer, reveal: Reveal) -> str:

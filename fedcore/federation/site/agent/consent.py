@@ -36,7 +36,8 @@ class Consent:
         self._state = state
         self._observed = observed
         self._job = job
-        self._trusted_since = state.removed_hubs.get(job.hub.key, -math.inf)
+        hub_removed_at = state.removed_hubs.get(job.hub.key, -math.inf)
+        self._trusted_since = max(hub_removed_at, state.records_lost_at)
         self.study = state.studies[job.study_id]
         self.on_study = observed.decisions_on(job.study_id)
         self.on_job = observed.decisions_on(job.id)
@@ -110,6 +111,9 @@ class Consent:
     def _questions_about_study(self) -> Iterator[str]:
         job = self._job
         approval = self.approval
+        if approval is None and self._state.has_lost_records_of(self.on_study):
+            yield "the site has lost records, so it needs a new approval"
+            return
         if approval is None:
             yield "nobody has approved it yet"
             return

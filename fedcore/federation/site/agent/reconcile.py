@@ -46,6 +46,7 @@ def reconcile(state: SiteRecord, observed: SiteObservation, now: float) -> SiteP
     plan = SitePlan(state.model_copy(update={"jobs": jobs, "studies": studies}), now)
 
     # 1. Learn what has happened.
+    _notice_lost_decisions(plan, observed)
     _log_decisions(plan, observed)
     take_events(plan, observed)
     take_offers(plan, observed)
@@ -82,6 +83,18 @@ def _describe_site(state: SiteRecord, observed: SiteObservation) -> None:
         problem = observed.hub_problems.get(hub.key, "")
         if problem or hub.key in observed.offers:
             state.hubs[hub.url] = printable(problem)[:MAX_MESSAGE_CHARS]
+
+
+def _notice_lost_decisions(plan: SitePlan, observed: SiteObservation) -> None:
+    """Void all approvals if a decision has vanished, since it may have been a withdrawal."""
+    if observed.decisions is None:
+        return
+    state = plan.state
+    for subject, logged in state.audited.items():
+        remaining = len(observed.decisions_on(subject).history)
+        if remaining < logged:
+            state.records_lost_at = plan.now
+            state.audited = state.audited | {subject: remaining}
 
 
 def _log_decisions(plan: SitePlan, observed: SiteObservation) -> None:

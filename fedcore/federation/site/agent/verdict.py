@@ -17,6 +17,7 @@ from fedcore.federation.site.agent.consent import Consent
 from fedcore.federation.site.agent.plan import DataRequest, JobProcesses
 from fedcore.federation.site.records import DataUse, Finding, Sharing, TrialOutcome, checksum
 from fedcore.federation.site.steward_warnings import (
+    LOST_RECORDS,
     describe_withheld,
     find_contribution,
     find_repeats,
@@ -233,6 +234,8 @@ class _AdmittedJob:
         )
         if job.source == "hub":
             job.terms += (("sandbox", describe_sandbox(self._policy.sandbox)),)
+        if self._plan.state.has_lost_records_of(self._consent.on_study):
+            job.warnings += (LOST_RECORDS,)
         validates = job.offer.evaluate_only or self._grant.disclosure.validates
         if validates and not self._pooled.partners:
             return
@@ -248,7 +251,7 @@ class _AdmittedJob:
         studies = [
             study for study in state.studies.values() if study.has_started or study.id in open_ids
         ]
-        job.warnings = find_repeats(self._pooled, job.id, studies, since)
+        job.warnings += find_repeats(self._pooled, job.id, studies, since)
 
     def _ask_people(self) -> JobVerdict | None:
         if self._consent.on_study.paused:

@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from dataclasses import replace
 
+from fedcore.federation.site.records import SiteRecord
 from tests.federation.site.agent.model import Consent, Job, Terms
 from tests.federation.site.agent.world import CAUSE, DAY, World, id_of
 
@@ -64,6 +65,8 @@ class History:
         self.started = set()
         """Jobs that have touched the data."""
         self.answered = set()
+        self.forgotten = set()
+        """Jobs that were answered before the site lost its counts."""
         self.risks_accepted = set()
         self.refused = set()
         self.recent_refusals = defaultdict(int)
@@ -83,6 +86,7 @@ class History:
             self.next_day: 1,
             self.restart: 1,
             self.toggle_hub: 0.7,
+            self.lose_counts: 0.3,
         }
         for action in [self.submit, *self.random.choices([*weights], [*weights.values()], k=STEPS)]:
             job = self.random.choice(list(self.world.jobs.values()) or [Job()])
@@ -96,7 +100,7 @@ class History:
                 self.log.append(f"  {error}")
                 continue
             self.run_agent()
-        return Counter(answered=len(self.answered), refused=len(self.refused))
+        return Counter(answered=len(self.answered | self.forgotten), refused=len(self.refused))
 
     # -- the hubs ----------------------------------------------------------------------------------
 
@@ -174,6 +178,15 @@ class History:
 
     def restart(self, *_):
         self.world.restart()
+
+    def lose_counts(self, *_):
+        """Start without the agent's state. A new approval then grants a new allowance."""
+        self.world.state = SiteRecord(site="a", records_lost_at=self.world.tick())
+        self.world.restart()
+        self.model.lose_records()
+        self.started.clear()
+        self.forgotten |= self.answered
+        self.answered.clear()
 
     def toggle_hub(self, job, _):
         """Remove a hub from the policy, and add it again."""

@@ -111,6 +111,13 @@ class Consent:
 
     def remove_hub(self, hub):
         del self.datasets[hub]
+        self.void_approvals(hub)
+
+    def lose_records(self):
+        for hub in self.datasets:
+            self.void_approvals(hub)
+
+    def void_approvals(self, hub):
         self.key_of_b = {scope: key for scope, key in self.key_of_b.items() if scope[0] != hub}
         self.approved_jobs = {job for job in self.approved_jobs if job.hub != hub}
         for name, study in self.studies.items():

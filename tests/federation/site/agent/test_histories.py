@@ -17,10 +17,11 @@ HOLES = {
     "a second hub uses an approval": (JobRecord.study_id.fget, "self.hub.key, ", "", 127),
     "another namespace does": (JobRecord.study_id.fget, ", self.offer.namespace", "", 9),
     "every hub may use every dataset": (SitePolicy.offered_to, "hub.datasets is None", "True", 1),
-    "a removed hub stays trusted": (Consent._unless_void, "self._trusted_since", "0", 3),
+    "a removed hub stays trusted": (Consent._unless_void, "self._trusted_since", "0", 12),
+    "an approval outlasts its counts": (Consent.__init__, "state.records_lost_at", "0", 56),
     "withdrawn keys stay trusted": (consent.find_accepted_keys, '"withdrew"', '""', 105),
-    "replaced keys stay trusted": (Consent._questions_about_study, "job.new_partners", "False", 14),
-    "a job is changed for free": (JobRecord.booking.fget, ", self.offer.spec_sha256", "", 65),
+    "replaced keys stay trusted": (Consent._questions_about_study, "job.new_partners", "False", 23),
+    "a job is changed for free": (JobRecord.booking.fget, ", self.offer.spec_sha256", "", 32),
     "jobs are not counted": (Consent.find_excess, "jobs > terms.jobs", "False", 1),
     "each job has the whole epsilon": (
         Consent.find_excess,
@@ -34,7 +35,7 @@ HOLES = {
         verdict._AdmittedJob._check_people,
         "smallest is None",
         "True",
-        15,
+        13,
     ),
 }
 
