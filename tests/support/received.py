@@ -11,7 +11,8 @@ from fedcore.federation.final_model import FinalModel
 from fedcore.federation.offers import MAX_RESULTS_BYTES
 from fedcore.federation.site_results import pack_results
 from fedcore.shipping.archive import read_archive
-from tests.reference.harness import Cluster, WorkerProcess, run_job
+from fedcore.worker.session import Session
+from tests.reference.harness import Cluster, run_job
 from tests.reference.jobs import Faults, Scenario
 
 
@@ -41,13 +42,15 @@ def run_and_record(folder, analysis, tables, codebook, parameters, options=()):
         table = folder / f"{index}.parquet"
         return original(cluster, index, attempt).model_copy(update={"data_dir": table})
 
-    def download(worker, base, session, into, original=WorkerProcess.download):
-        original(worker, base, session, into)
-        downloads.append(load(bytes(into.buffer)))
+    # Unlike the transport's download, this also sees a file that comes attached to a reply.
+    def download(*arguments, original=Session.download):
+        file = original(*arguments)
+        downloads.append(load(bytes(file)))
+        return file
 
     with (
         patch.object(Cluster, "_worker_options", with_table),
-        patch.object(WorkerProcess, "download", download),
+        patch.object(Session, "download", download),
     ):
         record = run_job(Scenario(0, spec, Faults()), folder)
     assert record.summary["phase"] == "Succeeded", record.summary["message"]
