@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 WITHHELD = "withheld"
 _INCOMPLETE = "incomplete"
 _UNDEFINED = "-"
+_REVEALING = "Withheld: could reveal a few people, directly or by subtraction."
+_TOO_COARSE = "Median withheld below a mean: the quartiles are not known closely enough."
 _LONG_HEAD = ["variable", "category", "column", "statistic", "value", "status"]
 
 
@@ -80,7 +82,14 @@ class Printer:
         return ResultTable(title="Statistics", head=_LONG_HEAD, rows=rows, is_printed=False)
 
     def _record(
-        self, name: str, category: str, column: int | None, status: str, **numbers: float
+        self,
+        name: str,
+        category: str,
+        column: int | None,
+        status: str,
+        reason: str = _REVEALING,
+        /,
+        **numbers: float,
     ) -> None:
         heading = "" if column is None else self._headings[column]
         for statistic, number in numbers.items():
@@ -88,7 +97,7 @@ class Printer:
             row = [name, category, heading, statistic, value, status]
             self._numbers[name, category, column, statistic] = row
         if status == WITHHELD:
-            self._notes.add("Withheld: could reveal a few people, directly or by subtraction.")
+            self._notes.add(reason)
 
     def _mark(self, cells: Cells, column: int, category: int = 0) -> str:
         """Return an asterisk if a cell lacks more sites than its whole column does."""
@@ -165,9 +174,10 @@ class Printer:
         if mark := self._mark(variable.values, column):
             mean_text += f", n = {values}{mark}"
 
-        quartiles = estimate_quartiles(variable.clusters[column], values)
+        quartiles = estimate_quartiles(variable.clusters[column], values, mean, deviation)
         if not quartiles:
-            self._record(name, "", column, WITHHELD, **dict.fromkeys(QUARTILES, math.nan))
+            unknown = dict.fromkeys(QUARTILES, math.nan)
+            self._record(name, "", column, WITHHELD, _TOO_COARSE, **unknown)
             return mean_text, WITHHELD
         self._record(name, "", column, "approximate" if status == "exact" else status, **quartiles)
         median, low, high = (self._show(name, value) for value in quartiles.values())

@@ -16,6 +16,9 @@ import numpy as np
 from fedcore.analyses.statistics.suppression import Array, count_distinct, count_holders
 
 QUARTILES = {"median": 0.5, "q1": 0.25, "q3": 0.75}
+_SHARES = np.array(list(QUARTILES.values()))
+_UNBOUNDED = 1e200
+"""Stands in for infinity, which cannot be interpolated."""
 _POWERS = np.append(2.0 ** np.arange(-64, 64), 1e101)
 FIRST_EDGES = np.concatenate([-_POWERS[::-1], [0], _POWERS])
 """These locate the values whatever their unit and their outliers are."""
@@ -35,7 +38,15 @@ _STRETCH = 3
 distance from the median plus the interquartile range."""
 _UNCOVERED_SHARE = 0.02
 _UNCOVERED_ROWS = 20
-"""There are no quantiles if the clusters miss more values than both of these."""
+"""If the clusters miss more values than both of these, the bounds must leave no doubt."""
+_SKEWED = 1.6
+"""Values are skewed if one quartile is this many times as far from the median as the other."""
+_MARGIN = 1.5
+"""How far a quartile's bounds may be from it, in interquartile ranges."""
+_RELATIVE_MARGINS = (0.4, 1.0)
+"""How far below and above it they may be, as shares of the quartile, if no cluster is negative."""
+_NEGLIGIBLE_MARGIN = 0.35
+"""A margin in interquartile ranges that is close enough even for a quartile near 0."""
 
 
 class Cluster(NamedTuple):
@@ -47,6 +58,10 @@ class Cluster(NamedTuple):
     """The rows whose value is so common that it was not averaged with others."""
     people: int = 0
     """Counted only where no thresholds apply."""
+    rows_below: int = 0
+    """The averaged rows of the same site's previous cluster, which this mean bounds from above."""
+    rows_above: int = 0
+    """Those of its next cluster, which this mean bounds from below."""
 
 
 def form_clusters(values: Array, people: Array, min_count: int) -> list[Cluster]:
@@ -76,24 +91,38 @@ def form_clusters(values: Array, people: Array, min_count: int) -> list[Cluster]
     parts = np.split(values[is_rare], starts[1:])
     if _would_mislead(parts, values, min_count * len(values) / count_distinct(people)):
         return []  # all of them, or the total would give the mean of the one that is left out
-    return sorted(clusters + [Cluster(math.fsum(part) / len(part), len(part)) for part in parts])
+    clusters += [Cluster(math.fsum(part) / len(part), len(part)) for part in parts]
+    return _link_neighbors(sorted(clusters))
+
+
+def _link_neighbors(clusters: list[Cluster]) -> list[Cluster]:
+    """Give each cluster the sizes of its neighbors, since a sum over sites loses their order."""
+    averaged = [0, *(cluster.rows - cluster.tied for cluster in clusters), 0]
+    return [
+        cluster._replace(rows_below=below, rows_above=above)
+        for cluster, below, above in zip(clusters, averaged[:-2], averaged[2:], strict=True)
+    ]
 
 
 def _find_starts(people: Array, min_count: int, min_rows: int) -> list[int]:
     """Return the first row of each cluster; none if not even all rows make one."""
     dilution = min(_DILUTION, min_count)
+    most_clusters = max(1, len(people) // max(min_count, min_rows))
     starts = [0]
     rows = Counter[int]()
     most_rows = 0
     for end, person in enumerate(people.tolist(), 1):
         rows[person] += 1
         most_rows = max(most_rows, rows[person])
+        # Spread the rows evenly, or the last cluster would take the remainder as well as the tail.
+        if end < len(starts) * len(people) // most_clusters:
+            continue
         if len(rows) >= min_count and end - starts[-1] >= max(min_rows, dilution * most_rows):
             starts.append(end)
             rows.clear()
             most_rows = 0
 
-    # The remainder joins the last cluster, or as many as it takes to dilute it.
+    # Any remainder joins the last cluster, or as many as it takes to dilute it.
     starts = starts[:-1] or starts
     while starts:
         counts = np.bincount(people[starts[-1] :], minlength=1)
@@ -119,12 +148,12 @@ def _would_mislead(parts: list[Array], values: Array, usual_rows: float) -> bool
 
 
 def to_histogram(clusters: list[Cluster], edges: Array) -> Array:
-    """Return int64 of shape (edges, 4): the sum of the rows' offsets in each bin, and its sizes."""
-    table = np.array(clusters, float).reshape(-1, 4)
+    """Return int64 of shape (edges, 6): the sum of the rows' offsets in each bin, and its sizes."""
+    table = np.array(clusters, float).reshape(-1, len(Cluster._fields))
     positions = np.interp(table[:, 0], edges, np.arange(len(edges)) * _STEPS)
     bins, offsets = np.divmod(positions.round().astype(np.int64), _STEPS)
     sizes = table[:, 1:].astype(np.int64)
-    histogram = np.zeros((len(edges), 4), np.int64)
+    histogram = np.zeros((len(edges), len(Cluster._fields)), np.int64)
     np.add.at(histogram, bins, np.column_stack([offsets * sizes[:, 0], sizes]))
     return histogram
 
@@ -136,9 +165,9 @@ def from_histogram(histogram: Array, edges: Array) -> list[Cluster]:
     """
     clusters = []
     for position in np.flatnonzero(histogram[:, 1]):
-        offsets, rows, tied, people = histogram[position].tolist()
+        offsets, rows, *sizes = histogram[position].tolist()
         mean = np.interp(position + offsets / rows / _STEPS, np.arange(len(edges)), edges)
-        clusters.append(Cluster(float(mean), rows, tied, people))
+        clusters.append(Cluster(float(mean), rows, *sizes))
     return clusters
 
 
@@ -156,14 +185,60 @@ def refine_edges(histograms: Array, edges: Array) -> Array:
     return np.unique(np.concatenate(parts))
 
 
-def estimate_quartiles(clusters: list[Cluster], values: int) -> dict[str, float]:
-    """Return `QUARTILES` from sorted clusters, unless those miss too many of the values."""
-    means, rows, tied, _ = np.array(clusters).reshape(-1, 4).T
-    if not clusters or values - rows.sum() > max(_UNCOVERED_SHARE * values, _UNCOVERED_ROWS):
+def estimate_quartiles(
+    clusters: list[Cluster], values: int, mean: float, deviation: float
+) -> dict[str, float]:
+    """Return `QUARTILES` from sorted clusters, or nothing if they are not known closely enough.
+
+    The other arguments are the number, mean and standard deviation of all values.
+    """
+    if not clusters:
         return {}
+    means, rows, tied, _, rows_below, rows_above = np.array(clusters).T
+    estimates = _interpolate(means, rows, tied)
+
+    # 1. Bound the quartiles by moving each averaged row to the neighboring cluster of its site.
+    lowest = _bound(means, tied + rows_above, values, -_UNBOUNDED)
+    highest = _bound(means, tied + rows_below, values, _UNBOUNDED)
+
+    # 2. Cantelli's inequality also bounds a quartile that lies in an outermost cluster. With
+    # skewed values, it stays unbounded, since the tail pulls that cluster's mean far away from it.
+    narrow_half, wide_half = sorted(np.diff(np.sort(estimates)))
+    if wide_half <= _SKEWED * narrow_half:
+        odds = _SHARES / (1 - _SHARES)
+        lowest = np.fmax(lowest, mean - deviation / np.sqrt(odds))
+        highest = np.fmin(highest, mean + deviation * np.sqrt(odds))
+
+    # 3. The bounds are the worst case, so the margins are several times the usual error.
+    iqr = np.ptp(estimates)
+    margins = np.array([estimates - lowest, highest - estimates])
+    allowed = np.full(margins.shape, _MARGIN * iqr)
+    if means[0] >= 0:
+        relative = np.outer(_RELATIVE_MARGINS, estimates)
+        allowed = np.clip(relative, _NEGLIGIBLE_MARGIN * iqr, allowed)
+    if (margins > allowed).any():
+        return {}
+
+    # 4. Values that no cluster covers may well be that worst case.
+    uncovered = values - rows.sum()
+    if margins.any() and uncovered > max(_UNCOVERED_SHARE * values, _UNCOVERED_ROWS):
+        return {}
+    return dict(zip(QUARTILES, estimates.tolist(), strict=True))
+
+
+def _interpolate(means: Array, rows: Array, tied: Array) -> Array:
+    """Return the quartiles of clusters."""
     # The quantile function is flat over rows that share a value, and interpolated elsewhere.
     ends = np.cumsum(rows)
     slope = np.maximum(rows - tied, 1) / 2
     ranks = np.column_stack([ends - rows + slope, ends - slope]).ravel() / ends[-1]
-    levels = np.repeat(means, 2)
-    return {name: float(np.interp(share, ranks, levels)) for name, share in QUARTILES.items()}
+    return np.asarray(np.interp(_SHARES, ranks, np.repeat(means, 2)))
+
+
+def _bound(means: Array, rows: Array, values: int, extreme: float) -> Array:
+    """Return the quartiles if ``rows`` lie at the means, and all other values at ``extreme``."""
+    position = np.searchsorted(means, extreme)
+    levels = np.insert(means, position, extreme)
+    counts = np.insert(rows, position, values - rows.sum())
+    has_rows = counts > 0
+    return _interpolate(levels[has_rows], counts[has_rows], tied=counts[has_rows])
