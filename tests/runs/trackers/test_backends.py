@@ -301,7 +301,7 @@ def test_failures_are_in_the_metrics(tmp_path, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", import_path(tmp_path))
     coordinator = start_coordinator(tmp_path, JOB, "--tracker", "own_trackers:Raises")
     try:
-        url = f"http://127.0.0.1:{coordinator.metrics_port}/metrics"
+        url = f"http://127.0.0.1:{coordinator.metrics_port}"
         labels = 'federatedjob="tracked",tracker="own_trackers:Raises"'
         counted = f"fedcore_tracker_errors_total{{{labels}}} 1.0"
         # Its thread makes the call when it comes to it.
