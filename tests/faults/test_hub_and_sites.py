@@ -299,7 +299,8 @@ def test_a_coordinator_that_asks_for_more_than_its_hub_offered_gets_no_update(su
     study.begin()
     eventually(lambda: "its worker has refused" in study.at().why)
     assert study.at().state == "waiting"
-    assert "1 epoch in one round, at most 0.5 are allowed" in study.audit("refused")[-1]["problem"]
+    refusals = eventually(lambda: study.audit("refused"))
+    assert "1 epoch in one round, at most 0.5 are allowed" in refusals[-1]["problem"]
     assert not [line for line in study.audit("sent") if line.get("round")]
 
 
@@ -314,9 +315,13 @@ def test_a_stolen_key_is_noticed_and_its_owner_outlasts_an_outage_of_the_hub(sub
     study.start("thief")
     study.approve_at(["thief"], study.job)
     eventually(lambda: "another live process" in Path("thief.log").read_text())
-    assert "registration_refused" in (study.job.path / "logs/coordinator.log").read_text()
+    eventually(
+        lambda: "registration_refused" in (study.job.path / "logs/coordinator.log").read_text()
+    )
     eventually(lambda: study.audit("contested"))
-    assert "another process with the key of hospital" in Path("hospital.log").read_text()
+    eventually(
+        lambda: "another process with the key of hospital" in Path("hospital.log").read_text()
+    )
     study.kill("thief")
 
     study.kill(HUB)

@@ -108,7 +108,9 @@ def test_an_upload_cut_at_any_byte_counts_for_nothing(opened):
                     with contextlib.suppress(ConnectionError):
                         assert b"201" not in sock.recv(1024)
     eventually(lambda: sockets(coordinator) <= before)
-    assert len(list((coordinator.run_dir / "spool").iterdir())) <= Limits().upload_slots + 1
+    eventually(
+        lambda: len(list((coordinator.run_dir / "spool").iterdir())) <= Limits().upload_slots + 1
+    )
     assert coordinator.progress()["accepted"] == 0
     finish(coordinator, workers, base, body)
 

@@ -16,13 +16,15 @@ from aiohttp import web
 
 from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.server.application import ModelFile, UploadRefusal
+from fedcore.coordinator.server.limits import Limits
 from fedcore.coordinator.server.tls import ServerCertificate
 from fedcore.coordinator.server.transfers import TransferEndpoint
 from fedcore.coordinator.server.xmlrpc import RpcEndpoint
+from fedcore.http_server.limits import MinimumRate
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import FaultCode, UploadReply
-from support.limits import HANG_SECONDS
+from support.limits import HANG_SECONDS, NEVER_SECONDS
 
 TOKEN = "job-token"
 SESSION = "s3ss10n"
@@ -126,8 +128,8 @@ class App:
         self.timed_transfers += 1
 
     def answered(self, method, code, seconds):
-        self.answers.append((method, code))
         self.seconds.append(seconds)
+        self.answers.append((method, code))  # last, because tests wait for it
 
     def refused(self, reason):
         self.refusals.append(reason)
@@ -143,6 +145,20 @@ def clear_tls_errors():
     """
     with contextlib.suppress(ssl.SSLError):
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers("no such cipher")
+
+
+def patient_limits(**changes):
+    """Return limits under which a server closes no connection for slowness, apart from ``changes``.
+
+    Otherwise, a client on a busy machine could get a reset instead of the response.
+    """
+    timers = {
+        "head_seconds": NEVER_SECONDS,
+        "idle_seconds": NEVER_SECONDS,
+        "linger_seconds": NEVER_SECONDS,
+        "pace": MinimumRate(grace_seconds=NEVER_SECONDS),
+    }
+    return Limits(**timers | changes)
 
 
 class Running:

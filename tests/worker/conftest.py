@@ -187,6 +187,7 @@ class ScriptedCoordinator:
         """What the answer to a registration says of an encoding and of masks."""
         self.weights = safetensors.numpy.save({"w": np.zeros(4, np.float32)})
         self.server = None
+        self.is_stopped = False
 
     @property
     def base_id(self):
@@ -197,6 +198,7 @@ class ScriptedCoordinator:
         return f"http{'s' if self.files else ''}://127.0.0.1:{self.server.server_address[1]}"
 
     def start(self, port=0):
+        self.is_stopped = False
         self.server = Listener(port, self)
         threading.Thread(
             target=self.server.serve_forever, kwargs={"poll_interval": 0.01}, daemon=True
@@ -206,6 +208,10 @@ class ScriptedCoordinator:
         if self.server is not None:
             self.server.shutdown()
             self.server.server_close()
+        # End the long polls, whose threads would outlive the test.
+        with self.changed:
+            self.is_stopped = True
+            self.changed.notify_all()
 
     def note(self, method, params):
         with self.changed:
@@ -286,7 +292,9 @@ class ScriptedCoordinator:
 
     def next_task(self, session, wait_seconds):
         with self.changed:
-            self.changed.wait_for(lambda: self.tasks or session not in self.sessions, wait_seconds)
+            self.changed.wait_for(
+                lambda: self.is_stopped or self.tasks or session not in self.sessions, wait_seconds
+            )
             if session not in self.sessions:
                 raise Fault(1, "unknown_session: register again")
             if self.tasks:
@@ -295,7 +303,9 @@ class ScriptedCoordinator:
 
     def heartbeat(self, session, number, done, wait_seconds):
         with self.changed:
-            self.changed.wait_for(lambda: number in self.superseded, wait_seconds)
+            self.changed.wait_for(
+                lambda: self.is_stopped or number in self.superseded, wait_seconds
+            )
         return {"superseded": number in self.superseded, "deadline_seconds": 60.0}
 
     def submit(self, session, number, update):

@@ -45,7 +45,15 @@ class Coordinator:
         self.port = self.listener.getsockname()[1]
         self.refuses = False
         self.connected, self.ended = threading.Event(), threading.Event()
-        threading.Thread(target=self.run, daemon=True).start()
+        self._acceptor = threading.Thread(target=self.run, daemon=True)
+        self._acceptor.start()
+
+    def close(self):
+        # On Linux, closing alone does not wake the thread that waits for a connection.
+        with contextlib.suppress(OSError):
+            self.listener.shutdown(socket.SHUT_RDWR)
+        self.listener.close()
+        self._acceptor.join(HANG_SECONDS)
 
     def run(self):
         with contextlib.suppress(OSError):  # closed by the test
@@ -106,7 +114,7 @@ def proxied(files, monkeypatch):
                 monkeypatch.setenv("HTTPS_PROXY" if anew else "HTTP_PROXY", url)
                 url = f"http{'s' * anew}://{FRONT}:{coordinator.port}"
             yield coordinator, proxy, lambda: upload(url, proxy.folder / "site.pem")
-        coordinator.listener.close()
+        coordinator.close()
 
     return proxied
 

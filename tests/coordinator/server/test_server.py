@@ -26,6 +26,7 @@ from fedcore.protocol.messages import FaultCode, UploadReply
 from fedcore.protocol.xmlrpc import encode_call, parse_response
 from support import http_app
 from support.checksum import sum64
+from support.limits import NEVER_SECONDS
 from support.programs import leave_out
 from support.tls import certificate_files
 from support.waiting import eventually
@@ -62,11 +63,8 @@ def serve(request, files):
     with contextlib.ExitStack() as stack:
 
         def start(**limits):
-            # The server discards the rest of a refused body for as long as the client needs. If it
-            # closed first, the client could get a reset instead of the response.
-            limits.setdefault("linger_seconds", 60.0)
             running = http_app.Running(
-                Limits(**limits), files=files if request.param == "TLS" else None
+                http_app.patient_limits(**limits), files=files if request.param == "TLS" else None
             )
             stack.callback(running.close)
             return running
@@ -76,7 +74,7 @@ def serve(request, files):
 
 @pytest.fixture
 def running(serve):
-    return serve(pace=MinimumRate(grace_seconds=5))
+    return serve()
 
 
 @pytest.fixture
@@ -582,7 +580,7 @@ def test_five_hundred_idle_connections_do_not_starve_a_worker(serve):
     ],
 )
 def test_strangers_who_hold_back_a_body_do_not_starve_a_worker(serve, sent):
-    running = serve(max_connections=64, pace=MinimumRate(grace_seconds=60.0))
+    running = serve(max_connections=64)
     with contextlib.ExitStack() as stack:
         parked = stack.enter_context(running.connect())
         parked.request("POST", "/RPC2", POLL)
@@ -599,7 +597,7 @@ def test_strangers_who_hold_back_a_body_do_not_starve_a_worker(serve, sent):
 
 @pytest.mark.linux  # elsewhere, 127.0.0.2 is not an address of the machine
 def test_a_flood_from_one_address_displaces_only_itself(serve):
-    running = serve(max_connections=16, head_seconds=60.0)
+    running = serve(max_connections=16)
     with contextlib.ExitStack() as stack:
         newcomer = stack.enter_context(running.connect())
         for _ in range(30):
@@ -711,7 +709,7 @@ def test_memory_stays_bounded_whatever_is_sent(running):
 
 
 def test_uploads_that_wait_for_a_slot_are_not_read(serve):
-    running = serve(upload_slots=1, queue_seconds=20)
+    running = serve(upload_slots=1, queue_seconds=NEVER_SECONDS)
     with running.connect() as first, running.connect() as waiting:
         first.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
         first.send(bytes(600_000))
@@ -739,7 +737,7 @@ def test_upload_without_a_slot_is_told_to_come_again(serve):
 
 
 def test_newer_upload_of_a_session_breaks_off_the_older(serve):
-    running = serve(upload_slots=8, queue_seconds=20)
+    running = serve(upload_slots=8, queue_seconds=NEVER_SECONDS)
     with contextlib.ExitStack() as stack:
         older = [stack.enter_context(running.connect()) for _ in range(12)]
         for number, client in enumerate(older, 1):
@@ -758,7 +756,7 @@ def test_newer_upload_of_a_session_breaks_off_the_older(serve):
 
 
 def test_upload_that_waits_is_given_up_for_a_newer_one(serve):
-    running = serve(upload_slots=1, queue_seconds=20)
+    running = serve(upload_slots=1, queue_seconds=NEVER_SECONDS)
     with running.connect() as first, running.connect() as older, running.connect() as newer:
         first.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
         first.send(bytes(600_000))
@@ -785,7 +783,7 @@ def begun(sock):
 
 @pytest.mark.slow
 def test_one_session_cannot_take_every_download_slot(serve, tmp_path):
-    running = serve(download_slots=2, queue_seconds=20)
+    running = serve(download_slots=2, queue_seconds=NEVER_SECONDS)
     content = bytes(50_000_000)
     running.app.weights_path = tmp_path / "w"
     running.app.weights_path.write_bytes(content)
@@ -943,7 +941,7 @@ def test_a_stream_goes_on_until_one_side_closes(ending):
 
 
 def test_close_cuts_what_does_not_end():
-    running = http_app.Running(Limits())
+    running = http_app.Running(http_app.patient_limits())
     with running.connect() as poll, running.connect() as upload:
         poll.request("POST", "/RPC2", POLL)
         upload.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)

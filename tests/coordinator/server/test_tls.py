@@ -28,7 +28,6 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from fedcore.coordinator.errors import ServerCertificateError
-from fedcore.coordinator.server.limits import Limits
 from fedcore.coordinator.server.tls import ServerCertificate
 from fedcore.protocol.xmlrpc import encode_call, parse_response
 from support import http_app
@@ -52,7 +51,7 @@ def serve(files):
     with contextlib.ExitStack() as stack:
 
         def start(**limits):
-            running = http_app.Running(Limits(**limits), files=files)
+            running = http_app.Running(http_app.patient_limits(**limits), files=files)
             stack.callback(running.close)
             return running
 
@@ -120,7 +119,8 @@ def test_a_client_that_does_not_trust_is_counted(running):
         pytest.param(b"\x00\x01\x02", id="noise"),
     ],
 )
-def test_plain_text_is_told_what_is_spoken_here_and_closed(running, capsys, sent):
+def test_plain_text_is_told_what_is_spoken_here_and_closed(serve, capsys, sent):
+    running = serve(linger_seconds=2.0)  # the rest of the upload never comes
     with http_app.Client(running.reach()) as client:
         client.send(sent)
         status, headers, body = client.answer()
@@ -181,7 +181,7 @@ def test_a_handshake_that_does_not_go_on_ends_like_a_slow_head(serve, files, par
     "part", [pytest.param(0, id="silent"), pytest.param(50, id="half-way through the handshake")]
 )
 def test_strangers_in_a_handshake_make_room(serve, files, part):
-    running = serve(max_connections=32, head_seconds=60.0)
+    running = serve(max_connections=32)
     with contextlib.ExitStack() as stack:
         worker = stack.enter_context(running.connect())
         worker.request("POST", "/RPC2", STATUS)
@@ -199,7 +199,7 @@ def test_strangers_in_a_handshake_make_room(serve, files, part):
 
 
 def test_handshakes_that_hang_do_not_hold_up_the_end(files):
-    running = http_app.Running(Limits(), files=files)
+    running = http_app.Running(http_app.patient_limits(), files=files)
     with running.reach() as silent, running.reach() as half:
         half.sendall(hello(files)[:50])
         eventually(lambda: running.server.connections == 2)
@@ -292,7 +292,7 @@ def test_an_answer_that_ends_the_connection_says_so_in_tls_too(running, files):
 
 def test_cutting_a_body_lets_no_ciphertext_pass_as_weights(files):
     """`ssl.SSLSocket.shutdown` would: from then on the bytes in the kernel are read as they are."""
-    running = http_app.Running(Limits(), files=files)
+    running = http_app.Running(http_app.patient_limits(), files=files)
     seen = bytearray()
     entered, go_on = threading.Event(), threading.Event()
 

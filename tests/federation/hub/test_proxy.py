@@ -3,18 +3,17 @@
 import pytest
 from aiohttp import web
 
-from fedcore.coordinator.server.limits import Limits
 from fedcore.federation.hub.proxy import forward, open_session
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.xmlrpc import encode_call
-from support.http_app import SESSION, Running
+from support.http_app import SESSION, Running, patient_limits
 from support.waiting import eventually
 
 
 @pytest.fixture
 def running():
     """A coordinator's server, whose clients connect through the proxy."""
-    running = Running(Limits())
+    running = Running(patient_limits())
     coordinator_url = running.url
 
     async def start():

@@ -249,7 +249,7 @@ def test_news_gets_through_a_long_poll_in_both_directions(hub, watcher, fedcore,
     hub.poll("b", states="ready")
     eventually(lambda: watcher.answers[-1][0][0].pending == ("c",))
     assert [error for _, error in watcher.answers] == [""] * 3
-    assert f"a: version {build_version()}" in fedcore("sites")
+    eventually(lambda: f"a: version {build_version()}" in fedcore("sites"))
     watcher.stop()
     watcher.join(HANG_SECONDS)
     assert not watcher.is_alive()

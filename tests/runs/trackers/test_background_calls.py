@@ -198,6 +198,8 @@ def test_one_that_blocks_keeps_nobody_and_counts_when_it_takes_too_long(gate, ca
     said = capfd.readouterr().err
     assert (said.count("tracker_failed"), said.count("tracker_off")) == (1, 1)
     other.wait_for(20)
+    gate.set()
+    trackers.close(HANG_SECONDS)
 
 
 def test_an_answer_that_comes_at_last_is_not_counted_twice(gate):
@@ -223,6 +225,8 @@ def test_the_queue_is_bounded(gate):
     for number in range(WAITING + 3):
         trackers.log_round({"round": number})
     assert trackers.errors == {"one": 3}
+    gate.set()
+    trackers.close(HANG_SECONDS)
 
 
 def test_what_is_not_taken_at_the_end_is_counted(gate, capfd):
