@@ -34,7 +34,7 @@ class Workload(Model):
     default is at least half of ``epochs``, because much smaller updates would not hide a large one,
     and ``epochs`` for a built-in analysis, which always reads all rows."""
     max_epochs: float | None = Field(None, ge=0.01, le=1000)
-    """Maximum number of epochs that a policy assigns. If unset, ``epochs``."""
+    """Maximum number of epochs that ``aimd`` or ``deadline`` assigns. If unset, ``epochs``."""
 
     @property
     def ceiling(self) -> float:

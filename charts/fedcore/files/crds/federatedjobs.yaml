@@ -757,7 +757,7 @@ spec:
                     minimum: 0.01
                     maximum: 1000
                   maxEpochs:
-                    description: Maximum number of epochs that a policy assigns. If unset, ``epochs``.
+                    description: Maximum number of epochs that ``aimd`` or ``deadline`` assigns. If unset, ``epochs``.
                     type: number
                     minimum: 0.01
                     maximum: 1000
