@@ -182,7 +182,7 @@ def _check_missing_in(stored: pl.Series, converted: pl.Series, declared: TableFo
     for code in declared.missing_in.get(stored.name, ()):
         if all(match_code(column, code, declared) is None for column in (stored, converted)):
             raise _UnclearColumnError(
-                "has values of another type than its code for missing values",
+                "has values of a different type than its code for missing values",
                 f"missingIn: {{COLUMN: [CODE]}} with a code of the type {stored.dtype.base_type()}",
                 stored.is_not_null(),
             )
