@@ -6,17 +6,21 @@ EXAMPLES  := $(VENV)/examples
 FLOWER    := $(VENV)/flower
 # The versions of flwr that fedcore/integrations/flower/versions.py accepts; the newest is last.
 FLWR_VERSIONS := 1.40 1.41 1.42
-# The version of Kubernetes in examples/eks. The long tests run on it.
+# The version of Kubernetes in examples/eks. test-all runs the shards on it.
 EKS_VERSION := 1.35
 TEMPLATES := $(wildcard fedcore/cli/templates/*/requirements.txt)
 CORES := $(shell cores=$$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN); echo $$((cores < 4 ? cores : 4)))
-# Many slow tests wait for a process or a deadline, so there are two more than cores. With CI, the tests with nodes take those.
-TEST_PROCESSES ?= $(shell echo $$(($(CORES) + $(if $(CI),0,2))))
+# Many slow tests wait for a process or a deadline, so there are two more than cores.
+TEST_PROCESSES ?= $(shell echo $$(($(CORES) + 2)))
 BY_FILE := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
-ELSEWHERE := e2e or examples or long
+BY_TEST := --dist load --maxschedchunk 1 --max-worker-restart 0
+# Selects the lane or shard that the current target names (tests/lanes/table.py). RESUME=1 skips its tests that have passed.
+GROUP = --quiet --group $(patsubst lane-%,%,$(@:shard-%=%)) $(if $(RESUME),--resume)
+SHARD_OPTIONS = $(GROUP) --timeout 3600
 # Some tests call make themselves.
 PYTEST := MAKEFLAGS= $(BIN)/python -m pytest
 TOGETHER := --no-print-directory --jobs --keep-going
+IN_TURN := --no-print-directory --jobs=1 --keep-going
 # Sources of packages come from the user's own pip or uv configuration; versions and hashes are those of requirements.lock.
 INSTALL := $(BIN)/uv pip install --quiet --compile-bytecode --constraint requirements.lock --editable
 FLOWER_INSTALL := $(BIN)/uv pip install --quiet --compile-bytecode --python $(FLOWER) --constraint $(FLOWER)/constraints.txt
@@ -24,10 +28,10 @@ PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
-.PHONY: help run numpy bench test test-all test-fast test-slow test-with-nodes test-without-nodes test-long examples flower e2e cluster cluster-down programs images lint types imports format cli crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
+.PHONY: help run numpy bench test test-all lane-fast lane-installations lane-processes lane-cluster shards list-shards examples flower e2e cluster cluster-down programs images lint types imports format cli crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
 
 help: ## Show the targets
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-13s %s\n", $$1, $$2 }'
+	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-19s %s\n", $$1, $$2 }'
 
 $(BIN)/uv:
 	$(PYTHON) -m venv $(VENV)
@@ -63,46 +67,66 @@ run: $(VENV)/.torch ## Install FedCore and train examples/mnist.yaml on this mac
 numpy: $(VENV)/.report ## Same without PyTorch: examples/numpy.yaml
 	$(BIN)/fedcore run examples/numpy.yaml
 
-test: $(VENV)/.dev bytecode ## Run the linter, the import rules, the quick tests, and one real job for each kind of process (two minutes)
-	@$(MAKE) $(TOGETHER) lint imports test-fast
-	@echo "left out: mypy and the tests that start processes or take longer (make test-all), and those that need a Kubernetes (make e2e) or further packages (make examples), or take minutes (make test-long)"
+test: $(VENV)/.dev bytecode ## Run the linter, the import rules and the fast lane (three minutes)
+	@$(MAKE) $(TOGETHER) lint imports lane-fast
+	@echo "left out: mypy and the other lanes (.ci/run), and the shards (make list-shards)"
 
-test-all: test ## Also run mypy and the slower tests: faults, browsers, the docs' commands; with CI=true also those on a Kubernetes
-	@$(MAKE) --no-print-directory test-slow
+lane-fast: $(VENV)/.dev ## Run the quick tests, and one real job for each kind of process
+	@$(PYTEST) $(GROUP) --numprocesses $(CORES) $(BY_FILE)
 
-# Files that belong to another tier as a whole are not even imported.
-OTHER_TIERS = $(shell grep -rlE --include 'test_*.py' '^pytestmark = .*mark\.(slow|apiserver|e2e|examples|long)' tests)
-test-fast:
-	@$(PYTEST) --quiet -m "not (slow or apiserver or $(ELSEWHERE))" --numprocesses $(CORES) $(BY_FILE) $(OTHER_TIERS:%=--ignore %)
+lane-installations: $(VENV)/.dev ## Run the built wheel on conda-forge's Pythons, with the newest and the oldest dependencies
+	$(PYTEST) $(GROUP)
 
-test-slow: $(VENV)/.dev optional bytecode $(if $(CI),programs)
-	@$(MAKE) $(TOGETHER) types test-without-nodes $(if $(CI),test-with-nodes)
+lane-processes: $(VENV)/.dev optional bytecode ## Run the slower tests of privacy and consent, and the main stories with real processes
+	$(PYTEST) $(GROUP) --numprocesses $(TEST_PROCESSES) $(BY_FILE)
 
-MARKS := slow $(if $(CI),or,and not) apiserver
-test-without-nodes:
-	$(PYTEST) --quiet -m "($(MARKS)) and not ($(ELSEWHERE))" --numprocesses $(TEST_PROCESSES) $(BY_FILE)
+lane-cluster: $(VENV)/.dev optional bytecode programs ## Install the chart on a real Kubernetes, apply jobs and kill their pods
+	$(PYTEST) $(GROUP)
 
-# The tests with nodes mostly wait, so they run beside the others. E2E_PROCESSES=2 starts two clusters, which starves those others on two cores.
-E2E_PROCESSES ?= 0
-test-with-nodes:
-	$(PYTEST) --quiet -m "e2e and not long" --numprocesses $(E2E_PROCESSES) $(BY_FILE) $$(grep -rl --include 'test_*.py' 'mark\.e2e' tests | sort)
+list-shards: ## Name the shards, each of which `make shard-NAME` runs; SINCE=commit names those for what has changed
+	@$(PYTHON) -m tests.lanes $(SINCE)
 
-test-long: $(VENV)/.dev optional examples ## Run the tests that take minutes each or rarely change, with and without a Kubernetes
-	@$(MAKE) --no-print-directory programs FEDCORE_KUBERNETES=$(EKS_VERSION)
-	FEDCORE_KUBERNETES=$(EKS_VERSION) $(BIN)/python -m pytest -m long --timeout 3600
+shards: ## Run those shards, one after the other; RESUME=1 skips the tests that have passed
+	@names=$$($(PYTHON) -m tests.lanes $(SINCE)) || exit; \
+	if [ -n "$$names" ]; then $(MAKE) $(IN_TURN) $$(printf 'shard-%s ' $$names); else echo "no shard tests what has changed"; fi
+
+# make takes the rule with the longest matching name.
+shard-%: $(VENV)/.dev optional bytecode
+	$(PYTEST) $(SHARD_OPTIONS) --numprocesses $(TEST_PROCESSES) $(BY_FILE)
+
+shard-random-%: $(VENV)/.dev bytecode
+	$(PYTEST) $(SHARD_OPTIONS) --numprocesses $(CORES) $(BY_TEST)
+
+shard-fuzzing-%: $(VENV)/.dev optional bytecode
+	$(PYTEST) $(SHARD_OPTIONS) --numprocesses $(CORES) $(BY_TEST)
+
+shard-cluster-%: $(VENV)/.dev optional bytecode programs
+	$(PYTEST) $(SHARD_OPTIONS)
+
+shard-api-server: $(VENV)/.dev optional bytecode programs
+	$(PYTEST) $(SHARD_OPTIONS)
+
+shard-examples-%: $(EXAMPLES)/.done optional
+	MAKEFLAGS= $(EXAMPLES)/bin/python -m pytest $(GROUP)
+
+shard-examples-flower: flower ;
+
+test-all: ## Run every lane and shard, and the shorter cluster tests on three more versions of Kubernetes (many hours)
+	@$(MAKE) $(IN_TURN) test types lane-installations lane-processes lane-cluster
+	@$(MAKE) --no-print-directory shards FEDCORE_KUBERNETES=$(EKS_VERSION)
 	@for version in 1.31 $(EKS_VERSION) 1.37; do $(MAKE) --no-print-directory e2e FEDCORE_KUBERNETES=$$version || exit; done
 
-examples: $(EXAMPLES)/.done flower ## Run the templates of `fedcore init` that need further packages, and Flower apps, in environments of their own
-	$(EXAMPLES)/bin/python -m pytest -m examples --timeout 600 tests/examples
+examples: ## Run the shards that need further packages: templates of `fedcore init`, trainers, R and Flower
+	@$(MAKE) $(IN_TURN) $$($(PYTHON) -m tests.lanes | sed -n 's/^examples-/shard-&/p')
 
 flower: $(FLOWER)/.done ## Run Flower apps with each supported version of flwr, and compare them with the simulation of the newest
 	for version in $(FLWR_VERSIONS); do \
-		$(FLOWER_INSTALL) "flwr[simulation]==$$version.*" && $(FLOWER)/bin/python -m pytest --quiet -m examples tests/integrations/flower/test_apps.py tests/integrations/flower/test_at_a_site.py || exit; \
+		$(FLOWER_INSTALL) "flwr[simulation]==$$version.*" && $(FLOWER)/bin/python -m pytest --quiet -m examples tests/integrations/flower --ignore tests/integrations/flower/test_against_flower.py || exit; \
 	done
 	$(FLOWER)/bin/python -m pytest --quiet --capture no --timeout 900 tests/integrations/flower/test_against_flower.py
 
-e2e: $(VENV)/.dev optional bytecode programs ## Run the tests on a real Kubernetes, which they start; FEDCORE_E2E_KUBECONFIG names another, FEDCORE_KUBERNETES the version
-	@$(MAKE) $(TOGETHER) test-with-nodes test-without-nodes MARKS=apiserver TEST_PROCESSES=0
+e2e: $(VENV)/.dev optional bytecode programs ## Run the shorter cluster tests of all lanes and shards; FEDCORE_E2E_KUBECONFIG names another, FEDCORE_KUBERNETES the version
+	$(PYTEST) --quiet -m "(e2e or apiserver) and not long"
 
 cluster: $(VENV)/.base ## Start a Kubernetes cluster on this machine to try things out; cluster-down removes it
 	$(BIN)/python -m tests.cluster up

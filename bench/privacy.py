@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from opacus.accountants import PRVAccountant
 from safetensors.numpy import load_file
 from scipy.stats import beta
 
@@ -102,6 +101,8 @@ def opacus_epsilon(history: Iterable[GaussianSteps], delta: float) -> float:
     """Return the upper bound of Opacus' default accountant, which is about 0.01 above
     its estimate.
     """
+    from opacus.accountants import PRVAccountant  # importing it makes the seeds of tasks secret
+
     accountant = PRVAccountant()
     for one in history:
         for _ in range(one.steps):

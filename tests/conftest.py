@@ -20,7 +20,14 @@ from support.programs import ON_LINUX
 
 # Idle threads of numerical libraries spin, on cores that other tests need.
 limit_threads(os.environ)
-pytest_plugins = ["tests.cluster.fixtures", "support.short_runs", "support.tiers"]
+pytest_plugins = [
+    "tests.cluster.fixtures",
+    "support.short_runs",
+    "support.tiers",
+    "support.environment",
+    "support.fresh_process",
+    "tests.lanes.plugin",
+]
 # Its control, xgboost-cpu, is installed only on Linux.
 collect_ignore = [] if ON_LINUX else ["analyses/test_boosting.py"]
 
@@ -45,6 +52,7 @@ def pytest_sessionstart(session):
 
 
 SLOW_FILES = (
+    "fuzzing/",
     "faults/test_sites.py",
     "docs/test_commands.py",
     "reference/",
@@ -118,34 +126,6 @@ def pytest_unconfigure():
     atexit.register(gc.unfreeze)  # findings/triton-frozen-leaks.sh
 
 
-@pytest.fixture(autouse=True)
-def _without_opacus():
-    """Forget that some other test has imported Opacus, which would make the seeds of this one
-    secret.
-    """
-    sys.modules.pop("opacus", None)
-
-
-@pytest.fixture(autouse=True, scope="module")
-def _without_hooks_of_scripts():
-    """Remove the global hooks of scripts that have run in this process.
-
-    They would watch the optimizers of later tests.
-    """
-    yield
-    for module, installer in (("checks", "_watchers"), ("optimizers", "_watch_steps")):
-        name = f"fedcore.integrations.scripts.{module}"
-        if name in sys.modules:
-            getattr(sys.modules[name], installer).cache_clear()
-            for hooks in (
-                sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks,
-                sys.modules["torch.optim.optimizer"]._global_optimizer_post_hooks,
-                sys.modules["torch.nn.modules.module"]._global_forward_pre_hooks,
-            ):
-                for key in [key for key, hook in hooks.items() if hook.__module__ == name]:
-                    del hooks[key]
-
-
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter):
     """Print at the very end which tests are close to their time limit, and what was left out."""
@@ -153,6 +133,7 @@ def pytest_terminal_summary(terminalreporter):
     for report in terminalreporter.stats.get("passed", ()):
         if report.duration > HANG_SECONDS / 5 and not report.keywords.keys() & {
             "long",
+            "seeds",
             "examples",
             "e2e",
         }:

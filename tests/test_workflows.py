@@ -12,6 +12,7 @@ from bench.conda import install_from_conda_forge
 from support.limits import HANG_SECONDS
 from support.programs import leave_out
 from tests.cluster.places import REPOSITORY
+from tests.lanes.table import LANES
 
 WORKFLOWS = sorted(REPOSITORY.glob(".github/workflows/*.yaml"))
 
@@ -19,11 +20,9 @@ WORKFLOWS = sorted(REPOSITORY.glob(".github/workflows/*.yaml"))
 def commands():
     for workflow in WORKFLOWS:
         for job in yaml.safe_load(workflow.read_text())["jobs"].values():
-            targets = " ".join(job["strategy"]["matrix"]["target"]) if "strategy" in job else ""
-            yield from (
-                step.get("run", "").replace("${{ matrix.target }}", targets)
-                for step in job.get("steps", ())
-            )
+            targets = re.findall(r'"(.+?)"', job.get("with", {}).get("targets", ""))
+            yield from (f"make {target}" for target in targets)
+            yield from (step.get("run", "") for step in job.get("steps", ()))
     for repository in yaml.safe_load((REPOSITORY / ".pre-commit-config.yaml").read_text())["repos"]:
         yield from (hook["entry"] for hook in repository["hooks"])
 
@@ -32,11 +31,12 @@ def test_their_make_targets_exist():
     called = {
         target
         for command in commands()
-        for words in re.findall(r"\bmake ([a-z -]+)", command)
+        for words in re.findall(r"\bmake ([a-z0-9 -]+)", command)
         for target in words.split()
     }
     existing = set(re.findall(r"^([\w-]+):", (REPOSITORY / "Makefile").read_text(), re.MULTILINE))
-    assert {"test-all", "docs", "release", "lint"} <= called <= existing
+    slower_lanes = {f"lane-{lane.name}" for lane in LANES[1:]}
+    assert slower_lanes | {"test", "list-shards", "docs", "release", "lint"} <= called <= existing
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ permissions:
 
 jobs:
   tests:
-    uses: ./.github/workflows/tests.yaml
+    uses: ./.github/workflows/weekly.yaml
 
   draft:
     needs: tests

@@ -10,25 +10,28 @@ permissions:
   contents: read
 
 jobs:
-  test:
-    name: make ${{ matrix.target }}
-    runs-on: ubuntu-24.04
-    timeout-minutes: 120
+  fast:
+    name: Python ${{ matrix.python }} on ${{ matrix.os }}
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
-        target: [test-all, examples]
+        os: [ubuntu-24.04]
+        python: ["3.11", "3.12", "3.13", "3.14"] # onnxruntime has no wheel for 3.15, which only lane-installations covers
+        include:
+          - {os: macos-15, python: "3.12"}
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
-      - uses: mamba-org/setup-micromamba@v2 # installs R, SeaweedFS and actionlint for the tests
-      - name: Make room for PyTorch
-        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      - run: sudo make optional
-        if: matrix.target == 'test-all'
-      # With CI set, the tests also require the Kubernetes cluster of .ci/run, which needs root on Debian.
-      - run: env -u CI make ${{ matrix.target }}
+          python-version: ${{ matrix.python }}
+      # With CI set, a test fails if the machine lacks an optional program.
+      - run: env -u CI make test
+
+  lanes:
+    uses: ./.github/workflows/make.yaml
+    with:
+      targets: '["types", "lane-installations", "lane-processes", "lane-cluster"]'

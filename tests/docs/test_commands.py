@@ -21,6 +21,7 @@ from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page, pages
 from tests.docs.session import CONSOLE, REHEARSED, SECONDS, SHELL, is_rehearsed, run, transcript
 from tests.e2e.figures import record_figure
+from tests.lanes.table import SHARDS
 
 INNARDS = {"operator/fedcore_operator/README.md"}
 """Has a sketch in Python for who works on it."""
@@ -206,6 +207,7 @@ def test_commands_in_running_text_exist(page):
             r"^([a-z0-9-]+):", (REPOSITORY / "Makefile").read_text(encoding="utf-8"), re.MULTILINE
         )
     )
+    targets |= {f"shard-{shard.name}" for shard in SHARDS}
     for text in (command for line in page.code for command in line.split(" | ")):
         words = text.replace("\\|", "|").split()
         if of(words, "make") and len(words) > 1:

@@ -248,7 +248,7 @@ FROZEN = [
     ("seed", 7),
     ("task.parameters", {"a": "b"}),
     ("task.entrypoint", "other:make"),
-    ("workload.policy", "fixed"),
+    ("workload.policy", "aimd"),
     ("coordinator.template", {"spec": {"nodeSelector": {"a": "b"}}}),
     ("coordinator.checkpoint.claimName", "c"),
     ("workers.image", "other:1"),

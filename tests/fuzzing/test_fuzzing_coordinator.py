@@ -19,7 +19,7 @@ def test_a_history_that_revealed_a_former_hole_decodes_no_update(seed):
 @pytest.mark.parametrize(
     "first",
     [
-        pytest.param(first, marks=pytest.mark.long if first else pytest.mark.slow)
+        pytest.param(first, marks=pytest.mark.seeds if first else pytest.mark.slow)
         for first in HISTORIES[::_BATCH]
     ],
 )

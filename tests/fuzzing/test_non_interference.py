@@ -11,6 +11,8 @@ from tests.fuzzing.non_interference.checks import check_seeds, find_shallow
 from tests.fuzzing.non_interference.jobs import LATER_HISTORIES, kind_of
 from tests.support.mutations import is_applicable
 
+pytestmark = pytest.mark.fresh_process
+
 _BATCHES = [range(*ends) for ends in pairwise([0, 72, *HISTORIES[1000::1000], len(HISTORIES)])]
 _BATCHES += [LATER_HISTORIES[:30], LATER_HISTORIES[30:]]
 
@@ -28,7 +30,7 @@ def test_a_history_that_revealed_a_former_hole_has_no_problem(seed):
             batch,
             kind,
             id=f"{batch.start}-{kind}",
-            marks=pytest.mark.long if len(batch) > 100 else pytest.mark.slow,
+            marks=pytest.mark.seeds if len(batch) > 100 else pytest.mark.slow,
         )
         for batch in _BATCHES
         for kind in sorted(set(map(kind_of, batch)))

@@ -13,8 +13,9 @@ from tests.operator.histories import play
     [
         pytest.param(range(16), id="sample"),
         pytest.param(range(16, 80), id="more", marks=pytest.mark.slow),
-        pytest.param(
-            range(80, 2000), id="all", marks=[pytest.mark.long, pytest.mark.timeout(1800)]
+        *(
+            pytest.param(range(first, 2000, 10), id=f"from {first}", marks=pytest.mark.seeds)
+            for first in range(80, 90)
         ),
     ],
 )

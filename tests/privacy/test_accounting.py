@@ -30,13 +30,6 @@ def test_without_sampling_it_is_the_analytic_gaussian_mechanism():
     )
 
 
-def test_with_sampling_opacus_agrees():
-    history = [steps(0.01, 1.5, 500), steps(0.05, 2.0, 100)]
-    assert compute_epsilon(history, 1e-5) == pytest.approx(
-        opacus_epsilon(history, 1e-5) - 0.01, abs=0.002
-    )
-
-
 @pytest.mark.slow
 def test_the_noise_uses_the_budget_and_no_more():
     noise = calibrate_noise(0.1, 100, 1.0, 1e-6)
@@ -50,6 +43,17 @@ def test_a_budget_that_no_noise_keeps_is_named():
         calibrate_noise(1.0, 10_000, 0.001, 1e-5)
 
 
+@pytest.mark.slow
+@pytest.mark.fresh_process
+def test_with_sampling_opacus_agrees():
+    history = [steps(0.01, 1.5, 500), steps(0.05, 2.0, 100)]
+    assert compute_epsilon(history, 1e-5) == pytest.approx(
+        opacus_epsilon(history, 1e-5) - 0.01, abs=0.002
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.fresh_process
 def test_steps_with_and_without_sampling_compose():
     history = [steps(0.05, 2.0, 100), steps(1, 10, 2), steps(1, 20, 1)]
     assert compute_epsilon(history, 1e-5) == pytest.approx(

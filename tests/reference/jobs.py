@@ -24,7 +24,7 @@ QUICK_RUN = (*range(12), 23, 65)
 """The seeds of `make test`. They find every bug in mutations.py."""
 SHORT_RUN = range(200)
 LONG_RUN = range(10_000)
-"""The seeds of ``make test`` and ``make test-long``."""
+"""The seeds of ``make test`` and the shards."""
 
 _STRATEGIES = {
     "fedcore.strategy:FedAvg": [],

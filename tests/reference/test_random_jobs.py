@@ -41,7 +41,7 @@ def test_masked_and_compressed_job_equals_the_reference(seed):
     check(draw(seed, _MASKED_AND_COMPRESSED))
 
 
-@pytest.mark.long
+@pytest.mark.seeds
 @pytest.mark.parametrize("seed", range(12, 200))
 def test_many_masked_and_compressed_jobs_equal_the_reference(seed):
     check(draw(seed, _MASKED_AND_COMPRESSED))
@@ -55,7 +55,7 @@ def test_widened_words_equal_the_reference():
     check(Scenario(0, spec, Faults(worker_crashes={80}, coordinator_crashes={130})))
 
 
-@pytest.mark.long
+@pytest.mark.seeds
 @pytest.mark.parametrize("first", LONG_RUN[::_BATCH])
 def test_many_jobs_equal_the_reference(first):
     for seed in range(first, first + _BATCH):

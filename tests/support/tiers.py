@@ -11,16 +11,14 @@ import pytest
 
 from fedcore._util.process.launcher import Launcher
 
-TIERS = ("smoke", "slow", "long", "examples", "apiserver", "e2e")
+TIERS = ("smoke", "slow", "long", "seeds", "examples", "apiserver", "e2e")
 _PROGRAMS = str(Path(sys.executable).parent)
 started = []
 """What the current test and its fixtures have started."""
 
 
 def slow_except(values, quick):
-    """Return parameters for a test, of which `make test` runs only those in ``quick``, and
-    `make test-all` the others.
-    """
+    """Return parameters for a test, of which `make test` runs only those in ``quick``."""
     return [
         pytest.param(value, marks=[] if value in quick else [pytest.mark.slow]) for value in values
     ]
@@ -36,6 +34,8 @@ def pytest_configure():
 
 def _note_subprocess(event, arguments):
     if event == "subprocess.Popen" and str(arguments[0]).startswith(_PROGRAMS):
+        if any(str(word).startswith("--parent-fd") for word in arguments[1]):
+            return  # a fresh process, which checks its own tests
         started.append(arguments[0])
 
 

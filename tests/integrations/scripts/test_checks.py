@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 
 from tests.reference.scripts.threads import run_script
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
 
 SCRIPT = """
 import copy, torch, fedcore

@@ -21,7 +21,7 @@ from fedcore.integrations.scripts import checks, task
 from fedcore.integrations.scripts.messages import ScriptJob
 from tests.reference.scripts.threads import run_script
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
 
 SCRIPT = """
 import copy, pickle, sys, torch, fedcore

@@ -19,6 +19,7 @@ from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.threads import run_script, script_threads
 
 pytestmark = [
+    pytest.mark.fresh_process,
     pytest.mark.torch,
     pytest.mark.filterwarnings(
         "ignore:Secure RNG turned off", "ignore:Full backward hook", "ignore:Optimal order"

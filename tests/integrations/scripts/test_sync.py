@@ -25,7 +25,7 @@ pytest.importorskip("torch")  # for the harness
 
 from tests.reference.scripts.threads import run_script, script_threads
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
 
 SETUP = """
 import itertools, os

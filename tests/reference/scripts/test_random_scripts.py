@@ -32,7 +32,7 @@ from fedcore.integrations.scripts.optimizers import PendingGradients
 from tests.reference.scripts.compare import ScriptCopy, check, check_seed
 from tests.reference.scripts.threads import run_script
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
 
 _BATCH = 100
 _ALL_IDIOMS = IDIOMS | LOOP_IDIOMS
@@ -66,7 +66,7 @@ def test_script_equals_the_reference(seed):
     check_seed(seed)
 
 
-@pytest.mark.long
+@pytest.mark.seeds
 @pytest.mark.parametrize("first", LONG_RUN[::_BATCH])
 def test_many_scripts_equal_the_reference(first):
     for seed in range(first, first + _BATCH):

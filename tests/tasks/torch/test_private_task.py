@@ -5,8 +5,6 @@ loss.
 import numpy as np
 import pytest
 import torch
-from opacus import GradSampleModule
-from opacus.optimizers import DPOptimizer
 from torch import nn
 from torch.nn import functional
 
@@ -132,7 +130,12 @@ def step(task, *, rate=1.0, noise=0.0, mechanism=unrounded, patients=None):
     ],
     ids=["tensors", "dataset", "one by one"],
 )
+@pytest.mark.slow
+@pytest.mark.fresh_process
 def test_a_step_is_that_of_opacus(more):
+    from opacus import GradSampleModule
+    from opacus.optimizers import DPOptimizer
+
     task, module = make(**more), network()
     base = task.initial_weights(0)
     to_state(module, base)

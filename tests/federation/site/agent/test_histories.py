@@ -45,7 +45,10 @@ HOLES = {
     [
         range(4),
         pytest.param(range(4, 60), marks=pytest.mark.slow),
-        pytest.param(range(60, 10_000), marks=pytest.mark.long),
+        *(
+            pytest.param(range(first, 10_000, 10), marks=pytest.mark.seeds)
+            for first in range(60, 70)
+        ),
     ],
     ids=str,
 )

@@ -1,0 +1,163 @@
+"""The lanes and shards. A test belongs to the first one that takes it.
+
+A shard should take about ten minutes on two cores. build/lanes/ has the time of each test.
+"""
+
+from tests.lanes.groups import TENTHS, Group
+
+_PRIVACY_AND_CONSENT = """
+    privacy/ fuzzing/ sandbox/ federation/
+    aggregation/test_masked_mean.py engine/test_masked_sum.py client/test_seeds.py
+    analyses/regression/test_attacks.py
+    analyses/regression/test_blocks.py::test_a_space_in_blocks_declines
+    analyses/regression/test_private_covariance.py analyses/statistics/test_suppression.py
+    cli/test_site.py docs/test_disclosure.py reporting/test_results_by_site.py
+    faults/hostile/ faults/test_masked_sums.py faults/test_sites.py faults/test_hub_and_sites.py
+    integrations/scripts/test_opacus.py jobs/local/test_privacy.py
+    tasks/test_poisson_sampling.py tasks/test_private_steps.py tasks/torch/test_private_task.py
+    worker/test_canary.py worker/test_distrust.py worker/test_malicious_coordinator.py
+    coordinator/storage/test_lost_work.py
+    faults/test_odd_workers.py::test_an_update_is_clipped_before_it_is_masked
+    integrations/scripts/test_scripts.py::test_a_script_that_imports_opacus
+    simulation/test_baselines.py::test_with_secure_aggregation
+    strategy/test_changed_code.py::test_sites_must_approve
+    strategy/test_processes.py::test_validate_refuses_single_replies
+"""
+_STORIES_WITH_PROCESSES = """
+    faults/test_coordinator.py faults/test_workers.py jobs/contract/test_contract.py::test_on_this
+    integrations/scripts/test_without_posix.py
+"""
+_STORIES_ON_A_CLUSTER = """
+    e2e/test_operator.py::test_a_job_is_applied_and_trained
+    e2e/test_operator.py::test_without_a_volume_an_evicted_coordinator
+    e2e/test_faults.py::test_a_killed_worker
+    e2e/test_mnist.py::test_pods_train_with_differential_privacy
+    e2e/test_gateway.py e2e/test_isolation.py e2e/test_team_data.py
+"""
+
+LANES = [
+    Group("fast", "fast"),
+    Group("installations", "slow", "installations/"),
+    Group("processes", "slow", _PRIVACY_AND_CONSENT + _STORIES_WITH_PROCESSES),
+    Group("cluster", "e2e", _STORIES_ON_A_CLUSTER),
+]
+
+_TRAINING = """
+    fedcore/aggregation/ fedcore/client/ fedcore/coordinator/ fedcore/engine/ fedcore/metrics/
+    fedcore/privacy/ fedcore/protocol/ fedcore/simulation/ fedcore/spec/ fedcore/strategy/
+    fedcore/tasks/ fedcore/worker/
+"""
+_PROCESSES = "fedcore/_util/ fedcore/http_server/ fedcore/runs/ fedcore/supervision/"
+_SITES = "fedcore/analyses/ fedcore/federation/ fedcore/privacy/ fedcore/worker/"
+_SCRIPTS = "fedcore/integrations/scripts/"
+_FRAMEWORKS = f"{_SCRIPTS} fedcore/tasks/ fedcore/cli/templates/"
+_KUBERNETES = """
+    operator/ charts/ crds/ images/ fedcore/spec/ fedcore/jobs/kubernetes/ fedcore/cli/fedjob/
+    tests/cluster/ tests/e2e/
+"""
+
+SHARDS = [
+    Group("floors", "long", "installations/", "hatch_build.py"),
+    Group("mutations", "long", "reference/ fuzzing/", f"{_TRAINING} {_SITES} {_SCRIPTS}"),
+    Group(
+        "training",
+        "slow long",
+        """reference/ _util/ aggregation/ client/ coordinator/ engine/ http_server/ metrics/
+        privacy/ protocol/ simulation/ spec/ strategy/ tasks/ worker/""",
+        _SCRIPTS,
+    ),
+    Group("faults", "slow long", "faults/ runs/ supervision/", f"{_TRAINING} {_PROCESSES}"),
+    Group("jobs", "slow long", "jobs/ cli/ reporting/ shipping/ integrations/", _PROCESSES),
+    Group("studies", "slow long", "analyses/ federation/ sandbox/"),
+    Group("docs", "slow long", "docs/ examples/", "README.md fedcore/cli/"),
+    Group(
+        "tools",
+        "slow long",
+        "bench/ cluster/ dashboards/ images/ lanes/ operator/ test_",
+        ".github/ charts/ fedcore/version.py fedcore/__init__.py",
+    ),
+    # On Kubernetes.
+    Group("api-server", "apiserver", covers=_KUBERNETES),
+    Group(
+        "cluster-faults",
+        "e2e long-e2e",
+        "e2e/test_faults.py e2e/test_leaving.py e2e/test_operator.py",
+        _KUBERNETES,
+    ),
+    Group(
+        "cluster-outages",
+        "long-e2e",
+        "e2e/test_backup.py e2e/test_node_loss.py e2e/test_operator_kills.py",
+        _KUBERNETES,
+    ),
+    Group(
+        "cluster-sites",
+        "long-e2e",
+        """e2e/test_canary.py e2e/test_certificates.py e2e/test_gateway.py e2e/test_ipv6.py
+        e2e/test_isolation.py""",
+        f"{_KUBERNETES} fedcore/federation/",
+    ),
+    Group(
+        "cluster-install",
+        "e2e long-e2e",
+        "e2e/test_docs.py e2e/test_lifecycle.py e2e/test_profiles.py",
+        _KUBERNETES,
+    ),
+    Group(
+        "cluster-scale", "long-e2e", "e2e/test_gang_scheduling.py e2e/test_scale.py", _KUBERNETES
+    ),
+    Group(
+        "cluster-pytorch",
+        "e2e long-e2e",
+        "e2e/test_images.py e2e/test_pytorch.py e2e/test_story.py",
+        _KUBERNETES,
+    ),
+    Group(
+        "cluster-release",
+        "long-e2e",
+        "cluster/ e2e/test_registry.py e2e/test_release.py",
+        "release/ images/",
+    ),
+    Group("cluster-jobs", "e2e long-e2e", "e2e/", _KUBERNETES),
+    # In environments of their own.
+    Group("examples-flower", "examples", "integrations/flower/", "examples/flower/"),
+    Group(
+        "examples-studies",
+        "examples",
+        """examples/test_against_r.py examples/test_export.py examples/test_expressions_in_r.py
+        examples/test_three_sites.py examples/test_trial""",
+        f"{_SITES} fedcore/jobs/study/",
+    ),
+    Group(
+        "examples-trainers",
+        "examples",
+        "examples/test_trainer examples/test_lora examples/test_stragglers.py",
+        _FRAMEWORKS,
+    ),
+    Group("examples-recipes", "examples", "examples/ integrations/scripts/", _FRAMEWORKS),
+    # Random seeds.
+    *(
+        Group(f"random-{tenth}", "seeds", "reference/ operator/", f"{_TRAINING} {_SCRIPTS}", tenth)
+        for tenth in TENTHS
+    ),
+    *(
+        Group(f"fuzzing-{tenth}", "seeds", "fuzzing/ analyses/ federation/", _SITES, tenth)
+        for tenth in TENTHS
+    ),
+]
+GROUPS = {group.name: group for group in LANES + SHARDS}
+
+_USED_BY_ALL = ("pyproject.toml", "requirements.lock", "tests/conftest.py", "tests/support/")
+
+
+def group_of(test_id, tier, tenth):
+    """Return the lane or shard of a test, or None."""
+    return next((group for group in GROUPS.values() if group.takes(test_id, tier, tenth)), None)
+
+
+def shards_for(changed_paths):
+    """Return the shards that test these files, with the first tenth of the random seeds."""
+    shards = [shard for shard in SHARDS if shard.tenth in {None, 1}]
+    if any(path.startswith(_USED_BY_ALL) for path in changed_paths):
+        return shards
+    return [shard for shard in shards if any(map(shard.is_affected_by, changed_paths))]
