@@ -122,6 +122,7 @@ def test_a_loop_with_a_straggler_equals_fedavg_and_reports_the_loss_of_the_deliv
         "workers.replicas": 2,
         "quorum.percent": 50,
         "quorum.graceSeconds": 5,
+        "workload.policy": "aimd",
         "workload.epochs": 2,
     }
     with timed_training() as bases:

@@ -199,6 +199,7 @@ def test_a_job_with_a_straggler_equals_fedavg_over_copies_of_the_script(
         "workers.replicas": 2,
         "quorum.percent": 50,
         "quorum.graceSeconds": 5,
+        "workload.policy": "aimd",
         "workload.epochs": epochs,
     }
     spec |= {"task.script.path": "train.py", "task.script.args": ["{index}", "{epochs}"]}
