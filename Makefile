@@ -15,7 +15,7 @@ TEST_PROCESSES ?= $(shell echo $$(($(CORES) + 2)))
 BY_FILE := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 BY_TEST := --dist load --maxschedchunk 1 --max-worker-restart 0
 # Selects the lane or shard that the current target names (tests/lanes/table.py). RESUME=1 skips its tests that have passed.
-GROUP = --quiet --group $(patsubst lane-%,%,$(@:shard-%=%)) $(if $(RESUME),--resume)
+GROUP = --quiet --group=$(patsubst lane-%,%,$(@:shard-%=%)) $(if $(RESUME),--resume)
 SHARD_OPTIONS = $(GROUP) --timeout 3600
 # Some tests call make themselves.
 PYTEST := MAKEFLAGS= $(BIN)/python -m pytest

@@ -1,4 +1,4 @@
-"""Select a lane or a shard with ``pytest --group NAME``, and record which tests have passed."""
+"""Select a lane or a shard with ``pytest --group=NAME``, and record which tests have passed."""
 
 from collections import Counter
 
