@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 _TEXT = (pl.String, pl.Categorical, pl.Enum)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_EARLIEST = datetime.min.replace(tzinfo=UTC)
+_LATEST = datetime.max.replace(tzinfo=UTC)
 _GROUP_MARKS = {".": r"\.", ",": ",", "'": "['\u2019]", " ": "[ \u00a0\u202f]"}
 _ONE_GROUP = r"^[-+]?[1-9]\d{0,2}[.,]\d{3}$"
 """Matches numbers whose mark may be a decimal mark or a thousands separator."""
@@ -412,6 +414,13 @@ def _to_dates(column: pl.Series, pattern: str | None, declared: TableFormat) -> 
     if 0 < len(zoned) < len(moments):
         raise _UnclearColumnError(
             "has times with and without a time zone", "text: [COLUMN]", column.is_in(zoned)
+        )
+    out_of_range = [text for text in zoned if not _EARLIEST <= moments[text] <= _LATEST]
+    if out_of_range:
+        raise _UnclearColumnError(
+            "has times that are outside the calendar in UTC",
+            "missingIn: {COLUMN: [DATE]}",
+            column.is_in(out_of_range),
         )
     dtype = pl.Datetime("us", "UTC" if zoned else None)
     values = pl.Series(

@@ -217,13 +217,29 @@ def _read_files(path: Path, read: Callable[[Path], pl.DataFrame]) -> dict[Path, 
     return tables
 
 
+def _scan_parquet(file: Path) -> pl.LazyFrame:
+    """Open a Parquet file, with timestamps of at most microseconds.
+
+    Polars would read the INT96 timestamps of Spark and Hive as nanoseconds, which end in the year
+    2262, and silently change a date such as 9999-12-31.
+    """
+    import polars as pl
+
+    schema = dict(pl.scan_parquet(file, glob=False).collect_schema())
+    for name, dtype in schema.items():
+        if isinstance(dtype, pl.Datetime) and dtype.time_unit == "ns":
+            schema[name] = pl.Datetime("us", dtype.time_zone)
+    casts = pl.ScanCastOptions(datetime_cast="nanosecond-downcast")
+    return pl.scan_parquet(file, glob=False, schema=schema, cast_options=casts)
+
+
 def _read_file_cells(file: Path) -> pl.DataFrame:
     import polars as pl
 
     from fedcore.analyses.tables.delimited import read_delimited
 
     if file.suffix.lower() == ".parquet":
-        return pl.read_parquet(file, glob=False)
+        return _scan_parquet(file).collect()
     cells, _separator = read_delimited(file, read_format(file, {}))
     return cells.select(pl.all().replace("", None))
 
@@ -245,7 +261,7 @@ def _read_file(file: Path, declared: TableFormat, selection: Selection) -> pl.Da
             raise TableError(
                 problem, f"cannot read {file}: {problem}; remove it from {find_format_file(file)}"
             )
-    source = pl.scan_parquet(file, glob=False)
+    source = _scan_parquet(file)
 
     # One at a time, so that only one is ever in memory twice.
     def read_column(name: str) -> pl.Series:

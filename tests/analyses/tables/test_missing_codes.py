@@ -2,6 +2,7 @@
 
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from pathlib import Path
 
 import polars as pl
 import pytest
@@ -83,3 +84,26 @@ def test_the_codes_of_a_mapping_apply_to_timestamps():
     assert mapped["x"].is_null().to_list() == [False, True]
     with pytest.raises(MisfitError, match="is not a date"):
         map_table(table, variables, {"x": ColumnMapping(missing=("31.12.9999",))})
+
+
+def test_the_timestamps_of_spark_and_hive_keep_their_distant_years():
+    # pyarrow has written it with use_deprecated_int96_timestamps=True and store_schema=False.
+    file = Path(__file__).with_name("int96.parquet")
+    assert read_table(file)["end"].dt.year().to_list() == [2020, 9999, 1, 4712]
+    table = read_table(file, missing=["9999-12-31", "0001-01-01", "4712-12-31"])
+    assert table["end"].is_null().to_list() == [False, True, True, True]
+
+
+def test_nanoseconds_keep_their_time_zone(tmp_path):
+    values = times("2021-01-01").dt.replace_time_zone("Europe/Berlin")
+    table = read_table(write(tmp_path, values.dt.cast_time_unit("ns")))
+    assert table["x"].dtype == values.dtype
+    assert table["x"].to_list() == values.to_list()
+
+
+@pytest.mark.parametrize("text", ["9999-12-31T23:59:59-05:00", "0001-01-01T00:00:00+01:00"])
+def test_a_time_that_leaves_the_calendar_in_utc_must_be_declared(tmp_path, text):
+    file = write(tmp_path, ["2020-01-09T10:00:00-05:00", text], "csv")
+    with pytest.raises(TableError, match="missingIn"):
+        read_table(file)
+    assert read_table(file, missing_in={"x": [text[:10]]})["x"].null_count() == 1
