@@ -65,9 +65,16 @@ class GroupRun:
             self._record.write_text("")
 
     def pytest_ignore_collect(self, collection_path):
-        if not collection_path.match("test_*.py"):
+        if not collection_path.is_relative_to(TESTS):
             return None
-        is_needed = self._group.collects(collection_path.relative_to(TESTS).as_posix())
+        # Skip whole folders too: a conftest.py may need packages that this environment lacks.
+        if collection_path.is_dir():
+            files = collection_path.rglob("test_*.py")
+        elif collection_path.match("test_*.py"):
+            files = [collection_path]
+        else:
+            return None
+        is_needed = any(self._group.collects(file.relative_to(TESTS).as_posix()) for file in files)
         return None if is_needed else True
 
     def pytest_collection_modifyitems(self, items):

@@ -62,7 +62,9 @@ def test_a_resumed_shard_repeats_only_what_has_not_passed(tmp_path):
 def test_it(seed):
     assert seed != 4 or os.path.exists("fixed")
 """
-    create_suite(tmp_path, {"reference/test_it.py": source})
+    create_suite(tmp_path, {"reference/test_it.py": source, "other/conftest.py": "import absent"})
+    (tmp_path / ".venv").mkdir()
+    (tmp_path / ".venv/test_of_a_package.py").touch()
     assert "\n1 failed, 2 passed" in run_pytest(tmp_path, "--group=random-2").stdout
     (tmp_path / "fixed").touch()
     assert "\n1 passed" in run_pytest(tmp_path, "--group=random-2", "--resume").stdout
