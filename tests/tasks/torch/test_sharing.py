@@ -12,7 +12,7 @@ from fedcore.tasks.errors import TaskSetupError  # noqa: E402
 from fedcore.tasks.torch import sharing  # noqa: E402
 from fedcore.tasks.torch.sharing import FrozenTensors, TensorSharing  # noqa: E402
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
 
 
 def statistics(layer):
@@ -112,8 +112,6 @@ def test_a_task_fails_if_its_training_changes_a_frozen_tensor():
         task.train(task.initial_weights(0), Work(1, 0, 1))
 
 
-@pytest.mark.slow
-@pytest.mark.fresh_process
 def test_a_script_finds_adapters_in_a_submodule_and_fails_if_it_trains_their_base():
     module = network()
     module[0].peft_config = {}
