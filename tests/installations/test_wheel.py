@@ -6,7 +6,6 @@ import re
 import subprocess
 import sys
 import tomllib
-from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -16,10 +15,10 @@ from statsmodels.formula.api import logit
 
 from bench.conda import install_from_conda_forge
 from support.programs import leave_out
+from tests.cluster.places import REPOSITORY
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]  # the first run downloads everything
 
-REPOSITORY = Path(__file__).parents[2]
 PROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
 OLDEST, NEWEST = PYTHONS[0], PYTHONS[-1]
