@@ -22,7 +22,11 @@ import fedcore
 from fedcore.integrations.scripts.sync import EpochsAlone
 from tests.cluster.places import REPOSITORY
 
-pytestmark = [pytest.mark.examples, pytest.mark.filterwarnings("default")]
+pytestmark = [
+    pytest.mark.examples,
+    pytest.mark.fresh_process,
+    pytest.mark.filterwarnings("default"),
+]
 
 PAGE = (REPOSITORY / "docs/guides/recipes.md").read_text(encoding="utf-8")
 RECIPES = dict(re.findall(r"^## ([^\n]+).*?^```text\n(.*?)^```", PAGE, re.DOTALL | re.MULTILINE))
