@@ -8,13 +8,16 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from bench.federation.processes import HUB, write_project
 from fedcore._util.files.sync import sync_file
 from fedcore._util.process.launcher import Command, Launcher
 from fedcore.http_server.limits import raise_file_limit
+from support.federation import WarmFederation
 from support.runs import hold, release
 
 ROOT = Path(__file__).parents[3]
@@ -84,18 +87,24 @@ def test_simulated_clients(runs):
 
 
 @pytest.mark.long
-def test_sites_with_secure_aggregation():
-    test = "tests/faults/test_sites.py::test_three_sites_mask_their_updates_among_the_partners_that_were_approved"  # noqa: E501
-    environment = {**os.environ, "PYTHONPATH": str(SUPPORT / "without_linux")}
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", test],
-        cwd=ROOT,
-        env=environment,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert "1 passed" in done.stdout, done.stdout
+def test_sites_with_secure_aggregation(tmp_path):
+    sites = ("hospital", "insurer", "lab")
+    spec = {
+        "task": {"entrypoint": "drift_task:task", "parameters": {"seconds": "0", "values": "10"}},
+        "security": {"secureAggregation": {"mode": "required"}},
+    }
+    files = {"drift_task.py": (SUPPORT / "drift_task.py").read_text()}
+    with closing(WarmFederation(tmp_path, sites)) as federation:
+        federation.turn_off_sandbox()  # only Linux has one
+        job = federation.add_job(write_project(tmp_path / "study", spec, files))
+        for name in HUB, *sites:
+            federation.start(name, PYTHONPATH=str(SUPPORT / "without_linux"))
+        federation.approve_at(sites, job)
+        assert federation.wait_for_end(job) == "Succeeded"
+
+    model = (job.path / "model.safetensors").read_bytes()
+    for site in sites:
+        assert (federation.delivered(site, job) / "model.safetensors").read_bytes() == model
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ import signal
 import socket
 import sys
 import time
+from types import SimpleNamespace
 
 _MISSING = {
     os: (
@@ -31,12 +32,13 @@ _MISSING = {
 }
 """The starts of the names, by module."""
 
+# The default selector keeps epoll. Unlike poll, it has a descriptor, as kqueue has on macOS.
+selectors.select = SimpleNamespace(**vars(select))
 for _module, _starts in _MISSING.items():
     for _name in [name for name in vars(_module) if name.startswith(tuple(_starts.split()))]:
         delattr(_module, _name)
         if _name in getattr(_module, "__all__", ()):
             _module.__all__.remove(_name)
-selectors.DefaultSelector = selectors.PollSelector
 os.environ["FEDCORE_FORK"] = "0"
 
 
