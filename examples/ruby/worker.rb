@@ -95,7 +95,8 @@ class Worker
     end
     _, report, base, model = @last
     report.delete("train_loss") if @sum # this worker masks no metrics, so it reports none
-    reply = call("submit", task["round"], report.merge(encode(task["round"], base, model)))
+    update = with_heartbeats(task["round"]) { encode(task["round"], base, model) }
+    reply = call("submit", task["round"], report.merge(update))
     warn "round #{task['round']}: #{reply['result']} #{reply['reason']}"
     @last = nil if reply["result"] == "rejected"
   end
@@ -117,7 +118,7 @@ class Worker
       case @last && @sum.keys? && order["step"]
       when "share" then @sum.share(order["cohort"])
       when "upload"
-        answer, masked = @sum.hide(order["encrypted_shares"])
+        answer, masked = with_heartbeats(task["round"]) { @sum.hide(order["encrypted_shares"]) }
         update.merge!(@last[1], "weights" => XMLRPC::Base64.new(masked)) if masked
         answer
       when "agree" then { "signature" => @sum.agree(order["counted"]) }
@@ -143,6 +144,18 @@ class Worker
       model.learn(pixels, label)
     end
     [{ "base" => task["base"]["id"], "samples" => @images.size, "train_loss" => loss / count, "seconds" => now - began }, base, model]
+  end
+
+  # Returns the result of a long computation. Without heartbeats meanwhile, a slow machine would count as lost.
+  def with_heartbeats(round)
+    computation = Thread.new do
+      Thread.current.report_on_exception = false # join raises it
+      yield
+    end
+    call("heartbeat", round, 1.0, 0.0) until computation.join(@heartbeat_seconds)
+    computation.value
+  ensure
+    computation.join
   end
 
   # Calls a method with the current session. If the coordinator is busy or does not answer, retries with randomized backoff.

@@ -40,6 +40,21 @@ spec:
   quorum: {percent: 100, roundTimeoutSeconds: 60}
   workers: {replicas: 2}
 """
+SLOW_MASKING = """
+HEARTBEATS = Queue.new
+
+module CountedHeartbeats
+  def call(method, *) = super.tap { HEARTBEATS << true if method == "heartbeat" }
+end
+
+module SlowMasking
+  def hide(*) = HEARTBEATS.clear.pop && super
+end
+
+class Worker; prepend CountedHeartbeats; end
+class MaskedSum; prepend SlowMasking; end
+"""
+"""Makes masking last until the next heartbeat."""
 
 
 @pytest.fixture
@@ -215,7 +230,11 @@ def test_a_ruby_worker_masks_its_update_and_helps_to_open_the_sum(ruby, spawn, t
 
 
 @pytest.mark.long
-def test_a_ruby_worker_draws_the_same_groups(ruby, spawn, tmp_path):
+def test_a_ruby_worker_draws_the_same_groups_and_sends_heartbeats_while_it_masks(
+    ruby, spawn, tmp_path, monkeypatch
+):
+    (tmp_path / "slow.rb").write_text(SLOW_MASKING)
+    monkeypatch.setenv("RUBYOPT", f"-r{tmp_path / 'slow.rb'}")
     more = "  security: {secureAggregation: {mode: required}}\n"
     run_dir = train_together(ruby, spawn, tmp_path, 6, more, per_round=3)
     updates = (run_dir / "updates.csv").read_text().splitlines()[1:]
