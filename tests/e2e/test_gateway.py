@@ -435,7 +435,8 @@ def halted_in_upload(site, audit, number):
         f"the update of round {number}",
         seconds=600,
     )
-    _watchdog, worker = psutil.Process(site.pid).children(recursive=True)
+    (watchdog,) = psutil.Process(site.pid).children()
+    (worker,) = watchdog.children()  # the shipped code runs in a further child
     began = worker.io_counters().write_chars
     eventually(lambda: worker.io_counters().write_chars - began > 20e6, "a part of it")
     worker.suspend()

@@ -218,20 +218,16 @@ def site_on_a_cluster(name, folder, gateway):
             )
             values = f"data.claimName=digits,state.storageClass=local,state.size=1Gi,env.HTTPS_PROXY=http://{outside}:{proxy.port}"
             files = f"--set-file=policy={folder / 'site.yaml'},ca={folder / 'ca.pem'}"
-            chart, image = (
-                REPOSITORY / "charts/fedcore-site",
-                "--set=runCodeWithoutSandbox=true",
-                image_values("image", reference("worker")),
-            )
             cluster.helm(
                 "install",
                 "site",
-                chart,
+                REPOSITORY / "charts/fedcore-site",
                 "--wait",
                 f"--timeout={HANG_SECONDS}s",
                 files,
                 f"--set={values}",
-                *image,
+                "--set=runCodeWithoutSandbox=true",
+                *image_values("image", reference("worker")),
             )
             yield lambda *words: cluster.kubectl("exec", "deploy/site", "--", *words)
 
