@@ -35,3 +35,9 @@ jobs:
     uses: ./.github/workflows/make.yaml
     with:
       targets: '["e2e FEDCORE_KUBERNETES=1.31", "e2e FEDCORE_KUBERNETES=1.35", "e2e FEDCORE_KUBERNETES=1.37"]'
+
+  # The gang scheduler is made for one version of Kubernetes, and its tests are skipped on others.
+  gang-scheduling:
+    uses: ./.github/workflows/make.yaml
+    with:
+      targets: '["shard-cluster-scale FEDCORE_KUBERNETES=1.35"]'

@@ -5,7 +5,9 @@ import yaml
 
 from tests.cluster import build
 from tests.cluster.errors import ClusterError
+from tests.cluster.modules import SCHEDULER_PLUGINS
 from tests.cluster.places import COMPONENTS, REPOSITORY
+from tests.lanes.table import group_of
 
 
 @pytest.fixture
@@ -68,6 +70,13 @@ def test_the_long_tests_run_on_the_version_of_the_eks_example():
         f"EKS_VERSION := {example['metadata']['version']}\n"
         in (REPOSITORY / "Makefile").read_text()
     )
+
+
+def test_the_weekly_workflow_has_the_version_that_the_gang_scheduler_needs():
+    shard = group_of("e2e/test_gang_scheduling.py::test_", "long-e2e", tenth=1)
+    minor_version = SCHEDULER_PLUGINS.version.split(".")[1]
+    workflow = (REPOSITORY / ".github/workflows/weekly.yaml").read_text()
+    assert f"shard-{shard.name} FEDCORE_KUBERNETES=1.{minor_version}" in workflow
 
 
 def test_the_oldest_version_is_that_of_the_chart():
