@@ -75,6 +75,29 @@ def results(study, kind, name):
     return [pd.read_csv(folder / "results" / name, index_col=0) for folder in folders]
 
 
+def auc_of_analysis(study, job):
+    """Return the AUC of a built-in model, which the site receives from the organizer."""
+    import pandas as pd
+
+    file = "results/performance.csv"
+    received = study.job_folder(VALIDATOR, job) / file
+    assert received.read_bytes() == (run_directory(study, job) / file).read_bytes()
+    assert "performance.csv" in study.open_receipt(VALIDATOR, job)
+    return pd.read_csv(received, index_col="metric").loc["roc_auc"].rename({"rows": "samples"})
+
+
+def auc_of_evaluation(study, job):
+    """Return the AUC of a model with its own code, which the site writes down itself."""
+    import pandas as pd
+
+    file = study.job_folder(VALIDATOR, job) / "validation.csv"
+    own = pd.read_csv(file, index_col=0).loc["roc_auc"]
+    summary = json.loads((run_directory(study, job) / "summary.json").read_text())
+    assert own.value == pytest.approx(summary["metrics"]["test_roc_auc"])
+    assert "Result on your records" in study.open_receipt(VALIDATOR, job)
+    return own
+
+
 def check_validation(study, kind):
     """Compare the AUC that the organizer and the fourth hospital have with that of the exported
     model on the hospital's file.
@@ -92,14 +115,9 @@ def check_validation(study, kind):
         .assign(ill=pooled_rows(study, [VALIDATOR]).ill)
         .dropna(subset="probability")
     )
-    summary = json.loads((run_directory(study, f"{kind}-validation") / "summary.json").read_text())
-    own = pd.read_csv(
-        study.job_folder(VALIDATOR, f"{kind}-validation") / "validation.csv", index_col=0
-    ).loc["roc_auc"]
-    assert (own.value, own.samples) == (
-        pytest.approx(summary["metrics"]["test_roc_auc"]),
-        len(rows),
-    )
+    read_auc = auc_of_analysis if kind == "regression" else auc_of_evaluation
+    own = read_auc(study, f"{kind}-validation")
+    assert own.samples == len(rows)
     assert own.ci_low < own.value < own.ci_high
     error = abs(own.value - roc_auc_score(rows.ill, rows.probability))
     assert error <= 0.001  # what docs/reference/evaluation.md states for fine bins
@@ -156,7 +174,6 @@ def test_three_jobs_give_everyone_the_results_of_the_pooled_rows(tmp_path):
             with pytest.raises(subprocess.TimeoutExpired):
                 evaluating.wait(delay)
             study.complete(f"{kind}-validation", evaluating, [VALIDATOR])
-            assert "Result on your records" in study.open_receipt(VALIDATOR, f"{kind}-validation")
             check_validation(study, kind)
         assert study.approvals[VALIDATOR] == study.reviews[VALIDATOR] == 1
 
