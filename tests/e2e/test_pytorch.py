@@ -99,16 +99,13 @@ def test_a_submitted_project(scraped, local_cluster, namespace, torch_worker_ima
     (folder / "requirements.txt").write_text("torch\n")
     (folder / "job.yaml").write_text(EXAMPLE.read_text())
     changes = (
+        "metadata.name=digits",
         "spec.task={entrypoint: 'task:task'}",
         "spec.workers.replicas=3",
+        f"spec.workers.image={torch_worker_image}",
         "spec.quorum.percent=100",
     )
-    options = (
-        "--name=digits",
-        f"--image={torch_worker_image}",
-        "--detach",
-        *(f"--set={change}" for change in changes),
-    )
+    options = ("--detach", *(f"--set={change}" for change in changes))
     Fedjob.installed(local_cluster, namespace, tmp_path)("submit", str(folder), *options)
     last = train_and_lose_a_worker(Job(local_cluster, namespace, "digits"), scraped)
     assert last("fedcore_worker_registrations_total", 'kind="restart"') == 1, (
