@@ -340,9 +340,10 @@ def test_scaled_suspended_and_killed_no_update_is_lost(
     operator, local_cluster, namespace, numpy_worker_image
 ):
     patient = {"quorum": {"percent": 50}, "failurePolicy": {"restartBackoffSeconds": 1}}
-    spec = {**ON_A_VOLUME, **patient, "workers": {"replicas": 4}, "rounds": 100}
+    last_round = 100
+    spec = {**ON_A_VOLUME, **patient, "workers": {"replicas": 4}, "rounds": last_round}
     with recorded(local_cluster, namespace) as history:
-        job = apply_slow_job(local_cluster, namespace, "scale", spec)
+        job = apply_slow_job(local_cluster, namespace, "scale", spec, hold=last_round)
         job.wait_quorum()
         job.kubectl("scale", "fj/scale", "--replicas=8")
         job.wait("8 workers", lambda status: status.workers.ready == 8)
@@ -354,14 +355,15 @@ def test_scaled_suspended_and_killed_no_update_is_lost(
             "3 pods", lambda status: status.workers.desired == 3 and status.workers.active == 3
         )
         for _ in range(2):
-            job.wait_asked(job.ask().round + 2)
+            job.wait_asked(min(job.ask().round + 2, last_round))
             job.patch({"suspend": True})
             job.wait("suspension", lambda status: status.phase == "Suspended")
             eventually(lambda: not job.pods(), "pods gone")
             job.patch({"suspend": False})
             job.wait("quorum again", lambda status: status.quorum_first_met_time is not None)
-        job.wait_asked(job.ask().round + 1)
+        job.wait_asked(min(job.ask().round + 1, last_round))
         kill_container(local_cluster, namespace, job.status().coordinator.pod_name)
+        job.release()
         assert job.wait_end() == "Completed", operator.log()
         run = read_run(job, numpy_worker_image)
     history.check("scale")
@@ -373,7 +375,7 @@ def test_scaled_suspended_and_killed_no_update_is_lost(
         status.coordinator.disruptions,
     )
     assert counted == (1, 0, 0, 0), "the kill is counted, our own deletions are not"
-    run.check(100)
+    run.check(last_round)
     assert len(run.resumed()) == 3
     assert [(last, began) for last, began in run.resumed() if began != last + 1] == [], (
         "goes on with the round after the checkpoint"
