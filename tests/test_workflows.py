@@ -12,7 +12,7 @@ from bench.conda import install_from_conda_forge
 from support.limits import HANG_SECONDS
 from support.programs import leave_out
 from tests.cluster.places import REPOSITORY
-from tests.lanes.table import LANES
+from tests.lanes.table import LANES, SHARDS
 
 WORKFLOWS = sorted(REPOSITORY.glob(".github/workflows/*.yaml"))
 
@@ -35,6 +35,7 @@ def test_their_make_targets_exist():
         for target in words.split()
     }
     existing = set(re.findall(r"^([\w-]+):", (REPOSITORY / "Makefile").read_text(), re.MULTILINE))
+    existing |= {f"shard-{shard.name}" for shard in SHARDS}
     slower_lanes = {f"lane-{lane.name}" for lane in LANES[1:]}
     assert slower_lanes | {"test", "list-shards", "docs", "release", "lint"} <= called <= existing
 
