@@ -10,7 +10,7 @@ import json
 import os
 import ssl
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -49,6 +49,7 @@ class Kubelet:
         self._server = server
         self._slots = asyncio.Semaphore(AT_ONCE)
         self._tasks: set[asyncio.Task[None]] = set()
+        self._failures: list[BaseException] = []
         application = web.Application()
         application.router.add_get("/progress", self._progress)
         self._answering = web.AppRunner(application, access_log=None)
@@ -65,11 +66,17 @@ class Kubelet:
         try:
             async with asyncio.timeout(seconds):
                 while not ready():
+                    self.check()
                     self.changed.clear()
                     with suppress(TimeoutError):
                         await asyncio.wait_for(self.changed.wait(), 0.5)
         except TimeoutError:
             raise TimeoutError(f"{what}: not within {seconds:.0f} s") from None
+
+    def check(self) -> None:
+        """Raise if the watch or the start of a pod has failed, since nothing tries them again."""
+        if self._failures:
+            raise RuntimeError("the kubelet's stand-in has failed") from self._failures[0]
 
     async def end(self, key: tuple[str, str]) -> None:
         """Let a job's coordinator complete it, and its workers stop."""
@@ -107,8 +114,9 @@ class Kubelet:
         await asyncio.gather(*calls)
 
     async def start(self) -> None:
-        """Be ready to answer polls."""
+        """Be ready to answer polls, and begin to run pods."""
         await self._answering.setup()
+        self._in_background(self._watch())
 
     async def stop(self) -> None:
         """End what was begun."""
@@ -118,7 +126,18 @@ class Kubelet:
             await asyncio.wait(self._tasks)
         await self._answering.cleanup()
 
-    async def watch(self) -> None:
+    def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._note_end)
+
+    def _note_end(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        failure = None if task.cancelled() else task.exception()
+        if failure is not None:
+            self._failures.append(failure)
+
+    async def _watch(self) -> None:
         """Follow the pods, for ever."""
         query = {"labelSelector": names.JOB_LABEL}
         listed = await self._get("/api/v1/pods", query)
@@ -158,9 +177,7 @@ class Kubelet:
             known = job.pods.get(name)
             job.pods[name] = pod["status"].get("phase", "Pending")
             if known is None and job.pods[name] == "Pending":
-                task = asyncio.create_task(self._run(key, job, pod))
-                self._tasks.add(task)
-                task.add_done_callback(self._tasks.discard)
+                self._in_background(self._run(key, job, pod))
         self.changed.set()
 
     async def _run(self, key: tuple[str, str], job: Job, pod: Manifest) -> None:
@@ -260,14 +277,10 @@ async def kubelet(cluster: Kubernetes) -> AsyncIterator[Kubelet]:
     ) as session:
         running = Kubelet(session, server)
         await running.start()
-        watching = asyncio.create_task(running.watch())
         try:
             yield running
-            if watching.done():
-                watching.result()
+            running.check()
         finally:
-            watching.cancel()
-            await asyncio.wait({watching})
             await running.stop()
 
 

@@ -142,13 +142,17 @@ class Operator:
             "operator ready", lambda: self.asked("/readyz") == (200, "leader"), seconds=seconds
         )
 
+    def check_alive(self) -> None:
+        """Fail with the end of its log if it has exited."""
+        assert self.process.poll() is None, self.log()[-4000:]
+
     def wait_until(
         self, what: str, condition: Callable[[], object], seconds: float = HANG_SECONDS
     ) -> None:
         """Wait while it lives."""
 
         def holds() -> bool:
-            assert self.process.poll() is None, self.log()[-4000:]
+            self.check_alive()
             return bool(condition())
 
         eventually(holds, what, seconds=seconds, log=self.log_file)

@@ -116,9 +116,12 @@ class _Run:
         await asyncio.to_thread(self._cluster.apply, *items, namespace=self._namespace)
         applied = time.monotonic() - began
         _say(f"{self._jobs} jobs applied")
-        await nodes.wait(
-            "all pods", lambda: nodes.running == self._jobs * self._pods, CREATION_SECONDS
-        )
+
+        def all_pods_run() -> bool:
+            operator.check_alive()
+            return nodes.running == self._jobs * self._pods
+
+        await nodes.wait("all pods", all_pods_run, CREATION_SECONDS)
         created = time.monotonic() - began
         _say(f"all pods run after {created:.0f} s")
         await self._until("all jobs run", lambda phases: phases == {"Running": self._jobs})
