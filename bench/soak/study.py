@@ -1,7 +1,8 @@
 """Run the study as administrators would: a hub, and ``fedcore site run`` at each site,
 restarted like services of systemd.
 
-Each has a small disk of its own, and each site reaches the hub over a link that can break.
+Each has a small disk of its own, and each site reaches the hub over a link that can break. If
+the hub's full disk has failed the job, the organizer resumes it once there is room.
 """
 
 from __future__ import annotations
@@ -35,8 +36,10 @@ from fedcore.federation.site.gate.audit import read_audit
 from fedcore.federation.site.joining import join_federation
 from fedcore.federation.site.steward import Steward
 from fedcore.jobs.hub.add_job import add_job
+from fedcore.jobs.hub.backend import HubJobHandle
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.messenger import TerminalMessenger
+from fedcore.protocol.reasons import EndReason
 from fedcore.runs.event_reader import read_end
 from fedcore.runs.locks import find_process
 
@@ -222,7 +225,16 @@ class Study:
     def is_over(self) -> bool:
         """Whether the job has ended, and all sites have its results."""
         status = self.job.current_status()
-        return status.has_ended and all(map(status.is_done, self.names))
+        is_delivered = status.has_ended and all(map(status.is_done, self.names))
+        return is_delivered and not self._has_failed_on_full_disk
+
+    @property
+    def _has_failed_on_full_disk(self) -> bool:
+        # The hub goes on by itself only if the disk was too full even to record the failure.
+        if self.job.current_status().phase != "Failed":
+            return False
+        end = read_end(self.job.path)
+        return end is not None and end.reason == EndReason.CHECKPOINT_FAILED
 
     def coordinators(self) -> list[psutil.Process]:
         """Return the job's coordinator, if it is running."""
@@ -246,6 +258,8 @@ class Study:
             with suppress(OSError), ballast.open("ab", buffering=0) as file:
                 while file.write(bytes(2**20)):
                     pass
+        if not self._ballast and self._has_failed_on_full_disk:
+            HubJobHandle(self.job.path, TerminalMessenger()).resume()
 
     def inject(self, fault: str, generator: random.Random) -> None:
         index, seconds = generator.randrange(len(self.sites)), generator.uniform(0.2, 8)
@@ -313,6 +327,8 @@ def measure_study(
             )
         study.approve()
         memory = _run(study, list(plan), generator, rounds)
+        if study.version < rounds:
+            raise SystemExit(f"the study stopped after {study.version} rounds; --keep has its logs")
         audit = [line for path in folder.glob("?/site/audit.jsonl") for line in read_audit(path)]
         members = {line["round"]: line["members"] for line in audit if "members" in line}
         expected = task.reference([members[number] for number in sorted(members)])
@@ -335,6 +351,7 @@ def measure_study(
             "seconds": round(time.monotonic() - began),
             "faults": dict(Counter(fault for _, fault in plan)),
             "coordinator_restarts": end.resume if end else None,
+            "resumed_by_organizer": study.job.read_request().continuations,
             "further_approvals_needed": sum(
                 Steward(folder / name / "site").job("soak").held_at > 0 for name in study.names
             ),
