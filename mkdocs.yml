@@ -47,6 +47,7 @@ nav:
           - Compare settings: guides/sweeps.md
           - Write your own algorithm: guides/strategies.md
           - Add differential privacy: guides/differential-privacy.md
+          - Speed up a job with slow workers: guides/slow-workers.md
           - Handle outliers and hung workers: guides/unreliable-workers.md
           - Train over a slow link: guides/compression.md
       - For study organizers:

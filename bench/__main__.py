@@ -32,10 +32,12 @@ from bench.script_memory import measure_script_memory
 from bench.slow_link import measure_slow_link
 from bench.soak.study import measure_study
 from bench.start import measure_start
+from bench.stragglers.measure import Comparison, measure_stragglers
+from bench.stragglers.sites import SCENARIOS
+from bench.stragglers.virtual import RULES
 from bench.surface import measure_surface
 from bench.table import write_table
 from bench.wire import measure_wire
-from bench.workload import TASKS, measure_workload
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -440,17 +442,25 @@ def parser() -> argparse.ArgumentParser:
         help="also compare the duration of a round with another checkout",
     )
 
-    workload = benches.add_parser(
-        "workload", help="how evenly updates arrive with each workload policy"
+    stragglers = benches.add_parser(
+        "stragglers", help="time to accuracy with slow workers, against waiting for everybody"
     )
-    workload.add_argument(
-        "--task",
-        choices=TASKS,
-        default="steady",
-        help="steady: fixed times per batch; numpy: real training",
+    stragglers.add_argument(
+        "--scenarios", nargs="+", choices=SCENARIOS, default=["skewed", "own-digits"]
     )
-    workload.add_argument("--rounds", type=int, default=12)
-    workload.add_argument("--repeats", type=int, default=3)
+    stragglers.add_argument(
+        "--virtual",
+        nargs="+",
+        choices=RULES,
+        help="try these rules on a virtual clock, without jobs",
+    )
+    stragglers.add_argument("--rounds", type=int, default=20, help="of the control")
+    stragglers.add_argument("--seeds", type=int, default=3)
+    stragglers.add_argument("--epoch-seconds", type=float, default=1.0, help="at a fast site")
+    stragglers.add_argument(
+        "--against", type=Path, help="also run the policy aimd of this installed, older checkout"
+    )
+    stragglers.add_argument("--plot", type=Path, help="draw accuracy against time into this PNG")
 
     benches.add_parser(
         "experiment",
@@ -613,8 +623,11 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             return measure_worker_memory(given.mb or 200.0)
         case "script-memory":
             return measure_script_memory(given.sgd_mb, given.adamw_mb, given.against)
-        case "workload":
-            return measure_workload(given.task, given.rounds, given.repeats)
+        case "stragglers":
+            comparison = Comparison(
+                given.rounds, given.seeds, given.epoch_seconds, given.virtual, given.against
+            )
+            return measure_stragglers(comparison, given.scenarios, given.plot)
         case _:
             return write_table(given.write)
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from matplotlib.image import AxesImage
 
 SLOWED = (Slow(2, 3.0), Slow(5, 6.0))
-"""Workers that are slowed by default. The quorum of 80 % can do without one of them."""
+"""Workers that are slowed by default."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,7 +193,7 @@ class RoundTrips:
         runs = len({row["seed"] for row in rows})
         return (
             f"{count(self.workers, 'worker')} with unequal shares of the data, quorum 80 %, "
-            f"workload aimd, {shipped_digits().words}; slowed: {slowed}. Above: one heatmap per "
+            f"policy balanced, {shipped_digits().words}; slowed: {slowed}. Above: one heatmap per "
             "run; a cross is a late update, an empty cell a missing one. Below: all round trips, "
             "their median and the range from p10 to p90. Both scales are logarithmic. n = "
             f"{count(runs, 'run')}, {count(len(rows), 'round trip')}."

@@ -315,7 +315,6 @@ boards:
         panels:
           - title: Phase
             style: number
-            width: 4
             description: >-
               State of the job. Good: Running or Succeeded. Degraded: too few live workers for a quorum. Failed: `kubectl fedjob why` and
               the summary of the run explain the reason.
@@ -325,7 +324,6 @@ boards:
               "{{phase}}": (last_over_time(fedcore_phase{<job>}[$__range]) == 1) <newest>
           - title: Round
             style: numbers
-            width: 4
             description: >-
               Current or last round, and the number of rounds to train. Good: the first number grows until it reaches the second.
             defaults: {decimals: 0}
@@ -334,7 +332,6 @@ boards:
               of: max(last_over_time(fedcore_target_rounds{<job>}[$__range]) <newest>)
           - title: Main metric
             style: numbers
-            width: 4
             description: >-
               The main metric (evaluation.metric) of the last evaluated global model, and its best value so far. What is good depends on the
               task.
@@ -370,6 +367,14 @@ boards:
             defaults: {unit: s}
             queries:
               "": histogram_quantile(0.95, sum by (le) (rate(fedcore_worker_round_trip_seconds_bucket{<job>}[$__range])))
+          - title: Goodput
+            style: number
+            description: >-
+              Share of the workers' time that has gone into training that counted. Good: above 80 %. Otherwise the dashboard Workers shows
+              whether they wait, transfer or miss rounds.
+            defaults: {unit: percentunit, decimals: 0}
+            queries:
+              "": max(last_over_time(fedcore_goodput_ratio{<job>}[$__range]) <newest>)
           - title: Late updates
             style: number
             description: >-
@@ -607,8 +612,8 @@ boards:
           - title: Round trip, spread
             style: lines
             description: >-
-              Median and range from p10 to p90 of all workers' round trips. Good: a narrow range. If it is wide, a workload policy such as
-              aimd distributes the work better than fixed.
+              Median and range from p10 to p90 of all workers' round trips. Good: a narrow range. If it is wide, the workload policy
+              balanced may shorten the rounds.
             defaults: {unit: s}
             overrides:
               p90: {custom.fillBelowTo: p10, custom.fillOpacity: 15, color: blue}
@@ -656,7 +661,7 @@ boards:
           - title: Workload adjustments, per minute
             style: lines
             description: >-
-              Number of changes by the workload policy. Good: many at first, then few, with increases and decreases in balance. The policy
+              Number of changes by the workload policy. Good: increases and decreases are in balance, as it follows the speeds. The policy
               fixed makes none.
             colors: {increase: green, decrease: orange}
             queries:
@@ -677,7 +682,7 @@ boards:
             style: bars
             width: 8
             description: >-
-              The twelve workers with the most epochs per task. Good: with aimd and deadline, fast workers have more than slow ones.
+              The twelve workers with the most epochs per task. Good: with the policy balanced, fast workers have more than slow ones.
             queries:
               "{{worker}}": >-
                 topk(12, max by (worker) (last_over_time(fedcore_worker_assigned_epochs{<each>}[$__range]) <newest>) and <seen> ==
@@ -707,3 +712,26 @@ boards:
               Samples: max by (worker) (last_over_time(fedcore_worker_samples{<each>}[$__range]) <newest>)
               Last round: max by (worker) (last_over_time(fedcore_worker_last_accepted_round{<each>}[$__range]) <newest>)
               Last seen: 1000 * max by (worker) (last_over_time(fedcore_worker_last_seen_timestamp_seconds{<each>}[$__range]) <newest>)
+      - height: 10
+        panels:
+          - title: Participation
+            style: table
+            description: >-
+              Each worker's part in the model so far, and how it has spent the rounds that it was selected for. Transfer includes
+              evaluation. Good: it has counted in all of them, and most of its time is training.
+            options: {sortBy: [{displayName: Worker, desc: false}]}
+            overrides:
+              Rounds counted: {unit: percentunit, decimals: 0}
+              Epochs counted: {decimals: 1}
+              Training: {unit: s}
+              Transfer: {unit: s}
+              Waiting: {unit: s}
+              Missed: {unit: s}
+            labels: {worker: Worker}
+            queries:
+              Rounds counted: max by (worker) (last_over_time(fedcore_worker_counted_ratio{<each>}[$__range]) <newest>)
+              Epochs counted: max by (worker) (last_over_time(fedcore_worker_counted_epochs{<each>}[$__range]) <newest>)
+              Training: max by (worker) (last_over_time(fedcore_worker_spent_seconds{<each>, activity="training"}[$__range]) <newest>)
+              Transfer: max by (worker) (last_over_time(fedcore_worker_spent_seconds{<each>, activity="transfer"}[$__range]) <newest>)
+              Waiting: max by (worker) (last_over_time(fedcore_worker_spent_seconds{<each>, activity="waiting"}[$__range]) <newest>)
+              Missed: max by (worker) (last_over_time(fedcore_worker_spent_seconds{<each>, activity="missed"}[$__range]) <newest>)

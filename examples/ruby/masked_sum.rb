@@ -21,7 +21,7 @@ class MaskedSum
     demand(format == FORMAT, "the coordinator has version #{format} of secure aggregation, and this worker version #{FORMAT}")
     @run, @index, @workers = welcome.values_at("run_id", "index", "replicas")
     @terms = terms_of(welcome)
-    @epochs = welcome["masking"]["min_epochs"]..welcome["masking"]["max_epochs"]
+    @epochs = welcome["masking"]["max_epochs"]
     @colluding = [welcome["masking"]["colluding"], 1].max
     @fewest = [welcome["masking"]["minimum_cohort"], @colluding + 2].max
     @seed, @per_round = welcome["seed"], welcome["masking"].fetch("per_round", @workers)
@@ -31,7 +31,7 @@ class MaskedSum
 
   def keys? = !@offer.nil?
   def check_welcome(welcome) = demand(terms_of(welcome) == @terms, "the coordinator changed the job")
-  def check_work(work) = demand(@epochs.cover?(work["epochs"]), "other_work")
+  def check_work(work) = demand(work["epochs"] == @epochs, "other_work")
 
   # Returns new public keys for an EncodedUpdate, and the members of an earlier sum from the same model, whose SHA-256 is `base`.
   def offer(round, base, update)

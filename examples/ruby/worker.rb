@@ -42,6 +42,13 @@ class Perceptron
     loss
   end
 
+  # Multiplies the change from another model by a factor. All tensors of this model are trained.
+  def scale_change(base, factor)
+    @tensors.each { |name, values| values.replace(values.zip(base[name]).map { |new, old| old + factor * (new - old) }) }
+  end
+
+  def [](name) = @tensors[name]
+
   # Returns a safetensors file with the same layout as the one that was loaded.
   def to_safetensors
     header = JSON.generate(@header)
@@ -63,7 +70,8 @@ class Worker
     @url, @images = url, images
     @hello = { "protocol" => "1", "name" => ENV.fetch("FEDCORE_NAME", "worker-#{ENV.fetch('FEDCORE_INDEX', 'ruby')}"),
                "attempt" => Integer(ENV.fetch("FEDCORE_ATTEMPT", "1")), "instance" => SecureRandom.hex(16),
-               "samples" => images.size, "client" => "ruby/#{RUBY_VERSION}", "tasks" => %w[train sum], "sum_format" => MaskedSum::FORMAT }
+               "samples" => images.size, "client" => "ruby/#{RUBY_VERSION}", "tasks" => %w[train sum], "sum_format" => MaskedSum::FORMAT,
+               "partial_work" => true }
     @hello["index"] = Integer(ENV["FEDCORE_INDEX"]) if ENV["FEDCORE_INDEX"]
     @hello["token"] = File.read(ENV["FEDCORE_TOKEN_FILE"]).strip if ENV["FEDCORE_TOKEN_FILE"]
     @last = nil # the last update; it is submitted again if the coordinator repeats its task
@@ -133,17 +141,29 @@ class Worker
     @sum&.check_work(task["work"])
     base = call("weights", task["base"]["version"])
     model = Perceptron.new(base)
+    # Under masks, a repeated training would have to stop at the same image. This worker keeps no such record, so it does all the work.
+    work = @sum ? task["work"].slice("epochs") : task["work"]
     began = beat = now
-    count = [(task["work"]["epochs"] * @images.size).round, 1].max
+    limit = Float::INFINITY
+    count = [(work["epochs"] * @images.size).round, 1].max
     order = Array.new(count.fdiv(@images.size).ceil) { |lap| @images.shuffle(random: Random.new(task["seed"] + lap)) }
-    loss = order.flatten(1).first(count).each_with_index.sum do |(pixels, label), done|
+    losses = []
+    order.flatten(1).first(count).each do |pixels, label|
+      losses << model.learn(pixels, label)
+      done = losses.size.fdiv(count)
       if now - beat > @heartbeat_seconds
-        return nil if call("heartbeat", task["round"], done.fdiv(count), 0.0)["superseded"]
+        reply = call("heartbeat", task["round"], done, 0.0)
+        return nil if reply["superseded"]
+        limit = reply.fetch("train_limit_seconds", limit)
         beat = now
       end
-      model.learn(pixels, label)
+      is_enough = done >= work.fetch("fraction", 1) || now - began >= limit
+      break if is_enough && done >= work.fetch("min_fraction", 1)
     end
-    [{ "base" => task["base"]["id"], "samples" => @images.size, "train_loss" => loss / count, "seconds" => now - began }, base, model]
+    fraction = losses.size.fdiv(count)
+    model.scale_change(Perceptron.new(base), 1 / Math.sqrt(fraction)) if fraction < 1
+    report = { "base" => task["base"]["id"], "samples" => @images.size, "train_loss" => losses.sum / losses.size, "seconds" => now - began }
+    [report.merge("fraction" => fraction), base, model]
   end
 
   # Returns the result of a long computation. Without heartbeats meanwhile, a slow machine would count as lost.

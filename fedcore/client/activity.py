@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from dataclasses import dataclass, field
 
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import HeartbeatReply, TaskKind
 
 
 @dataclass(slots=True)
@@ -16,9 +17,18 @@ class Activity:
     """None for work that belongs to no round."""
     done: float = 0.0
     """Fraction of the work that is done, 0 to 1."""
+    train_limit_seconds: float = math.inf
+    """See `fedcore.protocol.messages.HeartbeatReply.train_limit_seconds`."""
     superseded: threading.Event = field(default_factory=threading.Event)
     """Set when the result is no longer needed."""
     ended: threading.Event = field(default_factory=threading.Event)
+
+    def follow(self, reply: HeartbeatReply) -> None:
+        """Apply the coordinator's reply to a heartbeat."""
+        if reply.superseded:
+            self.superseded.set()
+        if reply.train_limit_seconds is not None:
+            self.train_limit_seconds = reply.train_limit_seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,3 +48,5 @@ class Abilities:
     eval_samples_unknown: bool = False
     whole_epochs: bool = False
     """See `fedcore.protocol.messages.Hello.whole_epochs`."""
+    partial_work: bool = False
+    """See `fedcore.protocol.messages.Hello.partial_work`."""

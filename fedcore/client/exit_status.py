@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.messages import FaultCode
-from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.reasons import RETIRED, EndReason
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 _MAX_TEXT_CHARS = 1024
 _MAX_DETAIL_CHARS = 2048
 _EXIT_QUORUM_FAILED = 3
-_RETIRED = "Retired"
 """The reason of an order to stop if the job continues with fewer workers."""
 CREATING_TASK = "creating the task"
 """The `ExitStatus.action` of a task that has failed before its first order."""
@@ -157,7 +156,7 @@ OTHER_RUN = ExitStatus(ExitReason.LEFT, "the coordinator has started a different
 
 def after_stop(reason: str) -> ExitStatus:
     """Return the exit status for a ``stop`` order with this reason."""
-    if reason == _RETIRED:
+    if reason == RETIRED:
         return ExitStatus(ExitReason.RETIRED, "the job continues with fewer workers")
     quorum_failed = reason in {EndReason.QUORUM_LOST, EndReason.QUORUM_UNREACHABLE}
     return ExitStatus(

@@ -28,10 +28,12 @@ from fedcore.client.exit_status import (
     after_failure,
 )
 from fedcore.client.metrics import read_evaluation, read_training
+from fedcore.client.partial_work import Cutoff
 from fedcore.client.state_dir import seed_secret
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.causes import Decline
+from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
 from fedcore.tasks.client_methods import call_method, find_methods, prefer_in_place
 from fedcore.tasks.context import Context, creating_task
@@ -72,6 +74,8 @@ class TaskProfile:
     fingerprint: Annotated[str, Field(max_length=1024)]
     private_batch_size: int
     """Batch size of the task's steps with differential privacy; 0 if it makes none."""
+    partial_work: bool = False
+    """Whether it is known which arrays to scale up if the task stops early."""
 
 
 class TaskRunner:
@@ -160,6 +164,7 @@ class TaskRunner:
             samples_unknown=profile.samples_unknown,
             eval_samples_unknown=profile.eval_samples_unknown,
             whole_epochs=getattr(self._task, "whole_epochs", False) is True,
+            partial_work=profile.partial_work and welcome.privacy is None,
         )
 
     @property
@@ -357,6 +362,10 @@ class TaskRunner:
         epochs = ordered_epochs(order)
         slowdown = _Slowdown(self._slowdown_factor, activity.superseded)
         is_superseded, report_done = _make_callbacks(activity, slowdown)
+        cutoff = None
+        if self.may_stop_early(order, request):
+            assert order.work is not None
+            cutoff = Cutoff(order.work, activity, time.monotonic)
         work = Work(
             epochs,
             order.seed,
@@ -366,6 +375,7 @@ class TaskRunner:
             private,
             extra=extra,
             config=config,
+            time_is_up=None if cutoff is None else cutoff.is_reached,
         )
 
         began = time.monotonic()
@@ -388,7 +398,17 @@ class TaskRunner:
         if not activity.superseded.is_set():
             with self._user_code(action):
                 file.overwrite(trained.weights, method=method)
-        return trained, _report(order, evaluated, seconds=seconds)
+        fraction = 1.0 if cutoff is None else cutoff.fraction
+        return trained, _report(order, evaluated, seconds=seconds, fraction=fraction)
+
+    def may_stop_early(self, order: TaskOrder, request: RequestFile | None) -> bool:
+        """Return whether a training may end with only a part of its work."""
+        if order.work is None or order.work.min_fraction is None:
+            return False
+        # The coordinator is not trusted to have refused this combination.
+        if request is not None and find_conflict([BALANCED, *request.options]):
+            return False
+        return self.abilities.partial_work
 
     def _evaluate_before_training(
         self, order: TaskOrder, file: WeightsFile, request: RequestFile | None
@@ -531,6 +551,8 @@ def read_profile(task: Any, *, trains: bool) -> TaskProfile:
         eval_samples_unknown=eval_samples is None,
         fingerprint=fingerprint,
         private_batch_size=batch_size,
+        # The task of a script always has roles, and says whether they are complete.
+        partial_work=getattr(task, "partial_work", hasattr(task, "roles")) is True,
     )
 
 

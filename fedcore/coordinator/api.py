@@ -136,8 +136,8 @@ class Api:
         log_repeated("upload_replaced", worker)
 
     def heard(self, session: str) -> None:
-        """Tell the engine that the worker is alive."""
-        self._runtime.handle(msg.SignOfLife(session))
+        """Tell the engine that the worker is alive, and transferring weights."""
+        self._runtime.handle(msg.SignOfLife(session, is_transfer=True))
 
     def sent(self, size_bytes: int) -> None:
         """Count bytes of weights."""
@@ -280,7 +280,7 @@ class Api:
         worker = self._runtime.engine.members.find(session)
         if isinstance(worker, msg.Fault):
             raise RpcFaultError(worker.code, worker.message)
-        self.heard(session)
+        self._runtime.handle(msg.SignOfLife(session))
 
     # -- tasks and global models -------------------------------------------------------------------
 

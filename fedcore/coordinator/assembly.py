@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.engine.engine import Engine
 from fedcore.engine.evaluation_job import EvaluationJob
+from fedcore.engine.features.balancing import Balancing, BalancingAdvice
 from fedcore.engine.features.client_states import ClientStates
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.engine.features.sample_limits import SampleLimits
@@ -15,8 +16,10 @@ from fedcore.engine.round_protocol import PlainRounds
 from fedcore.engine.state import SharedState
 from fedcore.privacy.rounds import PrivacyClaims, PrivateRounds
 from fedcore.privacy.secure_aggregation.rounds import SecureRounds
+from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.simulation.baselines.rounds import BaselineComparison
 from fedcore.simulation.rounds import SimulatedRounds
+from fedcore.spec.compatibility import options_of
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -97,6 +100,11 @@ def _select_features(state: SharedState, protocol: RoundProtocol) -> list[Featur
         features.append(ModelSelection(state))
     if spec.strategy is not None:
         features.append(StrategyRounds(state))
+    if spec.workload.policy == "balanced":
+        features.append(Balancing(state))
+    # Whether a strategy allows that policy depends on its requests.
+    elif spec.strategy is None and find_conflict([*options_of(spec), BALANCED]) is None:
+        features.append(BalancingAdvice(state))
     if spec.evaluation.baselines:
         features.append(BaselineComparison(state))
 

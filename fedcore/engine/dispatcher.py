@@ -94,7 +94,7 @@ class Dispatcher:
             case msg.Heartbeat():
                 self._heartbeat(event, now)
             case msg.SignOfLife():
-                self.sessions.hear_from(event.session, now)
+                self._note_sign_of_life(event, now)
             case msg.OfferUpload():
                 self._offer_upload(event, now)
             case msg.RejectUpload():
@@ -201,23 +201,29 @@ class Dispatcher:
             self._end(state.pending_end, now)
         state.changed = False
 
-        # Stop the workers whose tasks are no longer needed.
+        # Stop the workers whose tasks are no longer needed, and tell the others of a time limit.
         for session, call in polls.waiting(PollKind.HEARTBEAT):
             worker = state.members.find(session)
             if isinstance(worker, msg.Fault) or not self._keep_or_supersede(worker, call.round):
                 polls.take(session, PollKind.HEARTBEAT)  # removes the poll
                 state.answer(call.ticket, SUPERSEDED)
+            elif self.training.has_new_limit(worker):
+                polls.take(session, PollKind.HEARTBEAT)
+                state.answer(call.ticket, self._continue_reply(worker, now))
 
         # Send orders to the workers that are waiting for a task.
         for worker in state.members.live():
             self._answer_task_poll(worker, now)
 
     def _answer_expired_polls(self, now: float) -> None:
-        for kind, call in self.sessions.polls.take_expired(now):
+        for session, kind, call in self.sessions.polls.take_expired(now):
+            worker = self._state.members.find(session)
             if kind is PollKind.TASK:
                 self._state.answer(call.ticket, WAIT)
+            elif isinstance(worker, msg.Fault):
+                self._state.answer(call.ticket, SUPERSEDED)
             else:
-                self._state.answer(call.ticket, self._continue_reply(now))
+                self._state.answer(call.ticket, self._continue_reply(worker, now))
 
     def _on_model_committed(self, committed: msg.ModelCommitted) -> None:
         """Make a model that is on disk the current global model."""
@@ -354,13 +360,16 @@ class Dispatcher:
             state.answer(heartbeat.ticket, SUPERSEDED)
             return
         self.training.note_progress(worker, heartbeat.done, now)
+        if self.training.has_new_limit(worker):
+            state.answer(heartbeat.ticket, self._continue_reply(worker, now))
+            return
 
         # Hold the reply, so that the worker learns at once if its task is no longer needed.
         until = _poll_end(worker, heartbeat.wait_seconds, now)
         call = HeldCall(heartbeat.ticket, until, heartbeat.round)
         replaced = self.sessions.polls.hold(heartbeat.session, PollKind.HEARTBEAT, call)
         if replaced is not None:
-            state.answer(replaced.ticket, self._continue_reply(now))
+            state.answer(replaced.ticket, self._continue_reply(worker, now))
 
     def _keep_or_supersede(self, worker: Worker, round_number: int) -> bool:
         """Return whether a worker's task is still needed; if not, the caller has it abandoned.
@@ -379,8 +388,17 @@ class Dispatcher:
             self._state.trips.supersede(worker, round_number)
         return self.final.is_for(round_number) and self.final.expects(worker)
 
-    def _continue_reply(self, now: float) -> HeartbeatReply:
-        return HeartbeatReply(superseded=False, deadline_seconds=self._state.remaining_seconds(now))
+    def _continue_reply(self, worker: Worker, now: float) -> HeartbeatReply:
+        return HeartbeatReply(
+            superseded=False,
+            deadline_seconds=self._state.remaining_seconds(now),
+            train_limit_seconds=self.training.send_limit(worker),
+        )
+
+    def _note_sign_of_life(self, sign: msg.SignOfLife, now: float) -> None:
+        worker = self.sessions.hear_from(sign.session, now)
+        if worker is not None and sign.is_transfer:
+            self.training.extend_deadline(worker, now)
 
     # -- uploads and reports -----------------------------------------------------------------------
 

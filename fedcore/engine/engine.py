@@ -474,7 +474,6 @@ class Engine:
             attempts=self.members.attempts,
             names=self.members.names,
             displaced=self.members.displaced,
-            paces=self.dispatcher.training.paces,
             metrics=self.state.metrics,
             metrics_version=self.state.metrics_version,
             counted=self.state.counted,
@@ -509,7 +508,6 @@ class Engine:
         state.metrics = saved.metrics
         state.metrics_version = saved.metrics_version
         state.counted = saved.counted
-        self.dispatcher.training.paces = saved.paces
 
         # No session survives a restart, so all workers count as just lost.
         state.members = Members(

@@ -10,6 +10,7 @@ from fedcore.engine.single_site_metrics import find_single_site_metrics
 from fedcore.engine.state import Stage
 from fedcore.metrics.pooling import ClientMetrics, combine, find_partial
 from fedcore.protocol.events import VersionEvaluated
+from fedcore.spec.indexes import format_indexes
 from fedcore.spec.main_metric import TEST_PREFIX
 
 if TYPE_CHECKING:
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     from fedcore.engine.feature import Feature
     from fedcore.engine.membership import Worker
     from fedcore.engine.state import SharedState
+    from fedcore.metrics.pooling import PooledMetrics
     from fedcore.protocol.messages import ReportContent
     from fedcore.spec import Spec
 
@@ -109,11 +111,20 @@ def summarize_evaluation(
         find_single_site_metrics(state.spec, tests),
     )
 
+    # 4. Say whose data is behind each value, since only values from the same workers are compared.
+    indexes = format_indexes([*validations, *tests])
+    holders = names.merge(
+        _find_holders(validations, pooled_validation), _find_holders(tests, pooled_test)
+    )
+    metric_indexes = {name: held for name, held in holders.items() if held != indexes}
+
     # Fields without content are None, which leaves them out of the event log.
     event = VersionEvaluated(
         version=version,
         samples=validation.samples,
         workers=len(validations),
+        indexes=indexes or None,
+        metric_indexes=metric_indexes or None,
         final=state.stage is Stage.EVALUATING or None,
         clients=validation.clients or None,
         test_samples=test.samples or None,
@@ -130,6 +141,20 @@ def summarize_evaluation(
     )
     # Remember the evaluation in the state, and let the features add to the event.
     return note_evaluation(state, features, event)
+
+
+def _find_holders(
+    evaluations: Mapping[int, ClientMetrics], pooled: PooledMetrics
+) -> dict[str, str]:
+    """Return the indexes of the workers behind each pooled value, as text."""
+    holders: dict[str, list[int]] = {name: [] for name in pooled.values}
+    for index, evaluation in evaluations.items():
+        for name, indexes in holders.items():
+            # A worker's statistic counts even if it has no value by itself.
+            reported = evaluation.statistics if name in pooled.pooled else evaluation.metrics
+            if name in (reported or ()):
+                indexes.append(index)
+    return {name: format_indexes(indexes) for name, indexes in holders.items()}
 
 
 def note_evaluation(

@@ -76,6 +76,7 @@ class SignOfLife:
     """A worker shows that it is alive, for example by transferring weights. There is no reply."""
 
     session: str
+    is_transfer: bool = False
 
 
 @dataclass(frozen=True, slots=True)

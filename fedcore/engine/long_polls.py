@@ -76,11 +76,11 @@ class Polls:
             heapq.heappop(self._expiries)  # this call has been answered
         return None
 
-    def take_expired(self, now: float) -> list[tuple[PollKind, HeldCall]]:
-        """Remove and return the calls that have timed out."""
+    def take_expired(self, now: float) -> list[tuple[str, PollKind, HeldCall]]:
+        """Remove and return the calls that have timed out, each with its session and kind."""
         expired = []
         while (until := self.next_expiry()) is not None and until <= now:
             expiry = heapq.heappop(self._expiries)
             call = self._calls.pop((expiry.session, expiry.kind))
-            expired.append((expiry.kind, call))
+            expired.append((expiry.session, expiry.kind, call))
         return expired

@@ -66,6 +66,7 @@ class Worker:
     samples_unknown: bool = False
     eval_samples_unknown: bool = False
     whole_epochs: bool = False
+    partial_work: bool = False
 
     @property
     def preparing(self) -> bool:
@@ -250,6 +251,7 @@ class Members:
             samples_unknown=hello.samples_unknown,
             eval_samples_unknown=hello.eval_samples_unknown,
             whole_epochs=hello.whole_epochs,
+            partial_work=hello.partial_work,
         )
 
     def _registration_kind(self, hello: Hello, index: int) -> str:

@@ -22,9 +22,9 @@ GRACE_FLOOR_SECONDS = 1.0
 def grace_seconds(quorum: Quorum, quorum_took_seconds: float) -> float:
     """Return how long a round waits for the other updates after it has reached its quorum.
 
-    The default is a quarter of the time that it took to reach the quorum, and at least a second, so
-    that workers of similar speed still make it into the round. A worker that cannot be given less
-    work gets longer: see `closing_outcome`.
+    The default is a quarter of the time that it took to reach the quorum, and at least a second. It
+    matters only for a worker that may be hung, because the others get longer: see
+    `closing_outcome`.
     """
     if quorum.grace_seconds is not None:
         return float(quorum.grace_seconds)
@@ -37,8 +37,8 @@ def closing_outcome(
     """Return the outcome if a round that has its quorum can close now, or None if it stays open.
 
     It waits for the other live participants until the grace period is over. With
-    ``allows_long_grace``, it keeps waiting for those that cannot be given less work, because they
-    would miss every round.
+    ``allows_long_grace``, it keeps waiting for all but those that may be hung, because a slow
+    worker would otherwise miss every round.
     """
     is_grace_over = current.grace_ends_at is not None and now >= current.grace_ends_at
     for worker in live:

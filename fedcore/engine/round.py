@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from fedcore.engine.workload import PlannedWork, training_limit
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.protocol.causes import Decline, DeclineCause  # noqa: TC001 - pydantic reads the annotations
 
@@ -25,18 +26,23 @@ class Answered(StrEnum):
 class Participant:
     """The state of one worker in a round.
 
-    If its order is sent again, it has the same number of epochs.
+    If its order is sent again, it has the same plan.
     """
 
-    epochs: float
     waited_for: bool
     """Whether the round waits for this worker after reaching its quorum. False for one that joined
     late or restarted."""
     has_long_grace: bool = False
-    """Whether that wait lasts until the round's deadline, because the worker cannot be given less
-    work."""
-    is_late: bool = False
-    """Whether its update was accepted after the usual grace period had ended."""
+    """Whether that wait lasts until the round's deadline. False for a worker that may be hung."""
+    plan: PlannedWork = field(default_factory=PlannedWork)
+    knows_limit: bool = False
+    """Whether it has been told `Round.train_limit` since it got its task."""
+    fraction: float = 1.0
+    """The fraction of the full work behind its accepted update."""
+    trip_seconds: float | None = None
+    """The time from ``sent_at`` to the arrival of its accepted answer."""
+    wait_seconds: float | None = None
+    """The time from then until an exchange began, if there is one."""
     sent_at: float | None = None
     """When the task was last sent; None before that, and after a restart of the coordinator."""
     done: float = 0.0
@@ -73,6 +79,8 @@ class Round:
     quorum_at: float | None = None
     grace_ends_at: float | None = None
     """When the usual grace period ends; None before the quorum is reached."""
+    median_train_seconds: float | None = None
+    """In a balanced job: the median training time, once half of the participants have answered."""
     results: dict[int, ClientMetrics] = field(default_factory=dict)
     """Samples and training metrics of each accepted update, by index of the worker."""
     lost: int = 0
@@ -117,6 +125,12 @@ class Round:
         ]
         return sum(shares) / len(shares)
 
+    def train_limit(self, index: int) -> float | None:
+        """Return after how many seconds a worker should stop training; None without a limit."""
+        if self.median_train_seconds is None or index not in self.participants:
+            return None
+        return training_limit(self.participants[index].plan, self.median_train_seconds)
+
     def is_for(self, number: int, base: str) -> bool:
         """Return whether this is the round that a worker means."""
         return number == self.number and base == self.base
@@ -136,11 +150,17 @@ class Round:
         """Accept an update."""
         participant = self.participants[index]
         participant.answered = Answered.ACCEPTED
-        participant.is_late = self.grace_ends_at is not None and now > self.grace_ends_at
         self.counted.append(index)
         self.results[index] = training
         if self.first_accepted_at is None:
             self.first_accepted_at = now
+
+    def note_exchange(self, now: float) -> None:
+        """Note how long each worker has waited for the exchange that begins now."""
+        for index in self.counted:
+            participant = self.participants[index]
+            if participant.sent_at is not None and participant.trip_seconds is not None:
+                participant.wait_seconds = now - participant.sent_at - participant.trip_seconds
 
     def begin_again(self) -> None:
         """Forget the accepted updates, so that the round collects them again."""

@@ -6,8 +6,6 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict
 
-from fedcore.engine.workload import Pace  # noqa: TC001 - pydantic reads the annotations
-
 
 class EngineState(BaseModel):
     """The engine's state after a closed round.
@@ -27,7 +25,6 @@ class EngineState(BaseModel):
     attempts: dict[int, int] = {}
     names: dict[int, str] = {}
     displaced: dict[int, dict[str, int]] = {}
-    paces: dict[int, Pace] = {}
     metrics: dict[str, float] = {}
     metrics_version: int | None = None
     counted: dict[int, int] = {}

@@ -18,7 +18,7 @@ from fedcore.engine.welcome import make_welcome
 from fedcore.protocol.causes import Departure, DepartureCause
 from fedcore.protocol.events import SiteReported, WorkerLeft, WorkerLost, WorkerRegistered
 from fedcore.protocol.messages import FaultCode, HeartbeatReply, TaskKind, TaskOrder
-from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.reasons import RETIRED, EndReason
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -28,8 +28,6 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import Hello, Welcome
     from fedcore.spec import Spec
 
-RETIRED = "Retired"
-"""Reason in the stop order of a worker that was removed by scaling down."""
 SITE_REMOVED = "its site is suspended, or was removed from the job"
 """Reason in `WorkerLeft` if the worker's site has lost its slot."""
 _OUTVOTED = "its fingerprint differs from that of most workers"

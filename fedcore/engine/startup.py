@@ -6,6 +6,7 @@ others.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
@@ -39,7 +40,8 @@ class Startup:
 
         After the quorum has registered, wait as long again as that took, within fixed bounds. If
         rounds sample their workers, always wait the maximum: a reproducible sample needs all
-        workers, and a small quorum says little about how long the rest will take.
+        workers, and a small quorum says little about how long the rest will take. Workers that have
+        registered and are loading their data are awaited for longer.
         """
         if self._quorum_since is None:
             return None
@@ -48,8 +50,20 @@ class Startup:
         else:
             quorum_took = self._quorum_since - self._started_at
             wait_seconds = min(max(quorum_took, MIN_START_WAIT_SECONDS), MAX_START_WAIT_SECONDS)
-        begins_at = self._quorum_since + wait_seconds
+        quorum = self._state.spec.quorum
+        longest_wait = (
+            quorum.timeout_seconds if quorum.grace_seconds is None else quorum.grace_seconds
+        )
+        loaded_by = min(self._loading_until, self._quorum_since + longest_wait)
+        begins_at = max(self._quorum_since + wait_seconds, loaded_by)
         return begins_at if self.deadline is None else min(begins_at, self.deadline)
+
+    @property
+    def _loading_until(self) -> float:
+        """When the last worker that is loading its training data will count as lost, if silent."""
+        workers = self._state.members.registered()
+        loading = [worker for worker in workers if worker.trains and worker.preparing]
+        return max((worker.silence_deadline for worker in loading), default=-math.inf)
 
     @property
     def _is_ready(self) -> bool:

@@ -374,21 +374,27 @@ class SharedState:
             reason=reason,
             detail=detail,
             round_trip_s=rounded_or_none(trip_seconds),
-            epochs=self._assigned_epochs(worker, round_number),
             bytes=size_bytes,
             staleness_rounds=staleness,
             base_version=round_number - 1,
+            **self._task_fields(worker, round_number, result),
             **_reported_fields(content),
         )
         self.record(event)
         return event
 
-    def _assigned_epochs(self, worker: Worker, round_number: int) -> float | None:
-        """Return the epochs of a worker's task. They are known only for the latest round."""
+    def _task_fields(self, worker: Worker, round_number: int, result: Result) -> dict[str, Any]:
+        """Return the fields of an update's event that are known only for the latest round."""
         if self.round is None or self.round.number != round_number:
-            return None
+            return {"epochs": None}
         participant = self.round.participants.get(worker.index)
-        return None if participant is None else participant.epochs
+        if participant is None:
+            return {"epochs": None}
+        fraction = participant.fraction if result is Result.ACCEPTED else participant.plan.fraction
+        return {
+            "epochs": fraction * self.spec.workload.epochs,
+            "wait_s": rounded_or_none(participant.wait_seconds),
+        }
 
 
 def _reported_fields(content: ReportContent | None) -> dict[str, Any]:

@@ -5,10 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.engine import workload as wl
 from fedcore.engine.evaluation import evaluation_of, summarize_evaluation
 from fedcore.engine.exchange import WorkerExchange
-from fedcore.engine.membership import MISSED_HEARTBEATS
 from fedcore.engine.quorum import closing_outcome, grace_seconds
 from fedcore.engine.round import Answered, Participant, Round
 from fedcore.engine.state import Stage, rounded, rounded_or_none
@@ -25,7 +23,7 @@ from fedcore.protocol.reasons import SUCCESSES, Outcome, Result
 from fedcore.protocol.seeds import task_seed
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Sequence
 
     from fedcore.engine.evaluators import Evaluators
     from fedcore.engine.exchange import Conclusion
@@ -36,7 +34,6 @@ if TYPE_CHECKING:
     from fedcore.engine.state import EndRequest, SharedState
     from fedcore.protocol.causes import Decline
     from fedcore.protocol.events import Event
-    from fedcore.protocol.messages import ReportContent
 
 _RECENT_ROUNDS = 5
 """Number of closed rounds that the progress lists."""
@@ -67,7 +64,7 @@ class TrainingRounds:
         evaluators: Evaluators,
         checkpoint: Callable[[int], dict[str, Any]],
     ) -> None:
-        """Start without a round, and without measurements of the workers' paces."""
+        """Start without a round."""
         self._state = state
         self._protocol = protocol
         self._features = features
@@ -78,7 +75,6 @@ class TrainingRounds:
         self._unresponsive: set[int] = set()
         """Indexes of the workers that have missed a round's deadline and not asked for a task
         since. They may be hung."""
-        self.paces: dict[int, wl.Pace] = {}
 
     @property
     def _round(self) -> Round:
@@ -103,10 +99,8 @@ class TrainingRounds:
             self._evaluators.request_evaluations()
 
         sampled = self._protocol.sample(current, now)
-        # The cohort summarizes the speeds of the sampled workers, for assigning their epochs.
-        cohort = self._cohort(worker.index for worker in sampled)
         for worker in sampled:
-            self._join(worker, cohort, waited_for=True)
+            self._join(worker, waited_for=True)
         for feature in self._features:
             feature.on_open(current)
         state.record(
@@ -114,36 +108,18 @@ class TrainingRounds:
                 round=current.number,
                 version=model.version,
                 participants=len(sampled),
+                sampled=state.samples_workers or None,
                 required=state.required,
                 deadline_s=state.timeout_seconds,
             )
         )
 
-    def _pace(self, index: int) -> wl.Pace:
-        return self.paces.get(index, wl.Pace())
-
-    def _cohort(self, indexes: Iterable[int]) -> wl.Cohort:
-        """Return the statistics of these workers' paces, if the workload policy uses them."""
-        workload = self._state.spec.workload
-        if workload.policy != "deadline":
-            return wl.Cohort(None)
-        paces = [self.paces[index] for index in indexes if index in self.paces]
-        return wl.cohort(workload, paces)
-
-    def _join(self, worker: Worker, cohort: wl.Cohort, *, waited_for: bool) -> Participant:
-        """Add a worker to the round, and assign its epochs."""
-        workload = self._state.spec.workload
-        epochs = wl.assign(workload, self._pace(worker.index), cohort, whole=worker.whole_epochs)
-        participant = Participant(epochs, waited_for)
+    def _join(self, worker: Worker, *, waited_for: bool) -> Participant:
+        """Add a worker to the round."""
+        may_be_hung = worker.index in self._unresponsive
+        participant = Participant(waited_for, has_long_grace=not may_be_hung)
         self._round.participants[worker.index] = participant
-        self._set_grace(worker, participant)
         return participant
-
-    def _set_grace(self, worker: Worker, participant: Participant) -> None:
-        has_least_work = wl.is_least(
-            self._state.spec.workload, participant.epochs, whole=worker.whole_epochs
-        )
-        participant.has_long_grace = has_least_work and worker.index not in self._unresponsive
 
     def _participant(self, worker: Worker, now: float) -> Participant:
         """Return a worker's `Participant`, adding the worker to the round if necessary.
@@ -155,7 +131,7 @@ class TrainingRounds:
         if worker.index in participants:
             return participants[worker.index]
         is_rejoining = now < self._state.rejoin_until
-        return self._join(worker, self._cohort(participants), waited_for=is_rejoining)
+        return self._join(worker, waited_for=is_rejoining)
 
     def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
         """Return the training order for a worker that asks for a task, and record it as sent.
@@ -179,14 +155,16 @@ class TrainingRounds:
         participant.sent_at = now
         participant.done = 0.0  # the fraction of the task
         self._unresponsive.discard(worker.index)
-        self._set_grace(worker, participant)
+        participant.has_long_grace = True
+        participant.knows_limit = False
+        epochs = state.spec.workload.epochs
         state.trips.start(worker, current.number, now)
         state.record(
             TaskSent(
                 round=current.number,
                 worker=worker.name,
                 attempt=worker.attempt,
-                epochs=participant.epochs,
+                epochs=participant.plan.fraction * epochs,
                 evaluate=evaluate,
             )
         )
@@ -194,9 +172,7 @@ class TrainingRounds:
             kind=TaskKind.TRAIN,
             round=current.number,
             base=state.model.to_wire(),
-            work=WorkOrder(
-                epochs=participant.epochs, deadline_seconds=state.remaining_seconds(now)
-            ),
+            work=WorkOrder(epochs=epochs, deadline_seconds=state.remaining_seconds(now)),
             seed=task_seed(state.spec.seed, worker.index, current.number),
             evaluate=evaluate,
             # The last round that included this worker's update. Without an entry, the worker is to
@@ -217,16 +193,38 @@ class TrainingRounds:
         if state.stage is not Stage.OPEN:
             return
         current = self._round
-        if self._needs_extension(worker, now):
-            current.extension_seconds += state.timeout_seconds - state.remaining_seconds(now)
-            state.timer_started_at = now
+        self.extend_deadline(worker, now)
         if worker.index in current.participants:
             current.participants[worker.index].done = min(max(done, 0.0), 1.0)
             for feature in self._features:
                 feature.on_progress(current, now)
 
+    def has_new_limit(self, worker: Worker) -> bool:
+        """Return whether there is a limit to a worker's training time that it has not been told."""
+        current = self._state.open_round
+        if current is None or not worker.partial_work or current.train_limit(worker.index) is None:
+            return False
+        return not current.participants[worker.index].knows_limit
+
+    def send_limit(self, worker: Worker) -> float | None:
+        """Return the limit to a worker's training time, if any, and record it as sent."""
+        current = self._state.open_round
+        if current is None or not worker.partial_work:
+            return None
+        limit = current.train_limit(worker.index)
+        if limit is not None:
+            current.participants[worker.index].knows_limit = True
+        return limit
+
+    def extend_deadline(self, worker: Worker, now: float) -> None:
+        """Restart the round's time limit, if it is about to cut off this busy worker."""
+        state = self._state
+        if state.round_open and self._needs_extension(worker, now):
+            self._round.extension_seconds += state.timeout_seconds - state.remaining_seconds(now)
+            state.timer_started_at = now
+
     def _needs_extension(self, worker: Worker, now: float) -> bool:
-        """Return whether the round's time limit starts again for a worker that is training.
+        """Return whether the round's time limit starts again for a worker that is busy.
 
         No default suits every epoch. If the training hangs, the worker's watchdog restarts it.
         """
@@ -235,8 +233,8 @@ class TrainingRounds:
         # A limit that the job has set is kept.
         if state.spec.quorum.round_timeout_seconds is not None:
             return False
-        # The decision can wait for the last heartbeats before the deadline.
-        if state.remaining_seconds(now) > MISSED_HEARTBEATS * worker.interval:
+        # Half of the limit is left for what follows without a report, such as adding the masks.
+        if state.remaining_seconds(now) > state.timeout_seconds / 2:
             return False
         # A task that has hung may well hang again.
         if worker.index in current.stalled or current.extension_seconds > _MAX_EXTENSION_SECONDS:
@@ -318,31 +316,21 @@ class TrainingRounds:
             evaluation = evaluation_of(state.spec, worker, content)
             if evaluation is not None:
                 current.evaluations[worker.index] = evaluation
-        self._measure_pace(worker, participant, content, arrived)
+        # A site rounds the fraction that it reports, possibly to less than it can have done.
+        participant.fraction = max(content.fraction, state.spec.min_fraction)
+        if participant.sent_at is not None:  # else the task was sent before a restart
+            participant.trip_seconds = max(arrived - participant.sent_at, 0.0)
         for feature in self._features:
             feature.on_accept(worker, TaskKind.TRAIN, content)
         self._protocol.accept(worker, submission, arrived)
-
-    def _measure_pace(
-        self, worker: Worker, participant: Participant, content: ReportContent, arrived: float
-    ) -> None:
-        # The task may have been sent before a restart, and a worker need not report its time.
-        if participant.sent_at is None or content.seconds <= 0:
-            return
-        self.paces[worker.index] = wl.measured(
-            self._pace(worker.index),
-            trip_seconds=max(arrived - participant.sent_at, 0.0),
-            train_seconds=content.seconds,
-            epochs=participant.epochs,
-        )
 
     def decline(self, worker: Worker, decline: Decline) -> None:
         """Let a worker skip the open round."""
         current = self._round
         participant = current.participants.get(worker.index)
         if participant is None:
-            # Add the worker only to record its refusal; it needs no statistics for its epochs.
-            participant = self._join(worker, wl.Cohort(None), waited_for=False)
+            # Add the worker only to record its refusal.
+            participant = self._join(worker, waited_for=False)
         participant.answered = Answered.DECLINED
         participant.decline = decline
         self._state.record(
@@ -394,6 +382,7 @@ class TrainingRounds:
             return None
         next_step = self._protocol.conclude(self._round, outcome)
         if isinstance(next_step, WorkerExchange):
+            self._round.note_exchange(now)
             state.exchange = next_step
             state.enter(Stage.SUMMING, now)
             return None
@@ -442,7 +431,7 @@ class TrainingRounds:
 
     def _replace_dropouts(self, now: float) -> None:
         for worker in self._protocol.sample(self._round, now):
-            self._join(worker, self._cohort(self._round.participants), waited_for=True)
+            self._join(worker, waited_for=True)
             self._state.changed = True
 
     def _count_usable(self) -> int:
@@ -466,8 +455,8 @@ class TrainingRounds:
         # `grace_ends_at` is when the grace period ends, at the latest at the round's deadline.
         current.grace_ends_at = min(current.quorum_at + grace, state.deadline or now)
 
-        # Workers that cannot be given less work get a long grace, which lasts until the round's
-        # deadline. A job that sets graceSeconds allows no long grace.
+        # Workers that are only slow get a long grace, which lasts until the round's deadline.
+        # A job that sets graceSeconds allows no long grace.
         is_overdue = state.is_overdue(now)
         allows_long_grace = state.spec.quorum.grace_seconds is None and not is_overdue
         outcome = closing_outcome(
@@ -512,7 +501,6 @@ class TrainingRounds:
         self._update_last_counted_rounds()
         state.enter(Stage.CLOSING)
         state.set_quorum(state.quorum.with_round_closed(now), now)
-        self._adjust_workload(now)
         stragglers = [
             participant
             for participant in self._live_participants().values()
@@ -569,23 +557,6 @@ class TrainingRounds:
             for worker in self._state.members.live()
             if worker.index in participants
         }
-
-    def _adjust_workload(self, now: float) -> None:
-        """Update each participant's pace from whether it was in time for the closing round."""
-        workload = self._state.spec.workload
-        for index, participant in self._live_participants().items():
-            pace = self._pace(index)
-            # A timely update may earn the worker more work. An update after the usual grace period
-            # does not, because with more work the worker would miss a round.
-            if participant.answered is Answered.ACCEPTED and not participant.is_late:
-                self.paces[index] = wl.after_timely_round(workload, pace, participant.epochs)
-            # A worker that has not answered counts as slow, but only if the round has waited for
-            # it. Any other worker had less time.
-            elif participant.answered is None and participant.waited_for:
-                elapsed = None if participant.sent_at is None else now - participant.sent_at
-                self.paces[index] = wl.after_late_round(
-                    workload, pace, participant.epochs, elapsed=elapsed, done=participant.done
-                )
 
     def _summarize(self, outcome: Outcome, stragglers: int, now: float) -> RoundClosed:
         """Return the ``round_closed`` event of the current round."""

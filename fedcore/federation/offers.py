@@ -411,7 +411,7 @@ class Offer(_Message):
             replicas=spec.clients,
             per_round=spec.quorum.workers_per_round,
             rounds=spec.rounds,
-            epochs=spec.workload.longest,
+            epochs=spec.workload.epochs,
             algorithm=spec.algorithm_name,
             methods=spec.strategy.methods if trains and spec.strategy is not None else (),
             masked=trains and spec.masking is not None,

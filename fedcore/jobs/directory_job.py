@@ -16,7 +16,7 @@ from fedcore.protocol.events import Listening
 from fedcore.protocol.progress_response import Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, LOGS
-from fedcore.reporting.caveats import describe_caveats, describe_transfers
+from fedcore.reporting.caveats import describe_caveats, describe_speed
 from fedcore.reporting.shared_phrases import describe_progress
 from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.explanations import ASK_SITES, AdvisedCommand, Remark
@@ -78,12 +78,12 @@ class DirectoryJob(ABC):
         summary = self.summary()
         done = describe_progress(summary)
         read_logs = AdvisedCommand.WORKER_LOGS.advice(self.command)
-        transfers = [Remark(sentence) for sentence in describe_transfers(summary)]
+        speed = [Remark(sentence) for sentence in describe_speed(summary)]
         if summary.phase == Phase.RUNNING:
             advice = ASK_SITES if self.definition().spec.workers.sites else read_logs
             obstacles = [Remark(sentence, (advice,)) for sentence in self._find_obstacles()]
             headline = Remark(f"{self.name} is running, and has completed {done}")
-            return [headline, *obstacles, *transfers]
+            return [headline, *obstacles, *speed]
         if not summary.has_ended:
             return [Remark(f"{self.name} is queued, and has completed {done}")]
 
@@ -96,7 +96,7 @@ class DirectoryJob(ABC):
         has_worker_logs = any(self._run_dir.glob(f"{LOGS}/worker-*.log"))
         caveat_advice = (read_logs,) if has_worker_logs else ()
         remarks += [Remark(caveat, caveat_advice) for caveat in describe_caveats(summary)]
-        remarks += transfers
+        remarks += speed
         if summary.phase != Phase.SUCCEEDED and self.can_resume():
             remarks.append(Remark("", (AdvisedCommand.RESUME.advice(self.command),)))
         return remarks

@@ -28,6 +28,7 @@ class Capability(Enum):
     REPEATABLE = "requests that a client can repeat on its own"
     PRIVATE_STEPS = "a task that FedCore can add noise to"
     EARLY_STOP = "to stop training after an evaluation"
+    PARTIAL_WORK = "slow workers to stop early and scale up their updates"
 
 
 @dataclass(frozen=True, slots=True, eq=False)

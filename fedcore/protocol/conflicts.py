@@ -26,7 +26,10 @@ SECURE_AGGREGATION = Option(
 )
 SIMULATION = Option(
     "simulation",
-    removes={Capability.OWN_WORKER: "a worker trains many clients and sends only their sum"},
+    removes={
+        Capability.OWN_WORKER: "a worker trains many clients and sends only their sum",
+        Capability.PARTIAL_WORK: "a simulation does not model speed",
+    },
 )
 OTHER_ALGORITHM = Option(
     "aggregation.algorithm",
@@ -41,7 +44,10 @@ PRIVACY = Option(
     "privacy",
     needs={Capability.TRAIN_ONLY},
     needs_for_now={Capability.PRIVATE_STEPS},
-    removes={Capability.EXACT_TRAINING: "the privacy budget does not cover that"},
+    removes={
+        Capability.EXACT_TRAINING: "the privacy budget does not cover that",
+        Capability.PARTIAL_WORK: "that would scale up the noise too",
+    },
 )
 STRATEGY = Option(
     "strategy",
@@ -77,6 +83,12 @@ WORKERS_PER_ROUND = Option(
     needs={Capability.OWN_WORKER},
     advice="use simulation.clientsPerRound",
 )
+BALANCED = Option(
+    "workload.policy",
+    ("balanced",),
+    needs={Capability.PARTIAL_WORK, Capability.DELTA},
+    advice="set workload.policy to fixed",
+)
 SITES = Option("workers.sites", needs={Capability.OWN_WORKER})
 SCRIPT = Option(
     "task.script",
@@ -97,7 +109,8 @@ EXTRA_ARRAYS = Option(
     removes={
         Capability.REPEATABLE: (
             "extra arrays, such as control variates, belong to the federated model and its clients"
-        )
+        ),
+        Capability.PARTIAL_WORK: "extra arrays, such as control variates, assume the full work",
     },
 )
 
@@ -107,6 +120,7 @@ FLOWER_APP = Option(
     name="a Flower app",
     removes={
         Capability.PRIVATE_STEPS: "a ClientApp has its own training loop",
+        Capability.PARTIAL_WORK: "a ClientApp decides how much it trains",
         Capability.EARLY_STOP: "the ServerApp must reach its end",
         Capability.REPEATABLE: "a ClientApp only answers the messages of its ServerApp",
     },

@@ -282,7 +282,7 @@ class ResultsPromised(Event):
 class RoundOpened(Event):
     """A round has started collecting updates."""
 
-    omitted_if_none = frozenset({"bytes_sent", "bytes_received"})
+    omitted_if_none = frozenset({"sampled", "bytes_sent", "bytes_received"})
 
     event: Literal["round_opened"] = "round_opened"
     round: int
@@ -290,6 +290,8 @@ class RoundOpened(Event):
     """Version of the global model that workers train from."""
     participants: int | None = None
     """Workers that were live at the opening."""
+    sampled: bool | None = None
+    """True if the round selects only some of the workers."""
     required: int
     deadline_s: int = 0
     """Round timeout in seconds."""
@@ -337,7 +339,7 @@ class TaskSuperseded(Event):
 class UpdateReceived(Event):
     """A worker submitted an update. One row of updates.csv."""
 
-    omitted_if_none = frozenset({"detail", "epsilon", "train_metrics"})
+    omitted_if_none = frozenset({"detail", "epsilon", "train_metrics", "wait_s"})
 
     event: Literal["update"] = "update"
     round: int
@@ -351,8 +353,10 @@ class UpdateReceived(Event):
     """From sending the task to the last byte of the update."""
     train_s: float | None = None
     """Training time that the worker reported."""
+    wait_s: float | None = None
+    """With secure aggregation: the part of the round trip spent waiting for others to train."""
     epochs: float | None = None
-    """Assigned work, in epochs."""
+    """Epochs that the worker has trained; if the update was not accepted, those assigned to it."""
     samples: int | None = None
     """Number of training samples, which is the update's weight in the mean."""
     bytes: int = 0
@@ -451,6 +455,8 @@ class RoundClosed(Event):
             "slow_transfer_percent",
             "uncompressed",
             "outweighed",
+            "balancing_saves_s",
+            "full_work",
             "clients",
             "clients_empty",
             "clients_rejected",
@@ -504,6 +510,11 @@ class RoundClosed(Event):
     """Why some weights have traveled in full despite ``transport.compression``."""
     outweighed: list[str] | None = None
     """Workers with so few samples that compression may have rounded their masked updates away."""
+    balancing_saves_s: float | None = None
+    """In a job that could use the policy ``balanced``: how much shorter that would have made the
+    round, if at all."""
+    full_work: list[str] | None = None
+    """With that policy: the workers that have just turned out to be unable to stop early."""
 
 
 class VersionEvaluated(Event):
@@ -525,6 +536,9 @@ class VersionEvaluated(Event):
             "best_version",
             "reached_target",
             "not_compared",
+            "best_forgotten",
+            "indexes",
+            "metric_indexes",
             "final",
             "single_site",
             "intervals",
@@ -537,6 +551,10 @@ class VersionEvaluated(Event):
     """Number of validation samples behind the metrics."""
     workers: int = 0
     """Workers that evaluated the model."""
+    indexes: str | None = None
+    """Their indexes and those of the evaluators that answered, such as ``0-2,5``."""
+    metric_indexes: Mapping[str, str] | None = None
+    """The same for each metric that only some of them have reported."""
     clients: int | None = None
     """Simulated clients behind the metrics, in a simulation."""
     test_samples: int | None = None
@@ -576,8 +594,11 @@ class VersionEvaluated(Event):
     reached_target: bool | None = None
     """True if this version has reached ``evaluation.target``."""
     not_compared: bool | None = None
-    """True if the main metric covers so much less data than in an earlier evaluation that selection
-    and early stopping ignore it."""
+    """True if the main metric lacks workers that the best value has, so that selection and early
+    stopping ignore it."""
+    best_forgotten: bool | None = None
+    """True if selection starts again with other workers, although the metric had stopped
+    improving. An earlier model may then be better than the best one."""
     final: bool | None = None
     """True for the evaluation after the last round. It replaces an earlier one of the same version,
     which may cover fewer workers."""

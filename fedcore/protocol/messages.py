@@ -8,6 +8,7 @@ convert back.
 from __future__ import annotations
 
 import json
+import math
 import operator
 from enum import IntEnum, StrEnum
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
@@ -214,6 +215,8 @@ class Hello(Message):
     whole_epochs: bool = False
     """Whether the worker cannot train a fraction of an epoch. The workload policy then gives it
     whole numbers."""
+    partial_work: bool = False
+    """Whether the worker can stop early and make up for it; see `WorkOrder.fraction`."""
     client: str = Field("", max_length=128)
     token: str = Field("", max_length=4096, repr=False)
     tasks: frozenset[TaskKind] = frozenset({TaskKind.TRAIN})
@@ -372,8 +375,8 @@ class Welcome(Message):
     """Set if the job has a strategy: the task's methods that its requests may name
     (`fedcore.aggregation.tensors.request`)."""
     planned_epochs: float | None = Field(None, gt=0)
-    """Set if the task is a script: the rounds times the maximum number of epochs per round, for
-    learning rate schedules."""
+    """Set if the task is a script: the rounds times the epochs per round, for learning rate
+    schedules."""
 
     @property
     def terms(self) -> dict[str, Any]:
@@ -424,6 +427,19 @@ class WorkOrder(Message):
 
     epochs: float = Field(ge=0, le=1000)
     deadline_seconds: float
+    fraction: float | None = Field(None, gt=0, le=1)
+    """Set if the worker should stop early: after this fraction of ``epochs``, or at
+    `HeartbeatReply.train_limit_seconds`. It then scales up its delta, and reports
+    `ReportContent.fraction`. A worker that ignores all this is correct too."""
+    min_fraction: float | None = Field(None, gt=0, le=1)
+    """With ``fraction``: the worker never does less than this. If None, it does all the work."""
+
+    @property
+    def min_epochs(self) -> float:
+        """The least that the worker trains, rounded up so that it can be compared with a floor."""
+        if self.min_fraction is None:
+            return self.epochs
+        return min(math.nextafter(self.epochs * self.min_fraction, math.inf), self.epochs)
 
 
 class BaselineOrder(Message):
@@ -566,6 +582,9 @@ class HeartbeatReply(Message):
 
     superseded: bool
     deadline_seconds: float
+    train_limit_seconds: float | None = None
+    """For a task with `WorkOrder.fraction`: when the training has taken this long, stop at the next
+    batch and send the result, which counts."""
 
 
 _Intervals: TypeAlias = Annotated[
@@ -630,6 +649,8 @@ class ReportContent(Message):
     accountant, at `fedcore.protocol.privacy_delta.DEFAULT_DELTA`."""
     seconds: float = Field(0.0, ge=0, le=MAX_TRAIN_SECONDS)
     """Duration of the training by the worker's clock, without transfers and evaluation."""
+    fraction: float = Field(1.0, ge=0, le=1)
+    """The fraction of the ordered epochs that the worker has trained; see `WorkOrder.fraction`."""
     clients: int = Field(0, ge=0, lt=2**31)
     """Number of simulated clients behind this report, in a job that has some. If it is 0, the
     worker uploads an empty sum."""

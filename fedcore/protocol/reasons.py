@@ -7,6 +7,9 @@ from __future__ import annotations
 
 from enum import StrEnum
 
+RETIRED = "Retired"
+"""Reason in the stop order of a worker that was removed by scaling down."""
+
 
 class Phase(StrEnum):
     """Phase of a job.

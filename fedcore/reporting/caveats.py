@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 _POOR_RESOLUTION = 0.05
 """Above this, the result has a caveat. The actual error is usually a small part of the
 resolution."""
+_MIN_MISSED_ROUNDS = 2
+_MIN_MISSED_SHARE = 0.2
+"""A worker that has missed at least this many of its rounds, and this share of them, is named."""
 _MAX_NAMES = 5
 _MAX_METRICS = 8
 _SCRIPT_ADVICE = {
@@ -55,6 +58,7 @@ def describe_caveats(summary: RunSummary, omitted_metrics: Collection[str] = ())
     """
     return [
         *_about_workers(summary),
+        *_about_missed_rounds(summary),
         *_about_sites(summary),
         *_about_missing_metrics(summary, omitted_metrics),
         *_about_inexact_metrics(summary),
@@ -63,11 +67,23 @@ def describe_caveats(summary: RunSummary, omitted_metrics: Collection[str] = ())
     ]
 
 
-def describe_transfers(summary: RunSummary) -> list[str]:
-    """Return sentences that recommend compression, or say where it had no effect."""
-    if summary.slow_transfer_percent is not None:
-        return [recommend_compression(summary.slow_transfer_percent)]
-    return [_UNCOMPRESSED[cause] for cause in summary.uncompressed]
+def describe_speed(summary: RunSummary) -> list[str]:
+    """Return sentences that recommend compression or balancing, or say where they had no effect."""
+    if summary.slow_transfer_percent is None:
+        sentences = [_UNCOMPRESSED[cause] for cause in summary.uncompressed]
+    else:
+        sentences = [recommend_compression(summary.slow_transfer_percent)]
+    if summary.balancing_saves_percent is not None:
+        sentences.append(
+            "workers spent much of their time waiting for slower ones; to make the rounds of a new "
+            f"job about {summary.balancing_saves_percent}% shorter, set workload.policy to balanced"
+        )
+    if summary.workers_full_work:
+        sentences.append(
+            f"{first_names(summary.workers_full_work, _MAX_NAMES)} could not be given less work; "
+            "docs/guides/slow-workers.md says what workload.policy balanced needs"
+        )
+    return sentences
 
 
 def recommend_compression(transfer_percent: int) -> str:
@@ -133,6 +149,19 @@ def _about_workers(summary: RunSummary) -> Iterator[str]:
         )
 
 
+def _about_missed_rounds(summary: RunSummary) -> Iterator[str]:
+    labels = []
+    for name, worker in summary.participation.items():
+        missed = worker.rounds_selected - worker.rounds_counted
+        is_much = missed >= max(_MIN_MISSED_ROUNDS, _MIN_MISSED_SHARE * worker.rounds_selected)
+        if is_much and name not in summary.workers_left_out:
+            labels.append(
+                f"{name} (counted in {worker.rounds_counted} of {worker.rounds_selected} rounds)"
+            )
+    if labels:
+        yield f"the model underrepresents the data of {first_names(labels, _MAX_NAMES)}"
+
+
 def _about_sites(summary: RunSummary) -> Iterator[str]:
     if summary.sites_undelivered:
         sites = first_names(summary.sites_undelivered, _MAX_NAMES)
@@ -178,6 +207,11 @@ def _about_missing_metrics(summary: RunSummary, omitted_metrics: Collection[str]
         yield (
             f"{summary.main_metric} covers too little data in "
             f"{_name_rounds(summary.rounds_not_compared)} to compare it with earlier rounds"
+        )
+    if summary.best_since_round is not None:
+        yield (
+            f"the best model was chosen from round {summary.best_since_round} on; an earlier one "
+            "may be better, but was evaluated by other workers"
         )
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import count, first_names
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, ROUNDS, UPDATES
-from fedcore.reporting.caveats import describe_caveats, describe_transfers
+from fedcore.reporting.caveats import describe_caveats, describe_speed
 from fedcore.reporting.html_page import Page, Section, Table, number, picture, size, span
 from fedcore.reporting.incidents import FAULTS
 from fedcore.reporting.model_plots import model_plots
@@ -53,8 +53,8 @@ _CAPTIONS = {
     "quorum": "Accepted and late updates in each round, and the number required.",
     "round_duration": "Duration of each round. Marks show incidents.",
     "epochs": (
-        "Epochs assigned to each worker in each round. If they differ, they are colored by the "
-        "adjacent scale."
+        "Epochs that each worker trained in each round, or was assigned if its update did not "
+        "count. If they differ, they are colored by the adjacent scale."
     ),
     "bytes": (
         "Bytes of weights sent to the workers and of updates received in each round. The last "
@@ -89,7 +89,7 @@ def report_page(
     """
     messages = [summary.message] if summary.message else []
     messages += describe_caveats(summary)
-    messages += describe_transfers(summary)
+    messages += describe_speed(summary)
     if not history.rounds and summary.rounds_target != 0:
         messages.append("There are no plots, because no round was started.")
     plots = model_plots(history, taken=_CAPTIONS.keys())  # the file names of the other plots
@@ -133,7 +133,7 @@ def _operations(
     summary: RunSummary, history: RunHistory, pictures: Mapping[str, Mapping[str, bytes]]
 ) -> Section:
     """Return the section on how the run went: its counts, timing and incidents."""
-    tables = [_incidents(history), _workers(history), _rounds(history)]
+    tables = [_incidents(history), _participation(summary), _workers(history), _rounds(history)]
     return Section(
         "Operations",
         facts=_facts(summary, history),
@@ -160,6 +160,8 @@ def _facts(summary: RunSummary, history: RunHistory) -> list[tuple[str, str]]:
         facts["rounds with quorum"] = (
             f"{summary.quorum.rounds_with_quorum} of {summary.rounds_completed}"
         )
+    if summary.goodput is not None:
+        facts["goodput"] = f"{summary.goodput:.0%}"
     facts["updates accepted"] = number(summary.updates["accepted"])
     for result in ("late", "duplicate", "rejected", "empty"):
         if summary.updates.get(result):
@@ -195,6 +197,29 @@ def _incidents(history: RunHistory) -> Table:
         for incident in incidents[:_MAX_INCIDENTS]
     ]
     return Table("Incidents", ("time, UTC", "round", "incident"), rows, note, words=True)
+
+
+def _participation(summary: RunSummary) -> Table:
+    """Return the table of each worker's part in the model, and of how it has spent its time."""
+    workers = list(summary.participation.items())
+    note = (
+        "The last four columns divide up the time of the rounds that a worker was selected for. "
+        "Transfer includes evaluation. Goodput is the share of training over all workers."
+    )
+    if len(workers) > _MAX_WORKERS:
+        note += f" Of {len(workers)} workers, those with the fewest epochs are shown."
+        workers = sorted(workers, key=lambda item: item[1].epochs)[:_MAX_WORKERS]
+    activities = ("training", "transfer", "waiting", "missed")
+    rows = []
+    for name, worker in workers:
+        total = sum(worker.seconds.values())
+        times = [
+            f"{worker.seconds[activity] / total:.0%}" if total else "" for activity in activities
+        ]
+        rounds = f"{worker.rounds_counted} of {worker.rounds_selected}"
+        rows.append((name, f"{worker.data_share:.1%}", rounds, number(worker.epochs), *times))
+    head = ("worker", "share of the data", "rounds counted", "epochs counted", *activities)
+    return Table("Participation", head, rows, note)
 
 
 def _workers(history: RunHistory) -> Table:

@@ -327,7 +327,7 @@ class RunHistoryBuilder:
             entry = self._entry(event)
             entry.accepted = True
             entry.trip_s = event.round_trip_s
-            if entry.epochs is None:
+            if entry.epochs is None or (event.epochs and event.result is Result.ACCEPTED):
                 entry.epochs = event.epochs
         elif event.result is Result.STALE:
             entry = self._entry(event)

@@ -43,6 +43,7 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.reasons import EARLY_STOPS, ModelWarning, Outcome, Result, Uncompressed
 from fedcore.protocol.run_files import worker_name
+from fedcore.runs.participation import Participation
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -157,6 +158,9 @@ class RunState:
     slow_transfer_percent: int | None = None
     uncompressed: set[Uncompressed] = field(default_factory=set)
     outweighed: set[str] = field(default_factory=set)
+    participation: Participation = field(default_factory=Participation)
+    balancing_saves_s: float = 0.0
+    full_work: set[str] = field(default_factory=set)
     traffic: Traffic = field(default_factory=Traffic)
     _stopped_workers: set[str] = field(default_factory=set)
     """Workers that have not registered again since the last continuation."""
@@ -258,6 +262,7 @@ class RunState:
         self._keep_time(event)
         self._count_restarts(event)
         self.last = event
+        self.participation.feed(event)
         match event:
             case RoundOpened():
                 self._open_round(event)
@@ -439,6 +444,8 @@ class RunState:
         if event.outcome is Outcome.ABORTED:
             return
 
+        self.balancing_saves_s += event.balancing_saves_s or 0.0
+        self.full_work.update(event.full_work or ())
         self.with_quorum[event.round] = event.accepted >= event.required
         if len(self.with_quorum) < event.round:
             # The log lacks earlier rounds, because files were lost or restored. Assume that those

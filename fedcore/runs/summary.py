@@ -25,6 +25,9 @@ if TYPE_CHECKING:
     from fedcore.protocol.events import Event, VersionEvaluated
 
 _SCHEMA = 1
+_MIN_SAVED_SHARE = 0.3
+_MIN_SAVED_SECONDS = 10.0
+"""Below either, the policy ``balanced`` is not worth recommending."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +92,17 @@ class ByteCounts(_SummaryModel):
     received: int | None = None
 
 
+class WorkerSummary(_SummaryModel):
+    """A `fedcore.runs.participation.WorkerShare`."""
+
+    data_share: float
+    """Its share of all training samples, 0 to 1."""
+    rounds_selected: int
+    rounds_counted: int
+    epochs: float
+    seconds: dict[str, float]
+
+
 class RunSummary(_SummaryModel):
     """The content of summary.json, which docs/reference/run-directory.md describes key by key.
 
@@ -112,6 +126,8 @@ class RunSummary(_SummaryModel):
     metrics_failed: dict[str, list[int]] = {}
     """The rounds in which a metric was NaN or infinite at some worker."""
     rounds_not_compared: list[int] = []
+    best_since_round: int | None = None
+    """Set if earlier models may be better than the best, but were evaluated by other workers."""
     metrics_intervals: dict[str, Uncertainty] = {}
     metrics_pooled: list[str] | None = []
     """None if it is unknown which metrics are pooled."""
@@ -138,6 +154,10 @@ class RunSummary(_SummaryModel):
     quorum: QuorumCounts = Field(default_factory=QuorumCounts)
     updates: dict[str, int | None] = {}
     """Number of updates by their result."""
+    participation: dict[str, WorkerSummary] = {}
+    goodput: float | None = None
+    balancing_saves_percent: int | None = None
+    workers_full_work: list[str] = []
     workers_left_out: list[str] = []
     workers_unfinished: dict[str, str] = {}
     warnings: dict[ModelWarning, list[str]] = {}
@@ -222,6 +242,7 @@ def summarize(
         _add_model_selection(summary, state, state.evaluated)
         _add_target(summary, state, state.evaluated)
     _add_workers(summary, state)
+    _add_participation(summary, state)
     _add_sites(summary, state)
     _add_flaws(summary, state)
     _add_restarts(summary, state, worker_restarts, coordinator_restarts)
@@ -288,7 +309,7 @@ def _add_metric_sources(summary: RunSummary, last: VersionEvaluated) -> None:
 
 
 def _add_gaps_in_metrics(summary: RunSummary, state: RunState) -> None:
-    """Add the rounds in which a metric had no value, or covered too little data to count."""
+    """Add the rounds in which a metric had no value, or could not be compared."""
     failed: dict[str, set[int]] = {}
     for event in state.evaluations:
         for name in event.failed or ():
@@ -298,6 +319,9 @@ def _add_gaps_in_metrics(summary: RunSummary, state: RunState) -> None:
     not_compared = {event.version for event in state.evaluations if event.not_compared}
     if not_compared:
         summary.rounds_not_compared = sorted(not_compared)
+    restarts = [event.version for event in state.selectable.values() if event.best_forgotten]
+    if restarts:
+        summary.best_since_round = max(restarts)
 
 
 def _add_model_selection(summary: RunSummary, state: RunState, last: VersionEvaluated) -> None:
@@ -407,6 +431,31 @@ def _add_workers(summary: RunSummary, state: RunState) -> None:
         summary.workers_lost_state = {
             state.display_name(worker): number for worker, number in state.state_lost.items()
         }
+
+
+def _add_participation(summary: RunSummary, state: RunState) -> None:
+    """Add each worker's share, the goodput, and what the workload policy could or could not do."""
+    participation = state.participation
+    if participation.goodput is None:
+        return
+    summary.goodput = round(participation.goodput, 4)
+    samples = sum(share.samples for share in participation.workers.values())
+    summary.participation = {}
+    for worker in sorted(participation.workers, key=lambda name: (len(name), name)):
+        share = participation.workers[worker]
+        summary.participation[state.display_name(worker)] = WorkerSummary(
+            data_share=round(share.samples / max(samples, 1), 4),
+            rounds_selected=share.rounds_selected,
+            rounds_counted=share.rounds_counted,
+            epochs=round(share.epochs, 4),
+            seconds={name: round(seconds, 3) for name, seconds in share.seconds.items()},
+        )
+
+    saved_share = state.balancing_saves_s / participation.round_seconds
+    if saved_share >= _MIN_SAVED_SHARE and state.balancing_saves_s >= _MIN_SAVED_SECONDS:
+        summary.balancing_saves_percent = round(100 * saved_share)
+    if state.full_work:
+        summary.workers_full_work = sorted(map(state.display_name, state.full_work))
 
 
 def _find_left_out(state: RunState) -> list[str]:

@@ -72,10 +72,10 @@ class _ProgressRelay:
         self._lock = threading.Lock()
         self._unsent = TaskProgress()
         self._due_at = math.inf
-        self.is_superseded = False
+        self.demand = TaskDemand(superseded=False)
 
     def __enter__(self) -> None:
-        self.is_superseded = False
+        self.demand = TaskDemand(superseded=False)
         self._unsent = TaskProgress()
         self._due_at = time.monotonic() + _PROGRESS_SECONDS
 
@@ -87,20 +87,32 @@ class _ProgressRelay:
         self._unsent.has_advanced = True
         if done is not None:
             self._unsent.done = min(1.0, max(0.0, float(done)))
-        self.superseded()
+        self._exchange()
 
     def superseded(self) -> bool:
+        self._exchange()
+        return self.demand.superseded
+
+    def time_is_up(self) -> bool:
+        # This is never put off, because a repeated training has to stop at the same batch.
+        self._unsent.can_stop = True
+        self.flush()
+        return self.demand.time_is_up
+
+    def flush(self) -> None:
+        self._exchange(early_by=_PROGRESS_SECONDS)
+
+    def _exchange(self, early_by: float = 0.0) -> None:
         # A forked data loader must stay off the connection.
         if os.getpid() != self._process_id:
-            return False
+            return
         with self._lock:
-            if time.monotonic() >= self._due_at:
+            if time.monotonic() + early_by >= self._due_at:
                 channel.send(self._connection, self._unsent, {})
                 text, _ = channel.receive(self._connection, 0, {})
-                self.is_superseded = TaskDemand.model_validate_json(text).superseded
+                self.demand = TaskDemand.model_validate_json(text)
                 self._unsent = TaskProgress()
                 self._due_at = time.monotonic() + _PROGRESS_SECONDS
-        return self.is_superseded
 
 
 class TaskServer:
@@ -168,7 +180,13 @@ class TaskServer:
         return TaskAnswer(roles=self._task.roles()), {}
 
     def _train(
-        self, arrays: ArrayGroups, name: str, order: dict[str, Any], private: dict[str, Any] | None
+        self,
+        arrays: ArrayGroups,
+        name: str,
+        order: dict[str, Any],
+        private: dict[str, Any] | None,
+        *,
+        may_stop: bool,
     ) -> _Result:
         steps = None
         if private is not None:
@@ -180,6 +198,7 @@ class TaskServer:
             report=self._progress.report,
             private=steps,
             extra=arrays["extra"],
+            time_is_up=self._progress.time_is_up if may_stop else None,
         )
         samples = None if self._profile.samples_unknown else self._profile.samples
         try:
@@ -192,8 +211,10 @@ class TaskServer:
                 record_error = _shorten(f"{describe_error(steps.first_error)}: {steps.first_error}")
                 log_task_line(f"a record was skipped: {record_error}")
 
+        if may_stop:
+            self._progress.flush()  # the last report says how much work was done
         # A superseded task may return anything.
-        if self._progress.is_superseded:
+        if self._progress.demand.superseded:
             return TaskAnswer(samples=1), {}
         training = read_training(trained)
         answer = TaskAnswer(

@@ -49,9 +49,10 @@ class TaskCall(_ChildMessage):
 
 
 class TaskDemand(_ChildMessage):
-    """Whether the worker still needs the result."""
+    """Whether the worker still needs the result, and more training."""
 
     superseded: bool
+    time_is_up: bool = False
 
 
 class TaskProgress(_ChildMessage):
@@ -60,6 +61,8 @@ class TaskProgress(_ChildMessage):
     kind: Literal["progress"] = "progress"
     has_advanced: bool = False
     done: float | None = Field(None, ge=0, le=1)
+    can_stop: bool = False
+    """Whether the task has called `fedcore.tasks.Work.time_is_up`."""
 
 
 class TaskFailure(_ChildMessage):

@@ -140,7 +140,15 @@ class IsolatedTask:
             if steps.patients is not None:
                 groups["private"] = {"patients": steps.patients}
         order = {field: getattr(work, field) for field in ("epochs", "seed", "round", "config")}
-        answer, arrays = self._call("train", groups, work, name=name, order=order, private=private)
+        answer, arrays = self._call(
+            "train",
+            groups,
+            work,
+            name=name,
+            order=order,
+            private=private,
+            may_stop=work.time_is_up is not None,
+        )
 
         if answer.declined is not None:
             raise DeclinedError(answer.declined)
@@ -238,7 +246,10 @@ class IsolatedTask:
                 # Work that nobody needs must come to an end.
                 if not is_superseded:
                     self._process.expect_progress()
-            channel.send(connection, TaskDemand(superseded=is_superseded), {})
+            demand = TaskDemand(superseded=is_superseded)
+            if reply.can_stop and work.time_is_up is not None:
+                demand.time_is_up = work.time_is_up()
+            channel.send(connection, demand, {})
 
     def _reject(self, problem: str) -> NoReturn:
         self._process.kill()

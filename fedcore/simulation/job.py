@@ -5,6 +5,7 @@ Its workers become clients, which a few processes train.
 
 from __future__ import annotations
 
+import sys
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -12,6 +13,7 @@ if TYPE_CHECKING:
 
 
 _WEEK_SECONDS = 604_800
+_NO_SPEED = "a simulation does not model speed, so every client does the full work"
 _MOVED_FIELDS = {
     "clients": ("workers", "replicas"),
     "clientsPerRound": ("quorum", "workersPerRound"),
@@ -48,7 +50,9 @@ def simulate(draft: Draft, processes: int) -> None:
     trainers = _limit_processes(processes, spec["simulation"])
     spec["workers"] = {**workers, "replicas": trainers + evaluators, "sites": []}
     spec["quorum"] = {"percent": 100, "roundTimeoutSeconds": _WEEK_SECONDS}
-    spec["workload"] = {**workload, "policy": "fixed"}
+    if workload.get("policy") == "balanced":
+        print(f"note: {_NO_SPEED}", file=sys.stderr)
+        spec["workload"] = {**workload, "policy": "fixed"}
 
 
 def _turn_workers_into_clients(draft: Draft, evaluators: int) -> None:

@@ -46,6 +46,7 @@ JOB_OPTIONS = (
     conflicts.TARGET,
     conflicts.PATIENCE,
     conflicts.WORKERS_PER_ROUND,
+    conflicts.BALANCED,
     conflicts.SITES,
     conflicts.SCRIPT,
 )

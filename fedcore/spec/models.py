@@ -257,7 +257,22 @@ class Spec(Model):
         """For a script: the epochs that a worker trains in the whole job if it is never late."""
         if self.task.script is None:
             return None
-        return max(self.rounds, 1) * self.workload.longest
+        return max(self.rounds, 1) * self.workload.epochs
+
+    @property
+    def min_epochs(self) -> float:
+        """The least that any worker trains in a round."""
+        workload = self.workload
+        if workload.policy == "fixed":
+            return workload.epochs
+        if workload.min_epochs is not None:
+            return workload.min_epochs
+        return workload.epochs / 2 if self._is_secure else workload.epochs / 10
+
+    @property
+    def min_fraction(self) -> float:
+        """`min_epochs` as a fraction of the full work."""
+        return self.min_epochs / self.workload.epochs
 
     @property
     def quantizes_uploads(self) -> bool:
@@ -316,7 +331,7 @@ class Spec(Model):
         return PrivacyPlan(
             **self.privacy.model_dump(),
             rounds=self.rounds,
-            epochs=self.workload.ceiling,
+            epochs=self.workload.epochs,
         )
 
     # -- secure aggregation ------------------------------------------------------------------------
@@ -327,14 +342,11 @@ class Spec(Model):
         if not self._is_secure:
             return None
         secure = self.security.secure_aggregation
-        workload = self.workload
-        min_epochs = workload.epochs if workload.policy == "fixed" else workload.min_epochs
-        max_epochs = workload.longest
         return SecureAggregationTerms(
             format=SUM_FORMAT,
             entrypoint=self.task.worker_entrypoint,
-            min_epochs=min_epochs,
-            max_epochs=max_epochs,
+            min_epochs=self.min_epochs,
+            max_epochs=self.workload.epochs,
             # Besides the colluding organizations, a sum needs two honest ones, which hide each
             # other's updates.
             minimum_cohort=max(secure.minimum_cohort, secure.colluding + 2),
@@ -493,23 +505,11 @@ class Spec(Model):
 
     @model_validator(mode="after")
     def _fill_in_secure_defaults(self) -> Self:
-        """Default to the workload and the quorum that secure aggregation needs."""
-        if not self._is_secure:
+        """Default to a quorum that is large enough to unmask the sums."""
+        if not self._is_secure or "percent" in self.quorum.model_fields_set:
             return self
-        sections: dict[str, Model] = {}
-
-        # Every worker trains at least half of the epochs, because much smaller updates would not
-        # hide a large one in the sum. An analysis always reads all rows, so it runs all epochs.
-        workload = self.workload
-        if "min_epochs" not in workload.model_fields_set:
-            least = workload.epochs if self.task.analysis else workload.epochs / 2
-            sections["workload"] = _replace(workload, min_epochs=max(workload.min_epochs, least))
-
-        # The quorum must be large enough to unmask the sums.
-        if "percent" not in self.quorum.model_fields_set:
-            percent = max(self.quorum.percent, self._percent_to_unmask())
-            sections["quorum"] = _replace(self.quorum, percent=percent)
-        return _replace(self, **sections)
+        percent = max(self.quorum.percent, self._percent_to_unmask())
+        return _replace(self, quorum=_replace(self.quorum, percent=percent))
 
     def _percent_to_unmask(self) -> int:
         """Return the lowest ``quorum.percent`` with which every round can unmask its sums."""

@@ -156,7 +156,7 @@ class TracksAccepted(Protocol):
 
 
 class HasRoles(Protocol):
-    """An optional method of a task whose model has tensors that the optimizer does not train."""
+    """An optional method of a task, to tell trained tensors from the others."""
 
     def roles(self) -> Mapping[str, str]:
         """Return ``"statistic"`` or ``"constant"`` for each tensor that is not trained.
@@ -165,6 +165,9 @@ class HasRoles(Protocol):
 
         Server optimizers and ``aggregation.maxNorm`` ignore these tensors. They may also contain
         infinity or NaN, which must then remain unchanged.
+
+        The policy ``balanced`` scales the change of all other tensors, so it gives less work only
+        to a task that has this method. Return ``{}`` if all tensors are trained.
         """
         ...
 
@@ -263,8 +266,7 @@ class Work:
     round : int
         Number of the round, counted from 1.
     superseded : callable () -> bool
-        Call it after every batch. If it returns true, return immediately: the result will not be
-        used.
+        Whether the result will not be used. `should_stop` includes this.
     report : callable (float) -> None
         Call it after every batch with the fraction of the work that is done, 0 to 1. Each call
         restarts ``task.stallSeconds``.
@@ -276,6 +278,9 @@ class Work:
         name.
     config : mapping
         With ``spec.strategy``: the request's JSON values, such as this round's learning rate.
+    time_is_up : callable () -> bool, or None
+        With the policy ``balanced``: whether to return what has been trained so far, which then
+        counts. `should_stop` includes this. None if the task has to do all the work.
     """
 
     epochs: float
@@ -286,6 +291,16 @@ class Work:
     private: PrivateSteps | None = None
     extra: Weights = field(default_factory=dict)
     config: Mapping[str, Any] = field(default_factory=dict)
+    time_is_up: Callable[[], bool] | None = None
+
+    def should_stop(self) -> bool:
+        """Return whether to leave the training loop, and return the weights as they are.
+
+        Call it after every batch, following ``report``, which says how much work they stand for.
+        """
+        if self.superseded():
+            return True
+        return self.time_is_up is not None and self.time_is_up()
 
 
 @dataclass(frozen=True, slots=True)

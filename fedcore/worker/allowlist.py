@@ -41,6 +41,7 @@ HELLO = frozenset(
         "samples_unknown",
         "eval_samples_unknown",
         "whole_epochs",
+        "partial_work",
         "tasks",
         "fingerprint",
         "private",
@@ -50,8 +51,9 @@ HELLO = frozenset(
 _FAILURES = {"declined", "rejection", "baseline_problem", "warnings"}
 _CLIENT_STATE = {"has_state", "lost_state", "skipped_rest"}
 _EPSILONS = {"epsilon", "claimed_epsilon"}
+_WORK = {"seconds", "fraction"}
 MASKED_REPORT = frozenset(
-    {"base", *_COUNTS, *_FAILURES, *_CLIENT_STATE, *_EPSILONS, "seconds", "scores", "sum"}
+    {"base", *_COUNTS, *_FAILURES, *_CLIENT_STATE, *_EPSILONS, *_WORK, "scores", "sum"}
 )
 """With secure aggregation. ``scores`` is empty unless the policy reveals the site's comparison."""
 _EVALUATION = {"metrics", "statistics", "intervals", "failed_metrics"}

@@ -146,7 +146,6 @@ class HeartbeatThread:
         except SessionLostError as error:
             self._session.renew(error.session)
             return _MIN_INTERVAL_SECONDS
-        if reply.superseded:
-            activity.superseded.set()
+        activity.follow(reply)
         # The coordinator has already delayed its response by one interval.
         return _MIN_INTERVAL_SECONDS

@@ -310,7 +310,7 @@ class OrderPipeline:
         if answer is not None and not answer.report.declined:
             self._observer.task_ended(
                 "submitted",
-                epochs=ordered_epochs(order),
+                epochs=answer.report.fraction * ordered_epochs(order),
                 seconds=answer.report.seconds,
                 loss=answer.report.train_loss,
             )

@@ -45,7 +45,7 @@ def test_a_valid_job(folder, capsys):
 def test_all_problems_are_told_at_once_the_entrypoint_among_them(folder, capsys):
     text = (
         JOB.replace("my_validated_task", "my_other.task")
-        + "  workload:\n    polcy: aimd\n  quorum: {percent: 150}\n"
+        + "  workload:\n    polcy: fixed\n  quorum: {percent: 150}\n"
     )
     assert check(text) == 2
     out, err = capsys.readouterr()
@@ -57,7 +57,7 @@ def test_all_problems_are_told_at_once_the_entrypoint_among_them(folder, capsys)
         ),
         (
             'job.yaml:10: spec.workload.polcy: unknown field, did you mean "policy"? allowed: '
-            "policy, epochs, minEpochs, maxEpochs"
+            "policy, epochs, minEpochs"
         ),
         (
             "job.yaml:11: spec.quorum.percent: 150 is out of range; allowed: a whole number from "

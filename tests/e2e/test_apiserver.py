@@ -150,10 +150,7 @@ def test_defaults_are_those_of_the_models(fresh):
             id="a quorum out of reach",
         ),
         pytest.param(
-            {"workload.minEpochs": 2}, "epochs must be between", id="epochs below the least"
-        ),
-        pytest.param(
-            {"workload.maxEpochs": 0.5}, "epochs must be between", id="epochs above the most"
+            {"workload.minEpochs": 2}, "minEpochs must not be greater", id="epochs below the least"
         ),
         pytest.param(
             {"quorum.graceSeconds": 700},
@@ -225,11 +222,6 @@ def test_defaults_are_those_of_the_models(fresh):
         pytest.param(
             {"transport.exactBytes": 0}, "needs secure aggregation", id="exact bytes without masks"
         ),
-        pytest.param(
-            {"workload.epochs": 0.05},
-            "epochs must be between",
-            id="epochs below the default minimum",
-        ),
         pytest.param({"metrics.perWorker": True}, "spec.metrics.perWorker", id="a boolean"),
     ],
 )
@@ -248,7 +240,7 @@ FROZEN = [
     ("seed", 7),
     ("task.parameters", {"a": "b"}),
     ("task.entrypoint", "other:make"),
-    ("workload.policy", "aimd"),
+    ("workload.policy", "balanced"),
     ("coordinator.template", {"spec": {"nodeSelector": {"a": "b"}}}),
     ("coordinator.checkpoint.claimName", "c"),
     ("workers.image", "other:1"),
@@ -348,7 +340,7 @@ def test_three_sites_get_masks_and_keep_them(fresh):
     fresh.done("create", "-f", "-", given=job({"workers.sites": sites}))
     spec = fresh.job().spec
     assert spec.security.secure_aggregation.mode == "required"
-    assert (spec.quorum.percent, spec.workload.min_epochs) == (100, 0.5), (
+    assert (spec.quorum.percent, spec.workload.min_epochs) == (100, None), (
         "the API server has not filled in other defaults"
     )
     begun(fresh)

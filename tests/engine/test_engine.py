@@ -109,7 +109,7 @@ def test_round_closes_full_when_everybody_has_answered(bottle):
 
 
 def test_round_closes_on_quorum_after_the_grace_and_tells_the_straggler(bottle):
-    job = bottle(4, quorum={"percent": 75}, workload={"policy": "aimd"})
+    job = bottle(4, quorum={"percent": 75, "graceSeconds": 2})
     job.begin()
     job.now += 8
     beat = job.beat(3, 1, wait=60)
@@ -359,6 +359,7 @@ def test_evaluation_is_the_weighted_mean_on_the_averaged_model(bottle):
             "version": 1,
             "samples": 30,
             "workers": 2,
+            "indexes": "0-1",
             "metrics": {"accuracy": pytest.approx(0.7)},
             **selection,
             **NO_INTERVAL,
@@ -389,6 +390,7 @@ def test_a_measurement_weighs_no_more_than_the_registered_held_out_data(bottle):
             "version": 1,
             "samples": 40,
             "workers": 2,
+            "indexes": "0-1",
             "metrics": {"accuracy": pytest.approx(0.625)},
             **selection,
             **NO_INTERVAL,
@@ -531,7 +533,7 @@ def test_resume_after_the_last_round_measures_and_completes(bottle):
 
 
 def test_scale_down_retires_and_keeps_what_was_accepted(bottle):
-    job = bottle(4, quorum={"percent": 75}, workload={"policy": "aimd"})
+    job = bottle(4, quorum={"percent": 75, "graceSeconds": 2})
     job.begin()
     job.submit(3, 1)
     parked = job.ask(3)

@@ -1,4 +1,4 @@
-"""How long a round that has its quorum waits for a worker that cannot be given less work."""
+"""How long a round that has its quorum waits for a slow worker."""
 
 import pytest
 
@@ -39,26 +39,13 @@ def outcomes(job):
     return [event["outcome"] for event in job.events("round_closed")]
 
 
-@pytest.mark.parametrize(
-    ("workload", "whole_epochs", "is_awaited"),
-    [
-        ({"policy": "fixed"}, False, True),
-        ({"policy": "aimd"}, True, True),
-        ({"policy": "deadline"}, True, True),
-        ({"policy": "aimd", "minEpochs": 1}, False, True),
-        ({"policy": "aimd", "epochs": 2, "minEpochs": 1.5}, True, True),
-        ({"policy": "aimd"}, False, False),
-        ({"policy": "aimd", "epochs": 2}, True, False),
-    ],
-)
-def test_a_slow_worker_is_awaited_only_if_it_cannot_be_given_less_work(
-    bottle, workload, whole_epochs, is_awaited
-):
-    job = begin(bottle, workload, whole_epochs=whole_epochs)
+@pytest.mark.parametrize("policy", ["fixed", "balanced"])
+def test_a_slow_worker_is_awaited(bottle, policy):
+    job = begin(bottle, {"policy": policy})
     job.task(SLOW)
     reach_quorum(job)
     wait(job, TIMEOUT - 1)
-    assert job.submit(SLOW, 1).result == ("accepted" if is_awaited else "stale")
+    assert job.submit(SLOW, 1).result == "accepted"
 
 
 def test_by_default_a_site_with_four_times_the_data_counts_fully_in_every_round(bottle):
@@ -79,21 +66,9 @@ def test_grace_seconds_limits_the_wait(bottle):
     assert outcomes(job) == ["quorum"]
 
 
-def test_a_worker_that_needed_the_longer_wait_is_not_given_more_work(bottle):
-    job = begin(bottle, {"policy": "aimd", "minEpochs": 0.5})
-    assigned = []
-    for _ in range(4):
-        task = job.task(SLOW)
-        assigned.append(task.work.epochs)
-        reach_quorum(job)
-        wait(job, 10)
-        job.submit(SLOW, task.round)
-    assert assigned == [1, 0.5, 0.5, 0.5]
-    assert outcomes(job) == ["quorum", "full", "full", "full"]
-
-
 def test_a_worker_that_is_still_busy_with_the_previous_round_is_awaited(bottle):
-    job = begin(bottle, {"policy": "aimd", "epochs": 2}, whole_epochs=True)
+    job = begin(bottle, {})
+    job.register(SLOW, stalled="its training made no progress for 10 s")
     job.task(SLOW)
     reach_quorum(job)
     wait(job, 2)
@@ -190,3 +165,36 @@ def test_a_round_is_not_extended_for_a_worker_that_has_hung_in_it(bottle):
     job.register(SLOW, stalled="its training made no progress for 60 s")
     train(job, 610, busy=[SLOW])
     assert job.events("quorum_lost")
+
+
+def test_by_default_a_round_waits_for_an_upload_however_long_it_takes(bottle):
+    job = begin(bottle, {}, roundTimeoutSeconds=None)
+    job.task(SLOW)
+    reach_quorum(job)
+    for _ in range(200):
+        job.wait(10)
+        for index in range(4):
+            job.send(msg.SignOfLife(f"s{index}.1", is_transfer=index == SLOW))
+    assert job.submit(SLOW, 1).result == "accepted"
+
+
+def test_a_training_that_ends_just_before_the_default_limit_leaves_time_to_encode_it(bottle):
+    job = begin(bottle, {}, roundTimeoutSeconds=None)
+    job.task(SLOW)
+    reach_quorum(job)
+    train(job, 580, busy=[SLOW])
+    train(job, 60, busy=[])
+    assert job.submit(SLOW, 1).result == "accepted"
+
+
+@pytest.mark.parametrize(
+    ("seconds", "live", "has_begun"), [(590, 4, False), (610, 4, True), (20, 3, True)]
+)
+def test_the_start_waits_for_a_live_worker_that_is_loading_its_data(
+    bottle, seconds, live, has_begun
+):
+    job = bottle(4)
+    for index in range(4):
+        job.register(index, samples=0 if index == SLOW else 100)
+    wait(job, seconds, range(live))
+    assert (job.engine.phase != "Starting") == has_begun

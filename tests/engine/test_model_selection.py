@@ -150,3 +150,37 @@ def test_early_stopping_without_its_metric_fails_the_job(
     assert (summary["phase"], summary["rounds_completed"]) == ("Failed", rounds)
     assert summary["message"].startswith(f"evaluation.{field} needs the metric")
     assert problem in summary["message"]
+
+
+def evaluate_rounds(job, hard_site_losses):
+    """Run a round for each loss of the small, hard site. None: it is late. The others have 0.1."""
+    for index in range(4):
+        job.register(index)
+    if job.engine.version is None:
+        job.ask(0)
+        job.submit(0, 0, base="")
+    for loss in hard_site_losses:
+        number = [job.task(index).round for index in range(4)][-1]
+        if loss is not None:
+            job.submit(3, number, eval_samples=5, metrics={"loss": loss})
+        for index in range(3):
+            job.submit(index, number, eval_samples=50, metrics={"loss": 0.1})
+        job.wait(1)
+    return job.events("evaluated")
+
+
+def test_a_round_without_a_small_hard_site_sets_no_record_even_after_a_restart(bottle):
+    evaluation = {"metric": "loss", "patience": 2, "target": 0.11}
+    job = bottle(4, rounds=20, quorum={"graceSeconds": 1}, evaluation=evaluation)
+    evaluate_rounds(job, [9, None, 8])
+    evaluated = evaluate_rounds(job.restarted(), [None, None, 7, 6])
+    assert [event["best_version"] for event in evaluated] == [2, 2, 5, 6]
+
+
+@pytest.mark.parametrize(("second_loss", "is_forgotten"), [(8, False), (10, True)])
+def test_selection_goes_on_without_a_site_that_is_gone_for_good(bottle, second_loss, is_forgotten):
+    job = bottle(4, rounds=20, quorum={"graceSeconds": 1})
+    evaluated = evaluate_rounds(job, [9, second_loss, *[None] * 6])
+    assert [event["version"] for event in evaluated if "not_compared" in event] == [2, 3, 4, 5, 6]
+    assert evaluated[-1]["best_version"] == 7
+    assert ("best_forgotten" in evaluated[-1]) == is_forgotten

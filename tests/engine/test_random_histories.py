@@ -58,7 +58,7 @@ class Rounds(RuleBasedStateMachine):
         percent=st.sampled_from([1, 50, 75, 75, 100]),
         least=st.sampled_from([1, 1, 1, 2]),
         grace=st.sampled_from([None, 0, 5]),
-        policy=st.sampled_from(["fixed", "aimd", "deadline"]),
+        policy=st.sampled_from(["fixed", "balanced"]),
         loss=st.sampled_from([0, 40, 900]),
         warm=st.sampled_from([True, True, True, False]),
         asks=st.sampled_from([None, None, 1, 2, 3]),
@@ -269,6 +269,7 @@ class Rounds(RuleBasedStateMachine):
         hello = Hello(
             protocol="1",
             name=f"w{index}",
+            partial_work=index != 0,
             index=index,
             attempt=attempt,
             instance=f"{index}.{attempt}.{process}",

@@ -122,14 +122,13 @@ def test_a_loop_with_a_straggler_equals_fedavg_and_reports_the_loss_of_the_deliv
         "workers.replicas": 2,
         "quorum.percent": 50,
         "quorum.graceSeconds": 5,
-        "workload.policy": "aimd",
         "workload.epochs": 2,
     }
     with timed_training() as bases:
         record = run(tmp_path, LOOP, kind, options, Faults(slow={(1, 1): 30.0}))
     assert record.summary["phase"] == "Succeeded", record.summary["message"]
     counted = {key: int(event["epochs"]) for key, event in counted_updates(record.events).items()}
-    assert set(counted.values()) == {1, 2}
+    assert (1, 1) not in counted
     assert not any("base_layer" in name or "original_module" in name for name in record.model)
     results, samples = {}, [12, 16]
 

@@ -17,7 +17,7 @@ from xmlrpc.server import SimpleXMLRPCServer
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file, save
+from safetensors.numpy import load, load_file, save
 
 from support import warm
 from support.limits import HANG_SECONDS
@@ -261,7 +261,9 @@ def test_a_ruby_worker_trains_beside_ours(ruby, spawn, tmp_path):
 class Script:
     """A coordinator that says what it is told to, and notes what it hears."""
 
-    def __init__(self, superseded):
+    def __init__(self, superseded=(), work=None, limit=1e9):
+        self._work = work or {}
+        self._limit = limit
         self._superseded = superseded
         self.heard = []
         weights = {
@@ -299,7 +301,7 @@ class Script:
             "kind": "train",
             "round": 1,
             "base": base,
-            "work": {"epochs": 1.0, "deadline_seconds": 60.0},
+            "work": {"epochs": 1.0, "deadline_seconds": 60.0, **self._work},
             "seed": 1,
         }
 
@@ -308,13 +310,15 @@ class Script:
         return {
             "superseded": self.heard.count("heartbeat") in self._superseded,
             "deadline_seconds": 60.0,
+            "train_limit_seconds": self._limit,
         }
 
     def weights(self, _session, _version):
         self.heard.append("weights")
         return self._body
 
-    def submit(self, _session, _round, _update):
+    def submit(self, _session, _round, update):
+        self.update = update
         self.heard.append("submit")
         return {"result": "accepted", "reason": ""}
 
@@ -335,3 +339,25 @@ def test_a_superseded_round_that_is_handed_out_again_is_trained_again(ruby, spaw
     assert script.heard[:6] == interrupted * 2
     assert script.heard[6:8] == ["next_task", "weights"]
     assert script.heard[-2:] == ["submit", "next_task"]
+
+
+@pytest.mark.parametrize(("planned", "limit"), [(0.25, 1e9), (1.0, 0.0)], ids=["plan", "limit"])
+def test_a_ruby_worker_doubles_the_change_from_a_quarter_of_the_work(
+    ruby, spawn, tmp_path, planned, limit
+):
+    images = own_images(tmp_path / "images.csv")
+    images.write_text("\n".join(images.read_text().splitlines()[:8]))
+
+    def train(**work):
+        script = Script(work=work, limit=limit)
+        try:
+            foreign = spawn(ruby, str(ROOT / "examples/ruby/worker.rb"), script.url, str(images))
+            assert foreign.wait() == 0, "".join(foreign.lines)
+        finally:
+            script.close()
+        return script.update["fraction"], load(script.update["weights"].data)["output.bias"] - 0.01
+
+    whole, short_change = train(epochs=0.25)
+    part, scaled_change = train(fraction=planned, min_fraction=0.25)
+    assert (whole, part) == (1, 0.25)
+    np.testing.assert_allclose(scaled_change, 2 * short_change, atol=1e-8)

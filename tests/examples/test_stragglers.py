@@ -175,16 +175,10 @@ class Exchange:
 
 
 @pytest.mark.parametrize(
-    ("name", "epochs", "straggler"),
-    [
-        ("transformers", 0.5, [0.25, 0.5, 0.5]),
-        ("lightning", 2, [1, 1, 1]),
-        ("keras", 2, [1, 1, 1]),
-        ("accelerate", 2, [1, 1, 1]),
-    ],
+    ("name", "epochs"), [("transformers", 0.5), ("lightning", 2), ("keras", 2), ("accelerate", 2)]
 )
 def test_a_job_with_a_straggler_equals_fedavg_over_copies_of_the_script(
-    tmp_path, monkeypatch, name, epochs, straggler
+    tmp_path, monkeypatch, name, epochs
 ):
     from tests.reference.scripts.compare import counted_updates
     from tests.reference.scripts.threads import timed_training
@@ -199,7 +193,6 @@ def test_a_job_with_a_straggler_equals_fedavg_over_copies_of_the_script(
         "workers.replicas": 2,
         "quorum.percent": 50,
         "quorum.graceSeconds": 5,
-        "workload.policy": "aimd",
         "workload.epochs": epochs,
     }
     spec |= {"task.script.path": "train.py", "task.script.args": ["{index}", "{epochs}"]}
@@ -207,7 +200,7 @@ def test_a_job_with_a_straggler_equals_fedavg_over_copies_of_the_script(
         record = run_job(Scenario(0, spec, Faults(slow={(1, 1): 30.0})), tmp_path)
     assert record.summary["phase"] == "Succeeded", record.summary["message"]
     counted = {(number, 0): epochs for number in range(1, ROUNDS + 1)} | {
-        (number, 1): one for number, one in enumerate(straggler, 2)
+        (number, 1): epochs for number in range(2, ROUNDS + 1)
     }
     assert {
         key: event["epochs"] for key, event in counted_updates(record.events).items()
@@ -233,3 +226,57 @@ def test_a_job_with_a_straggler_equals_fedavg_over_copies_of_the_script(
             np.testing.assert_allclose(
                 found, expected, rtol=0, atol=1e-5, err_msg=f"{tensor} after round {number}"
             )
+
+
+LOG_TORCH_RATES = """
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+register_optimizer_step_pre_hook(lambda optimizer, *_: log(optimizer.param_groups[0]["lr"]))
+"""
+LOG_KERAS_RATES = """
+import keras
+class Log(keras.callbacks.Callback):
+    def on_epoch_begin(self, *_):
+        log(float(self.model.optimizer.learning_rate))
+"""
+
+
+def rate_logging_script(name):
+    """Return a script that writes its learning rates to a file. All workers have the same data."""
+    text = DATA.replace("14 + 2 * index", "16")
+    text += "log = lambda rate: print(rate, file=open(f'rates-{index}', 'a'), flush=True)\n"
+    if not name.startswith("keras"):
+        return text + LOG_TORCH_RATES + SCRIPTS[name]
+    text += LOG_KERAS_RATES + SCRIPTS["keras"].replace("verbose=0", "verbose=0, callbacks=[Log()]")
+    if name == "keras":
+        return text
+    text = text.replace("keras.optimizers.schedules.CosineDecay(0.03, 4 * epochs)", "0.03")
+    return text.replace(
+        "[Log()", "[keras.callbacks.LearningRateScheduler(lambda _, rate: 0.9 * rate), Log()"
+    )
+
+
+@pytest.mark.parametrize("name", [*SCRIPTS, "keras with a callback"])
+def test_a_balanced_straggler_begins_each_round_at_the_rate_of_the_others(
+    tmp_path, monkeypatch, name
+):
+    from tests.reference.scripts.threads import timed_training
+
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "train.py").write_text(rate_logging_script(name))
+    spec = {
+        "rounds": ROUNDS,
+        "workers.replicas": 2,
+        "workload.policy": "balanced",
+        "workload.epochs": 3,
+        "task.script.path": "train.py",
+        "task.script.args": ["{index}", "{epochs}"],
+    }
+    slow = {(1, number): 30.0 for number in range(1, ROUNDS + 1)}
+    with timed_training():
+        record = run_job(Scenario(0, spec, Faults(slow=slow)), tmp_path)
+    assert record.summary["phase"] == "Succeeded", record.summary["message"]
+    by_epoch = np.loadtxt(tmp_path / "rates-0").reshape(ROUNDS, 3, -1)
+    assert by_epoch[-1, 0, 0] < by_epoch[0, 0, 0] / 2
+    np.testing.assert_allclose(np.loadtxt(tmp_path / "rates-1"), by_epoch[:, 0].ravel(), rtol=1e-6)

@@ -37,7 +37,7 @@ def offer(hospital):
             "replicas": 2,
             "sites": [{"name": "hospital", "indexes": "1-4", "publicKey": public_text(hospital)}],
         },
-        "workload": {"policy": "aimd", "maxEpochs": 2},
+        "workload": {"policy": "balanced", "epochs": 2},
     }
     job = parse_job(
         {

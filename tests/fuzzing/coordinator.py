@@ -291,9 +291,9 @@ class FuzzingCoordinator:
     def _play_round(self, number, model):
         def train(_index):
             order = self._task("train", number, model)
-            return order | (
-                {"work": order["work"] | {"epochs": 0.5}} if self._does("vary the epochs") else {}
-            )
+            if self._does("vary the epochs"):
+                order["work"] |= {"fraction": 0.5, "min_fraction": 0.5}
+            return order
 
         offers = {
             index: answer

@@ -30,7 +30,7 @@ HOLES = {
         )
     ],
     "the other sites train for no epochs": [
-        (_CLIENT, "not lowest <= order.work.epochs <= highest", "False")
+        (_CLIENT, "work.epochs == highest and work.min_epochs >= lowest", "True")
     ],
     "simulated clients bypass secure aggregation": [
         ("worker/assembly.py", "SIMULATION: welcome.client_sums is not None", "SIMULATION: False")
@@ -51,7 +51,7 @@ HOLES = {
         ("privacy/secure_aggregation/member.py", "{UPDATES: included}", "{}")
     ],
     "a model is reused with other epochs for one site": [
-        (_CLIENT, "self._history.epochs(self._model_sha256) or ", "")
+        (_CLIENT, "self._history.fraction(self._model_sha256)", "None")
     ],
 }
 """For each hole: the file, the correct text and its replacement, once or several times."""

@@ -37,6 +37,9 @@ class SecretTask:
     def initial_weights(self, _seed):
         return self.model
 
+    def roles(self):
+        return {}
+
     def train(self, weights, work):
         own = site.get()
         own.heartbeat.beat()
@@ -45,8 +48,10 @@ class SecretTask:
             [own.index, int(weights["weight"][0]), repetition]
         ).normal(size=40)
         own.updates.append(direction)
+        work.report(0.5)
+        epochs = work.epochs / 2 if work.should_stop() else work.epochs
         self.model = {
-            name: (tensor + self.rate * work.epochs * direction[: tensor.size]).astype("f4")
+            name: (tensor + self.rate * epochs * direction[: tensor.size]).astype("f4")
             for name, tensor in weights.items()
         }
         if own.habit == "raises":

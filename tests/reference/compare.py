@@ -164,6 +164,8 @@ def read_timing(job, record, closed):
     trainings = record.trainings
     on_time = {number: set() for number in closed}
     lost, evaluated = set(), False
+    # The epochs of an update that has counted are those in the log.
+    epochs = {key: trained for key, (_, trained) in trainings.items()}
     for event in record.events:
         worker = int(event.get("worker", "worker-0").removeprefix("worker-"))
         evaluated |= event["event"] == "evaluated" and "final" in event
@@ -178,27 +180,15 @@ def read_timing(job, record, closed):
             on_time[number] |= {
                 client for (client, n), (by, _) in trainings.items() if (n, by) == (number, worker)
             }
-    return model.Timing(
-        on_time,
-        {key: epochs for key, (_, epochs) in trainings.items()},
-        lost,
-        record.cohorts,
-    )
+            if not job.simulated:
+                epochs[worker, number] = event["epochs"]
+    return model.Timing(on_time, epochs, lost, record.cohorts)
 
 
 def check_participation(scenario, job, record, timing, expected):
     """Check what the job defines of the timing that the reference was given."""
     spec = scenario.spec
-    lowest, highest = (
-        spec.get("workload.minEpochs", 0.1),
-        spec.get("workload.maxEpochs", job.epochs),
-    )
-    for (_, number), epochs in timing.epochs.items():
-        assert (
-            epochs == job.epochs
-            if spec.get("workload.policy", "fixed") == "fixed" or number == 1
-            else lowest <= epochs <= highest
-        )
+    assert all(job.min_epochs <= epochs <= job.epochs for epochs in timing.epochs.values())
     is_only_slow = (
         not replace(scenario.faults, slow={}) and "diverges" not in job.parameters["traits"]
     )
@@ -241,14 +231,8 @@ def check_participation(scenario, job, record, timing, expected):
                 f"a valid update did not count in {where}"
             )
         if is_only_slow and not (job.simulated or job.private or one.rejected):
-            awaited = {
-                index
-                for index in one.sampled
-                if model.is_awaited(job, timing.epochs.get((index, number), job.epochs))
-            }
-            assert one.counted >= awaited, (
-                f"a slow worker that cannot be given less work did not count in {where}"
-            )
+            awaited = one.sampled if model.is_awaited(job) else set()
+            assert one.counted >= awaited, f"a slow worker did not count in {where}"
 
 
 def find_rejected_twice(record, number):

@@ -263,12 +263,28 @@ class WorkerProcess:
     def train(self, client, work):
         """Record a training and let its time pass.
 
-        Return whether the client has trained for this round before.
+        Return whether the client has trained for this round before, and the fraction of the work
+        that it has done. There are ten batches, because a site reports its work in tenths.
         """
         repeated = (client, work.round) in self.record.trainings
         self.record.trainings[client, work.round] = self._options.index, work.epochs
-        self._heartbeat.work(self._cluster.training_seconds(client, work.round))
-        return repeated
+        if work.time_is_up is None:
+            self._heartbeat.work(self._cluster.training_seconds(client, work.round))
+            return repeated, 1.0
+        for batch in range(1, 11):
+            self.spend(client, work.round, 0.1)
+            work.report(batch / 10)
+            if work.should_stop():
+                break
+        self.record.trainings[client, work.round] = self._options.index, work.epochs * (batch / 10)
+        return repeated, batch / 10
+
+    def spend(self, client, round_number, fraction):
+        """Let the time of a fraction of a training pass. A slow client also sends a heartbeat."""
+        seconds = self._cluster.training_seconds(client, round_number)
+        self._heartbeat.work(fraction * seconds)
+        if seconds > 2:
+            self._heartbeat.beat()
 
     def call(self, method, params, **_timeouts):
         registers = method in {"fedcore.register", "fedcore.challenge"}
@@ -396,8 +412,8 @@ class Heartbeat:
         try:
             if self.current.round is None:
                 self._session.ping()
-            elif self._session.heartbeat(self.current.round, 0.5, wait=False).superseded:
-                self.current.superseded.set()
+            else:
+                self.current.follow(self._session.heartbeat(self.current.round, 0.5, wait=False))
         except SessionLostError as error:
             self._session.renew(error.session)
 

@@ -2,8 +2,8 @@
 
 This is the specification: it imports nothing of the product, and has no processes or network.
 
-A job does not define which updates arrive in time (but see `is_awaited`), nor how many epochs an
-adaptive workload policy assigns. `Timing` supplies both.
+A job does not define which updates arrive in time (but see `is_awaited`), nor after how many
+epochs the policy ``balanced`` stops a worker. `Timing` supplies both.
 Everything else follows from the job and its task. Secure aggregation appears only where it rounds
 large tensors or withholds metrics.
 
@@ -78,9 +78,7 @@ class Job:
             get("security.secureAggregation.mode", "required" if get("workers.sites") else "off")
             == "required"
         )
-        self.min_epochs = get(
-            "workload.minEpochs", max(self.epochs / 2, 0.1) if self.secure else 0.1
-        )
+        self.min_epochs = get("workload.minEpochs", self.epochs / (2 if self.secure else 10))
         if get("workload.policy", "fixed") == "fixed":
             self.min_epochs = self.epochs
         self.coarse = self.secure and self.sites and get("task.disclosure") != "detailed"
@@ -352,13 +350,13 @@ def select_model(job, evaluations):
 
     The first value of each model counts.
 
-    A failed value is worse than any other. A value is ignored if it covers less than 70 % of what
-    an earlier one did, and supersedes a best value that covers less than 70 % of its own. A job
-    with a target or patience fails if it never has a value.
+    A failed value is worse than any other. A value is ignored if it lacks data that the compared
+    ones have, but at most five times in a row. Any other value from different data starts the
+    comparison again. A job with a target or patience fails if it never has a value.
     """
     defaults = ("roc_auc", "auc", "f1", "rmse", "loss")
     name, best, reference, stalled, end = job.metric, None, None, 0, None
-    seen, covered = {}, {}
+    seen, compared, ignored = {}, None, 0
     for evaluation in evaluations:
         number, values = (
             evaluation["version"],
@@ -376,11 +374,13 @@ def select_model(job, evaluations):
         if name not in values or number in seen:
             continue
         if values[name] is not None:
-            if coverage(job, evaluation, name) < 0.7 * max(covered.values(), default=0):
+            covered = coverage(job, evaluation, name)
+            if compared and lacks(covered, compared) and ignored < 5:
+                seen[number], ignored = None, ignored + 1
                 continue
-            covered[number] = coverage(job, evaluation, name)
-            if best is not None and covered[best] < 0.7 * covered[number]:
-                best = reference = None
+            ignored = 0
+            if not compared or lacks(covered, compared) or lacks(compared, covered):
+                best, reference, compared = None, None, covered
         sign = (
             1
             if (job.mode or ("min" if name.endswith(("loss", "rmse")) else "max")) == "max"
@@ -406,13 +406,23 @@ def select_model(job, evaluations):
 
 
 def coverage(job, evaluation, name):
-    """Return the samples behind a metric or, if rounds sample their clients, its share of the
-    evaluated samples.
+    """Return the workers behind a metric, unless rounds sample them, and its share of the evaluated
+    samples, if clients are sampled or simulated.
     """
-    is_test = job.evaluators and name.startswith("test_")
-    evaluated = evaluation["test_samples" if is_test else "samples"]
-    samples = evaluation.get("metric_samples", {}).get(name, evaluated)
-    return samples / evaluated if job.per_round < job.clients and not is_test else samples
+    workers = set()
+    for part in evaluation.get("metric_indexes", {}).get(name, evaluation["indexes"]).split(","):
+        ends = part.split("-")
+        workers.update(range(int(ends[0]), int(ends[-1]) + 1))
+    is_sampled = job.per_round < job.clients
+    if (job.evaluators and name.startswith("test_")) or not (is_sampled or job.simulated):
+        return workers, 1
+    samples = evaluation.get("metric_samples", {}).get(name, evaluation["samples"])
+    return set() if is_sampled else workers, samples / evaluation["samples"]
+
+
+def lacks(covered, other):
+    (workers, share), (other_workers, other_share) = covered, other
+    return bool(other_workers - workers) or share < 0.7 * other_share
 
 
 # A client
@@ -538,7 +548,7 @@ class Client:
         )
 
     def upload(self, base, trained, round_number, epochs):
-        """Train, clip and encode.
+        """Train, make up for missing work, clip and encode.
 
         Return the update as the coordinator sees it, or None if it is rejected.
         """
@@ -546,6 +556,11 @@ class Client:
         update = self.train(
             base, round_number, epochs, derive_seed("train", job.seed, self.index, round_number)
         )
+        if epochs < job.epochs:
+            factor = 1 / math.sqrt(epochs / job.epochs)
+            for name in trained:
+                delta = wide(update.weights[name]) - base[name]
+                update.weights[name] = rounded(base[name] + factor * delta, base[name])
         if not all(np.isfinite(tensor).all() for tensor in update.weights.values()):
             return None
         weights = clip(update.weights, base, trained, job.clip_norm)
@@ -563,11 +578,12 @@ class Client:
 # The server
 
 
-def is_awaited(job, epochs):
-    """Return whether a round waits until its timeout for a healthy worker with this task: only if
-    it cannot be given less work. The default timeout is extended for as long as it trains.
+def is_awaited(job):
+    """Return whether a round waits until its timeout for every healthy worker.
+
+    The default timeout is extended for as long as one of them trains.
     """
-    return job.grace_seconds is None and epochs <= job.min_epochs
+    return job.grace_seconds is None
 
 
 def is_out_of_proportion(job, client, everyone):

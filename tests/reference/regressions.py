@@ -10,7 +10,7 @@ REGRESSIONS = [
     Scenario(
         272,
         {
-            "workload.policy": "aimd",
+            "workload.policy": "balanced",
             "rounds": 1,
             "workers.replicas": 4,
             "quorum.percent": 50,
@@ -43,7 +43,7 @@ REGRESSIONS = [
     Scenario(
         1405,
         {
-            "workload.policy": "aimd",
+            "workload.policy": "balanced",
             "rounds": 3,
             "workers.replicas": 4,
             "quorum.percent": 100,
@@ -75,7 +75,7 @@ REGRESSIONS = [
     Scenario(
         1524,
         {
-            "workload.policy": "aimd",
+            "workload.policy": "fixed",
             "rounds": 1,
             "workers.replicas": 4,
             "quorum.percent": 75,
@@ -103,7 +103,7 @@ REGRESSIONS = [
     Scenario(
         1637,
         {
-            "workload.policy": "aimd",
+            "workload.policy": "fixed",
             "rounds": 3,
             "workers.replicas": 4,
             "quorum.percent": 100,
@@ -132,7 +132,7 @@ REGRESSIONS = [
     Scenario(
         1794,
         {
-            "workload.policy": "aimd",
+            "workload.policy": "fixed",
             "rounds": 3,
             "workers.replicas": 4,
             "quorum.percent": 100,
@@ -163,7 +163,7 @@ REGRESSIONS = [
     Scenario(
         2435,
         {
-            "workload.policy": "aimd",
+            "workload.policy": "balanced",
             "rounds": 3,
             "workers.replicas": 4,
             "quorum.percent": 100,
@@ -190,7 +190,7 @@ REGRESSIONS = [
     Scenario(
         2555,
         {
-            "workload.policy": "aimd",
+            "workload.policy": "balanced",
             "rounds": 3,
             "workers.replicas": 4,
             "quorum.percent": 75,
@@ -227,7 +227,7 @@ REGRESSIONS = [
             "workers.evaluators": 1,
             "evaluation.target": 25.0,
             "evaluation.mode": "max",
-            "workload.policy": "deadline",
+            "workload.policy": "balanced",
             "workers.maxSamples": 2000000,
             **_SITES,
             "evaluation.patience": 1,
@@ -248,13 +248,12 @@ REGRESSIONS = [
     Scenario(
         5050,
         {
-            "workload.policy": "aimd",
+            "workload.policy": "balanced",
             "rounds": 3,
             "workers.replicas": 5,
             "quorum.percent": 75,
             "task.entrypoint": "tests.reference.task:AwkwardTask",
             "quorum.workersPerRound": 3,
-            "workload.maxEpochs": 2.0,
             "transport.compression": True,
             "security.secureAggregation.mode": "off",
             "aggregation.maxNorm": 8.0,
@@ -282,7 +281,7 @@ REGRESSIONS = [
     Scenario(
         5388,
         {
-            "workload.policy": "aimd",
+            "workload.policy": "balanced",
             "rounds": 3,
             "workers.replicas": 6,
             "quorum.percent": 100,

@@ -154,7 +154,10 @@ class AwkwardTask:
             state["head"] += np.float32(np.tanh(weights["layer2"][0]))
             state["rounds"] = np.append(state.get("rounds", np.zeros(0, np.int64)), work.round)
             shift += float(state["head"][0])
-        rate = 0.2 * work.epochs * (60 if self._misbehaves("outlier", work) else 1)
+        repeated, fraction = True, 1.0
+        if process.get() is not None:
+            repeated, fraction = process.get().train(self.index, work)
+        rate = 0.2 * (work.epochs * fraction) * (60 if self._misbehaves("outlier", work) else 1)
         for position, (name, tensor) in enumerate(weights.items()):
             if name == "variance":
                 tensor[...] = 0.5 * tensor + 0.1 * generator.random(tensor.shape)
@@ -172,7 +175,6 @@ class AwkwardTask:
                 weights[name] = (tensor + rate * step / (20 if name == "embedding" else 1)).astype(
                     tensor.dtype
                 )
-        repeated = process.get() is None or process.get().train(self.index, work)
         if self._misbehaves("diverges", work) or (
             self._misbehaves("diverges-once", work) and not repeated
         ):

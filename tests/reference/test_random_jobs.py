@@ -47,6 +47,42 @@ def test_many_masked_and_compressed_jobs_equal_the_reference(seed):
     check(draw(seed, _MASKED_AND_COMPRESSED))
 
 
+def check_balanced(seed):
+    """Every other job has masks, and two in three have compression and clipping."""
+    options = {"workload.policy": "balanced"}
+    if seed % 2:
+        options["security.secureAggregation.mode"] = "required"
+    if seed % 3:
+        options |= {"transport.compression": True, "aggregation.clipNorm": 0.4}
+    scenario = draw(seed, options)
+    for number in range(1, scenario.spec["rounds"] + 1):
+        scenario.faults.slow.setdefault((0, number), 3.0)
+    check(scenario)
+
+
+@pytest.mark.parametrize("seed", slow_except(range(12), [1, 2]))
+def test_balanced_job_equals_the_reference(seed):
+    check_balanced(seed)
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("seed", range(12, 200))
+def test_many_balanced_jobs_equal_the_reference(seed):
+    check_balanced(seed)
+
+
+@pytest.mark.parametrize(("mode", "least"), [("off", 0.1), ("required", 0.5)])
+def test_a_very_slow_site_does_the_least_work_from_round_one_on(mode, least):
+    options = {
+        "workload.policy": "balanced",
+        "workers.sites": True,
+        "security.secureAggregation.mode": mode,
+    }
+    spec = expand(options) | {"task.parameters": {"traits": "buffers personal", "odd": ""}}
+    record = check(Scenario(0, spec, Faults(slow={(0, number): 30.0 for number in (1, 2, 3)})))
+    assert record.summary["participation"]["site-0"]["epochs"] == pytest.approx(3 * least)
+
+
 @pytest.mark.slow
 def test_widened_words_equal_the_reference():
     options = {"workers.replicas": 17, "rounds": 2, "aggregation.clipNorm": 0.4}
@@ -77,7 +113,7 @@ def test_each_former_bug_can_still_be_put_back():
 def test_a_worker_that_is_always_slow_counts_in_every_round_if_it_cannot_be_given_less_work(mode):
     options = {
         "quorum.percent": 75,
-        "workload.policy": "aimd",
+        "workload.policy": "balanced",
         "workload.minEpochs": 1.0,
         "security.secureAggregation.mode": mode,
     }

@@ -26,6 +26,23 @@ def test_a_finished_run(two_rounds):
         "duration_s": 4.0,
         "quorum": {"required": 2, "rounds_with_quorum": 2},
         "updates": {"accepted": 4, "late": 1, "duplicate": 1, "rejected": 1},
+        "participation": {
+            "worker-0": {
+                "data_share": 0.5,
+                "rounds_selected": 2,
+                "rounds_counted": 2,
+                "epochs": 2.0,
+                "seconds": {"training": 0.75, "transfer": 0.5, "waiting": 1.185, "missed": 0.0},
+            },
+            "worker-1": {
+                "data_share": 0.5,
+                "rounds_selected": 2,
+                "rounds_counted": 2,
+                "epochs": 0.75,
+                "seconds": {"training": 1.375, "transfer": 0.375, "waiting": 0.685, "missed": 0.0},
+            },
+        },
+        "goodput": 0.4363,
         "workers_left_out": [],
         "workers_unfinished": {},
         "worker_restarts": 1,

@@ -193,3 +193,36 @@ def test_the_count_of_opacus_survives_the_loss_of_all_that_the_child_can_write(t
         del confined  # ends the child
         shutil.rmtree(tmp_path / "inside/state/task")
         shutil.rmtree(tmp_path / "inside/project")
+
+
+PARTIAL = """
+import numpy as np
+from fedcore.tasks import Trained
+
+class Task:
+    def __init__(self, context): pass
+    def samples(self): return 1
+    def roles(self): return {}
+    def initial_weights(self, seed): return {"w": np.zeros(1)}
+    def train(self, weights, work):
+        for batch in range(1, 101):
+            weights["w"] += 1
+            work.report(batch / 100)
+            if CONDITION:
+                break
+        return Trained(weights, 1)
+"""
+
+
+@pytest.mark.parametrize(
+    ("condition", "batches"),
+    [("work.should_stop()", 37), ("batch == 40 and not work.should_stop()", 100)],
+)
+def test_partial_work_ends_at_the_same_batch(tmp_path, condition, batches):
+    def action(run):
+        report = run.train(1, fraction=0.37, min_fraction=0.1)
+        return report.fraction, run.model.tensor("w").item()
+
+    source = PARTIAL.replace("CONDITION", condition)
+    found = assert_same_result(tmp_path, f"partial_{batches}:Task", source, action)
+    assert found == (batches / 100, batches)

@@ -371,7 +371,7 @@ def test_a_wrong_value_is_named_with_what_is_allowed(write, line, expected):
     ("line", "expected"),
     [
         pytest.param(
-            "workload: {polcy: aimd}",
+            "workload: {polcy: fixed}",
             'spec.workload.polcy: unknown field, did you mean "policy"? allowed: policy, epochs',
             id="a slip",
         ),
@@ -428,7 +428,7 @@ def test_a_field_given_twice_is_refused_and_the_first_is_checked(write):
 def test_all_problems_are_told_at_once_in_the_order_of_the_file(write):
     text = f"""{HEAD}  rounds: 0
   workload:
-    polcy: aimd
+    polcy: fixed
     epochs: 0
   quorum: {{percent: 150}}
   workers:
@@ -846,7 +846,7 @@ def test_a_resolved_job_says_where_each_value_came_from(write):
         assert line in lines
     leaves = [line for line in lines if not line.endswith(":")]
     assert all(re.search(r"  # (default|--set|job\.yaml:\d+)$", line) for line in leaves)
-    assert not any("maxEpochs" in line for line in lines)
+    assert not any("minEpochs" in line for line in lines)
 
 
 # Nothing but InvalidJobError, whatever the text.

@@ -73,7 +73,7 @@ def test_every_default_is_the_documented_one():
             "disclosure": None,
             "stallSeconds": None,
         },
-        "workload": {"policy": "fixed", "epochs": 1.0, "minEpochs": 0.1, "maxEpochs": None},
+        "workload": {"policy": "fixed", "epochs": 1.0, "minEpochs": None},
         "evaluation": {
             "everyRounds": 1,
             **dict.fromkeys(("metric", "mode", "target", "patience", "minDelta")),
@@ -260,22 +260,8 @@ def test_what_is_no_entrypoint(entrypoint):
             {"workload.minEpochs": 2},
             "spec.workload",
             "minEpochs",
-            "minEpochs (2) is above epochs (1); allowed: minEpochs <= epochs <= maxEpochs",
+            "2 is above epochs (1); allowed: minEpochs <= epochs",
             id="minEpochs above epochs",
-        ),
-        pytest.param(
-            {"workload.epochs": 0.05},
-            "spec.workload",
-            "epochs",
-            "minEpochs (0.1) is above epochs (0.05); allowed: minEpochs <= epochs <= maxEpochs",
-            id="epochs below the default of minEpochs",
-        ),
-        pytest.param(
-            {"workload.epochs": 3, "workload.maxEpochs": 2},
-            "spec.workload",
-            "maxEpochs",
-            "2 is below epochs (3); allowed: minEpochs <= epochs <= maxEpochs",
-            id="epochs above maxEpochs",
         ),
         pytest.param(
             {"quorum.graceSeconds": 61, "quorum.roundTimeoutSeconds": 60},
@@ -531,9 +517,9 @@ def test_a_valid_quorum_can_be_met(percent, floor, replicas):
         assert errors(data)
 
 
-def test_the_ceiling_is_epochs_unless_set():
-    assert parse(job({"workload.epochs": 2})).spec.workload.ceiling == 2
-    assert parse(job({"workload.epochs": 2, "workload.maxEpochs": 5})).spec.workload.ceiling == 5
+@pytest.mark.parametrize(("policy", "least"), [("fixed", 0.05), ("balanced", 0.005)])
+def test_the_least_work_follows_the_epochs(policy, least):
+    assert parse(job({"workload.epochs": 0.05, "workload.policy": policy})).spec.min_epochs == least
 
 
 def test_templates_are_kept_as_they_are():
@@ -654,11 +640,24 @@ def test_the_default_quorum_is_one_that_secure_aggregation_allows(
 @pytest.mark.parametrize(
     ("workload", "epochs"),
     [
-        ({"epochs": 4, "policy": "aimd"}, (2, 4)),
-        ({"epochs": 4, "policy": "aimd", "minEpochs": 1, "maxEpochs": 5}, (1, 5)),
+        ({"epochs": 4, "policy": "balanced"}, (2, 4)),
+        ({"epochs": 4, "policy": "balanced", "minEpochs": 1}, (1, 4)),
         ({"epochs": 4, "policy": "fixed"}, (4, 4)),
     ],
 )
 def test_members_sign_a_range_of_epochs(workload, epochs):
     masking = parse(with_sites("0", "1", "2", workload=workload)).spec.masking
     assert (masking.min_epochs, masking.max_epochs) == epochs
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"privacy.epsilon": 1},
+        {"simulation.clients": 9},
+        {"strategy.entrypoint": "a:b", "strategy.methods": ["train", "count"]},
+    ],
+)
+def test_balanced_is_refused_where_work_cannot_be_scaled(other):
+    with pytest.raises(ValidationError, match="balanced cannot be used with"):
+        parse(job({"workload.policy": "balanced", **other}))

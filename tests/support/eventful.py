@@ -37,7 +37,7 @@ JOB = {
             "entrypoint": "fedcore.tasks.mnist:numpy_task",
             "parameters": {"images": "2000", "partition": "dirichlet(1.0)"},
         },
-        "workload": {"policy": "aimd", "epochs": 2},
+        "workload": {"policy": "balanced", "epochs": 2, "minEpochs": 1},
         "quorum": {"percent": 60, "roundTimeoutSeconds": 30, "graceSeconds": 1},
         "workers": {"replicas": 5, "maxRestartsPerWorker": 1},
         "failurePolicy": {"restartBackoffSeconds": 1},

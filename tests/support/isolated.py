@@ -47,9 +47,9 @@ class ProjectRun:
         self.runner = create_runner(self.create_task, self.welcome, self.options, self.state_dir)
         self.model, _ = self.runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=1))
 
-    def train(self, number, request=None):
+    def train(self, number, request=None, **partial_work):
         """Train a round, which has to change the model, and return the report."""
-        work = WorkOrder(epochs=1, deadline_seconds=0)
+        work = WorkOrder(epochs=1, deadline_seconds=0, **partial_work)
         order = TaskOrder(kind=TaskKind.TRAIN, round=number, base=BASE, work=work, seed=number)
         before = bytes(self.model.body)
         report = self.runner.train(order, self.model, Activity(number), request)

@@ -134,7 +134,16 @@ def test_a_rejection_reveals_no_value(secure, start):
     assert "437" not in json.dumps(report | {"seconds": 0, "base": ""})
 
 
-@pytest.mark.parametrize("work", [{"epochs": 0.0}, {"epochs": 0.4}, {"epochs": 1.5}])
+@pytest.mark.parametrize(
+    "work",
+    [
+        {"epochs": 0.0},
+        {"epochs": 0.4},
+        {"epochs": 0.7},
+        {"epochs": 1.5},
+        {"epochs": 1.0, "min_fraction": 0.4},
+    ],
+)
 def test_a_member_trains_only_as_long_as_all_have_signed(secure, start, work):
     secure.add_tasks(secure.train(1, work={"deadline_seconds": 60.0, **work}))
     secure.stop_worker()

@@ -27,7 +27,7 @@ spec:
   namespaceSelector: {{ if .Values.namespaces }}{matchNames: {{ toJson .Values.namespaces }}}{{ else }}{any: true}{{ end }}
   selector:
     matchLabels: {fedcore.dev/role: coordinator}
-  sampleLimit: 10000
+  sampleLimit: 15000
   podMetricsEndpoints:
     - port: metrics
       interval: {{ .Values.monitoring.interval }}

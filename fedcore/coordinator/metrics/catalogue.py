@@ -185,6 +185,10 @@ ADJUSTMENTS = counter(
     "Changes of a worker's epochs by the workload policy",
     Label("direction", ("increase", "decrease")),
 )
+GOODPUT = gauge(
+    "fedcore_goodput_ratio",
+    "Share of the workers' time so far that went into training that counted",
+)
 PAYLOAD = counter(
     "fedcore_payload_bytes_total",
     "Bytes of weights sent and of updates received by the coordinator",
@@ -272,6 +276,20 @@ WORKER_LAST_ROUND = gauge(
 )
 WORKER_EPOCHS = gauge("fedcore_worker_assigned_epochs", "Epochs in the worker's last task", _WORKER)
 WORKER_SAMPLES = gauge("fedcore_worker_samples", "Training samples of the worker", _WORKER)
+WORKER_COUNTED = gauge(
+    "fedcore_worker_counted_ratio",
+    "Share of the rounds that the worker was selected for in which it counted",
+    _WORKER,
+)
+WORKER_COUNTED_EPOCHS = gauge(
+    "fedcore_worker_counted_epochs", "Epochs in all of the worker's updates that counted", _WORKER
+)
+WORKER_TIME = gauge(
+    "fedcore_worker_spent_seconds",
+    "How the worker has spent the rounds that it was selected for",
+    _WORKER,
+    Label("activity", ("training", "transfer", "waiting", "missed")),
+)
 
 PER_WORKER = (
     WORKER_UP,
@@ -280,6 +298,9 @@ PER_WORKER = (
     WORKER_LAST_ROUND,
     WORKER_EPOCHS,
     WORKER_SAMPLES,
+    WORKER_COUNTED,
+    WORKER_COUNTED_EPOCHS,
+    WORKER_TIME,
 )
 """Per-worker metrics. In a large job, only selected workers have these series."""
 CATALOGUE = (
@@ -329,6 +350,7 @@ CATALOGUE = (
     # Workload, traffic, training and privacy
     ASSIGNED_EPOCHS,
     ADJUSTMENTS,
+    GOODPUT,
     PAYLOAD,
     MODEL_BYTES,
     UPLOADS_IN_FLIGHT,

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.metrics.counters import MetricsState
     from fedcore.engine.engine import Engine
     from fedcore.engine.membership import Worker
+    from fedcore.runs.participation import WorkerShare
 
 
 Policy: TypeAlias = Literal["auto", "always", "never"]
@@ -42,6 +43,7 @@ class WorkerReading:
     accepted_round: int | None
     epochs: float | None
     samples: int
+    share: WorkerShare | None = None
 
 
 def choose(policy: Policy, workers: Sequence[WorkerReading]) -> Collection[str]:
@@ -103,6 +105,9 @@ def job_series(engine: Engine, history: MetricsState, *, resumes: int) -> Iterat
     yield from _main_metric(history)
     yield m.RESTARTS, (), resumes
     yield from _privacy(engine)
+    goodput = history.participation.goodput
+    if goodput is not None:
+        yield m.GOODPUT, (), goodput
     if history.model_bytes is not None:
         yield m.MODEL_BYTES, (), history.model_bytes
 
@@ -261,6 +266,7 @@ def _reading(worker: Worker, history: MetricsState, unix_offset: float) -> Worke
         accepted_round=past.accepted_round,
         epochs=past.epochs,
         samples=worker.samples,
+        share=history.participation.workers.get(worker.name),
     )
 
 
@@ -284,4 +290,14 @@ def worker_series(workers: Sequence[WorkerReading], shown: Iterable[str]) -> Ite
         for metric, value in optional.items():
             if value is not None:
                 yield metric, labels, value
+        yield from _participation(worker.name, worker.share)
     yield m.SERIES_DROPPED, (), dropped
+
+
+def _participation(name: str, share: WorkerShare | None) -> Iterator[Series]:
+    if share is None or not share.rounds_selected:
+        return
+    yield m.WORKER_COUNTED, (name,), share.rounds_counted / share.rounds_selected
+    yield m.WORKER_COUNTED_EPOCHS, (name,), share.epochs
+    for activity, seconds in share.seconds.items():
+        yield m.WORKER_TIME, (name, activity), seconds

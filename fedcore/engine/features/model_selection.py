@@ -11,6 +11,7 @@ from fedcore.engine.feature import RETAINED, Feature
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.reasons import EndReason
+from fedcore.spec.indexes import parse_indexes
 from fedcore.spec.main_metric import MODES, TEST_PREFIX, Mode, default_metric
 from fedcore.spec.quorum import sample_size
 
@@ -22,19 +23,30 @@ if TYPE_CHECKING:
     from fedcore.protocol.events import VersionEvaluated
     from fedcore.spec import Spec
 
-_COMPARABLE = 0.7
-"""Two evaluations are comparable if each has at least this fraction of the other's coverage. The
-default quorum is just above it."""
+_COMPARABLE_SHARE = 0.7
+"""The least ratio of two values of `Coverage.share` that are comparable."""
+_MAX_IGNORED = 5
+"""After this many ignored evaluations in a row, the missing workers count as gone for good."""
 _MAX_NAMES = 8
 
 
 class Coverage(NamedTuple):
-    """How much data an evaluation has covered."""
+    """The data behind a value of the main metric."""
 
-    samples: int = 0
-    """The samples behind the value of the main metric."""
-    evaluated: int = 0
-    """The samples of all workers that have taken part in the evaluation."""
+    indexes: str = ""
+    """Of the workers that have reported it; empty if each round samples others."""
+    share: float = 1.0
+    """If the clients are sampled or simulated, so that indexes do not tell: the share of the
+    evaluated samples that have the metric."""
+
+    @property
+    def workers(self) -> frozenset[int]:
+        """``indexes`` as a set."""
+        return parse_indexes(self.indexes) if self.indexes else frozenset()
+
+    def includes(self, other: Coverage) -> bool:
+        """Return whether none of the other value's data is missing from this one."""
+        return self.workers >= other.workers and self.share >= _COMPARABLE_SHARE * other.share
 
 
 class SelectionState(BaseModel):
@@ -48,8 +60,12 @@ class SelectionState(BaseModel):
     last_version: int = -1
     best_version: int | None = None
     best_value: float | None = None
-    best_coverage: Coverage = Coverage()
-    widest_coverage: Coverage = Coverage()
+    coverage: Coverage | None = None
+    """That of the values which are being compared."""
+    ignored: int = 0
+    """Number of the latest evaluations that lack some of it."""
+    is_improving: bool = True
+    """Whether the last value that was compared is the best one."""
     reference: float | None = None
     """The value of the last improvement that was larger than ``minDelta``."""
     stalled: int = 0
@@ -63,9 +79,11 @@ class ModelSelection(Feature):
     aborted, so the final model is the one that caused the stop. A restarted coordinator decides
     again from the checkpoint of that model and its evaluation in the event log.
 
-    A model whose main metric has failed is no improvement. An evaluation that covers much less data
-    than an earlier one is ignored, since the missing sites may be the hard ones. One that covers
-    much more than the best so far replaces it.
+    A model whose main metric has failed is no improvement.
+
+    Only values from the same workers are compared, since a missing site may be the hard one. A
+    value that lacks a worker is ignored. The comparison starts again if a worker is added, or gone
+    for good. If rounds sample their workers, each value counts as an estimate for all of them.
     """
 
     def __init__(self, state: SharedState) -> None:
@@ -83,21 +101,31 @@ class ModelSelection(Feature):
 
         value = event.metrics.get(selection.metric or "")
         coverage = self._coverage(event)
-        # A value from much less data than an earlier evaluation had is not comparable.
-        is_ignored = value is not None and self._is_narrower(coverage, selection.widest_coverage)
+        is_new = event.version > selection.last_version
+        lacks_data = selection.coverage is not None and not coverage.includes(selection.coverage)
+        is_gone_for_good = is_new and selection.ignored >= _MAX_IGNORED
+        is_ignored = value is not None and lacks_data and not is_gone_for_good
         if is_ignored:
             value = None
+            if is_new:
+                selection.last_version = event.version
+                selection.ignored += 1
+
+        is_best_forgotten = False
+        if value is not None and is_new:
+            selection.ignored = 0
+            is_best_forgotten = self._adopt(coverage) and not selection.is_improving
 
         # A failed metric counts as an evaluation without improvement, but a missing one does not
         # count at all. Nor does the second evaluation of a version.
         has_result = value is not None or selection.metric in failed_metrics
-        if has_result and event.version > selection.last_version:
+        if has_result and is_new:
             selection.last_version = event.version
             # Count the evaluation as one without improvement (`stalled`). `_compare` resets that
             # count if the metric has improved enough.
             selection.stalled += 1
             if value is not None:
-                self._compare(event.version, value, coverage)
+                self._compare(event.version, value)
             if not event.final:
                 self.state.early_success = self._find_stop(event.version, value)
 
@@ -108,6 +136,7 @@ class ModelSelection(Feature):
                 "best_version": selection.best_version,
                 "reached_target": self._reaches_target(value) or None,
                 "not_compared": is_ignored or None,
+                "best_forgotten": is_best_forgotten or None,
             }
         )
 
@@ -130,49 +159,40 @@ class ModelSelection(Feature):
     def _coverage(self, event: VersionEvaluated) -> Coverage:
         metric = self.selection.metric or ""
         if metric in (event.server or ()):  # the strategy does not say how much data it has
-            return Coverage(1, 1)
-        evaluated = event.samples
-        if self._is_test_metric:
-            evaluated = event.test_samples or 0
-        partial_samples = event.metric_samples or {}
-        return Coverage(partial_samples.get(metric, evaluated), evaluated)
-
-    def _coverage_size(self, coverage: Coverage) -> float:
-        """Return the number by which coverages are compared: usually the samples behind a value."""
+            return Coverage()
+        indexes = (event.metric_indexes or {}).get(metric, event.indexes or "")
         spec = self.state.spec
         if spec.simulation is None:
             is_sampled = sample_size(spec.quorum, spec.workers.trainers) < spec.workers.trainers
         else:
             is_sampled = spec.simulation.sample_size < spec.simulation.clients
-        # If rounds sample their clients, that number varies by design, so compare its share.
-        if is_sampled and not self._is_test_metric:
-            return coverage.samples / max(coverage.evaluated, 1)
-        return coverage.samples
+        if self._is_test_metric or (spec.simulation is None and not is_sampled):
+            return Coverage(indexes)
+        samples = (event.metric_samples or {}).get(metric, event.samples)
+        return Coverage("" if is_sampled else indexes, samples / max(event.samples, 1))
 
-    def _is_narrower(self, coverage: Coverage, other: Coverage) -> bool:
-        return self._coverage_size(coverage) < _COMPARABLE * self._coverage_size(other)
+    def _adopt(self, coverage: Coverage) -> bool:
+        """Start the comparison again if a value is from other data, and return whether it is."""
+        selection = self.selection
+        before = selection.coverage
+        if before is not None and before.includes(coverage) and coverage.includes(before):
+            return False
+        selection.coverage = coverage
+        selection.best_value = None
+        selection.reference = None
+        return True
 
     def _gain(self, value: float, other: float) -> float:
         """Return by how much ``value`` is better than ``other``."""
         return value - other if self.selection.mode == "max" else other - value
 
-    def _compare(self, version: int, value: float, coverage: Coverage) -> None:
+    def _compare(self, version: int, value: float) -> None:
         """Update the best model and the count for patience with a new value of the main metric."""
         selection = self.selection
-        selection.widest_coverage = max(
-            selection.widest_coverage, coverage, key=self._coverage_size
-        )
-
-        # If the best value so far came from much less data than the new value, the two are not
-        # comparable, so the best value is forgotten.
-        if self._is_narrower(selection.best_coverage, coverage):
-            selection.best_value = None
-            selection.reference = None
-
         if selection.best_value is None or self._gain(value, selection.best_value) > 0:
             selection.best_version = version
             selection.best_value = value
-            selection.best_coverage = coverage
+        selection.is_improving = selection.best_version == version
 
         # Any improvement makes a best model, but only one of more than `min_delta` resets the count
         # for patience. `reference` is the value at the last such reset.

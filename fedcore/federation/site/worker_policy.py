@@ -158,6 +158,8 @@ class WorkerPolicy(SitePolicy):
             return
         epochs = order.work.epochs if trains and order.work else limits.epochs
         yield from limits.check_work(epochs, order.round)
+        if trains and order.work and order.work.min_fraction is not None:
+            yield from limits.check_work(order.work.min_epochs, last_round=0)
         if order.baseline is not None:
             yield from limits.check_work(order.baseline.epochs, order.baseline.rounds)
 

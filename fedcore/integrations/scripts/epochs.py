@@ -72,7 +72,7 @@ def epochs(
     ------
     int or object
         The next value of ``count``. If an update does not count, the values of its epochs come
-        again.
+        again. With the policy ``balanced``, a slow worker skips the last values of a round.
 
     Raises
     ------

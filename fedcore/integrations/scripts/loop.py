@@ -9,6 +9,9 @@ If the script calls `fedcore.sync` inside `fedcore.epochs`, the round's last epo
 script *pauses* in that call. The *rest of the epoch* runs when the next global model has arrived::
 
     LOAD, EPOCH, ..., EPOCH (pauses), COLLECT;  LOAD, RESUME;  LOAD, EPOCH, ...
+
+With the policy ``balanced``, SKIP follows each EPOCH but the round's last, and may end the round.
+The epochs that are left out count as trained, so that schedules keep in step at all workers.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ from fedcore.integrations.scripts.messages import (
 )
 from fedcore.integrations.scripts.opacus import History, OpacusTraining
 from fedcore.integrations.scripts.saved_models import SavedModels
+from fedcore.integrations.scripts.schedules import can_fast_forward, fast_forward
 from fedcore.integrations.scripts.state import ClientState, wrap_model
 from fedcore.integrations.scripts.torchrun import refuse_in_child
 from fedcore.protocol.reasons import ModelWarning
@@ -133,6 +137,9 @@ class Loop:
     `fraction`.
     """
 
+    on_skip: Callable[[float, float], None] | None = None
+    """Moves a trainer's own counters from one number of epochs to another."""
+
     def __init__(
         self,
         model: Any,
@@ -172,6 +179,8 @@ class Loop:
         self.trained = 0.0
         """The epochs before the current one, including fractions. Those of updates that did not
         count are taken back."""
+        self._skipped = 0.0
+        """How many of them the last round has left out, until the schedules have caught up."""
         self.rounds = 0
         """The rounds to which these epochs belong."""
         self.epochs_run = 0
@@ -188,6 +197,7 @@ class Loop:
         self.is_global = True
         """Whether the script has not trained since the global model was loaded."""
         self._ends_round = False
+        self._may_skip = False
         self._is_paused = False
         self._digest_at_resume = ""
         self._is_needed = True
@@ -220,6 +230,7 @@ class Loop:
         elif self._is_paused:
             reply = self._end_rest_of_epoch()
         else:
+            self._offer_to_skip()
             self._count_epoch()
             reply = False  # the script has not paused
         self._serve(reply)
@@ -233,6 +244,7 @@ class Loop:
         if self.has_synced:
             return
         self.has_synced = True
+        self._offer_to_skip()
         if not self._ends_round:
             return
         self._count_epoch()
@@ -240,8 +252,33 @@ class Loop:
         self._serve(reply=True)  # the script has paused
         self._digest_at_resume = self._digest(self.model.weights())
 
+    def _offer_to_skip(self) -> None:
+        """Let the worker end the round with this epoch, if it has asked for that choice."""
+        if not self._may_skip:
+            return
+        self._may_skip = False
+        self._connection.send((ScriptReply.DONE, self.follows_epochs))
+        _, self._skipped = self._receive()
+        self._ends_round = self._skipped > 0
+
+    @property
+    def follows_epochs(self) -> bool:
+        """Whether the script takes its position from `epochs`, instead of counting by itself."""
+        return True
+
+    def _catch_up(self) -> None:
+        """Move the schedules past the epochs that were left out.
+
+        This waits for the next epoch, because a scheduler's step may follow `pause`.
+        """
+        reached = self.trained - self._skipped
+        fast_forward(self.objects, reached, self.trained)
+        if self.on_skip is not None:
+            self.on_skip(reached, self.trained)
+        self._skipped = 0.0
+
     def _count_epoch(self) -> None:
-        self.trained += self.fraction
+        self.trained += self.fraction + self._skipped
         self.epochs_run += 1
         if self._ends_round:
             self.rounds += 1
@@ -290,7 +327,10 @@ class Loop:
             if command is not ScriptCommand.STOP:
                 return command, argument
 
-    def _begin_epoch(self, fraction: float, ends_round: bool) -> None:  # noqa: FBT001 - a message
+    def _begin_epoch(self, fraction: float, ends_round: bool, may_skip: bool) -> None:  # noqa: FBT001 - a message
+        if self._skipped:
+            self._catch_up()
+        self._may_skip = may_skip
         self.fraction = fraction
         self.has_synced = False
         self.is_global = False
@@ -351,13 +391,13 @@ class Loop:
 
     # -- the worker's commands ---------------------------------------------------------------------
 
-    def state_dict(self) -> tuple[float, int, int | None]:
-        """Return the numbers of epochs, rounds and samples."""
-        return self.trained, self.rounds, self.samples
+    def state_dict(self) -> tuple[float, float, int, int | None]:
+        """Return the numbers of epochs, skipped epochs, rounds and samples."""
+        return self.trained, self._skipped, self.rounds, self.samples
 
-    def load_state_dict(self, state: tuple[float, int, int | None]) -> None:
+    def load_state_dict(self, state: tuple[float, float, int, int | None]) -> None:
         """Restore what `state_dict` has returned."""
-        self.trained, self.rounds, samples = state
+        self.trained, self._skipped, self.rounds, samples = state
         if self.samples is None:
             self.samples = samples
 
@@ -365,12 +405,15 @@ class Loop:
         labeled = [self.model.value, self.data, *self.objects]
         if self.model.has_personal_head:
             labeled = []
+        # Scaling up an update from Opacus would scale up its noise.
+        can_be_scaled = self.model.knows_roles and not self._opacus.is_used
         return Description(
             self._snapshot(),
             self.model.roles,
             self.model.fingerprint + labels_fingerprint(labeled, self.agree),
             self.evaluate is not None,
             self._whole_epochs,
+            partial_work=can_be_scaled and can_fast_forward(self.objects),
         )
 
     def _load(self, state: bytes, noisy_steps: History) -> None:

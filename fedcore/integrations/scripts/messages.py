@@ -52,9 +52,12 @@ class ScriptCommand(Enum):
 
     # The client state, and the steps taken with Opacus. The global model is in the file of weights.
     LOAD = auto()
-    # The fraction of an epoch to train, and whether it ends the round. Answered with whether the
-    # script has paused in `fedcore.sync`.
+    # The fraction of an epoch to train, whether it ends the round, and whether the round may be cut
+    # short after it. Answered with whether the script has paused in `fedcore.sync`. But if the
+    # round may be cut short, it is answered with whether the script can do that, and SKIP follows.
     EPOCH = auto()
+    # The epochs of the round that are left out; 0 to go on. Answered in place of the EPOCH.
+    SKIP = auto()
     # Run the rest of the paused epoch; whether the job is over. Answered with the client state.
     RESUME = auto()
     STOP = auto()  # the current epoch is no longer needed
@@ -114,3 +117,4 @@ class Description:
     fingerprint: str
     evaluates: bool
     whole_epochs: bool
+    partial_work: bool

@@ -97,8 +97,8 @@ class OpacusTraining:
         self._steps: Counter[tuple[float, float]] = Counter()
         self._steps_without_noise = 0
         optimizer = _find_optimizer(model, objects)
-        self._is_used = optimizer is not None
-        if not self._is_used:
+        self.is_used = optimizer is not None
+        if not self.is_used:
             return
 
         # Neither the optimizer nor the loop knows the PrivacyEngine. But the hook that
@@ -130,7 +130,7 @@ class OpacusTraining:
 
     def restore(self, history: History) -> None:
         """Add the steps of earlier processes, also to the script's accountant."""
-        if self._is_used:
+        if self.is_used:
             self._steps |= _to_counts(history)
             self._accountant.history = _to_history(self._steps)
 
@@ -142,7 +142,7 @@ class OpacusTraining:
         TaskRefusedError
             The model has taken a step that no epsilon covers.
         """
-        if not self._is_used:
+        if not self.is_used:
             _find_optimizer(self._model, [])  # refuses a call of `make_private` inside the loop
         if self._steps_without_noise > 0:
             raise TaskRefusedError(_NOT_ACCOUNTED)

@@ -61,6 +61,18 @@ def with_schedules(objects: Sequence[Any], epochs: float | None) -> list[Any]:
     return wrapped
 
 
+def can_fast_forward(objects: Sequence[Any]) -> bool:
+    """Return whether `fast_forward` works for all schedules in the result of `with_schedules`."""
+    return all(value.can_step for value in objects if isinstance(value, _Schedule))
+
+
+def fast_forward(objects: Sequence[Any], from_epochs: float, to_epochs: float) -> None:
+    """Step the schedules among the objects as if the script had trained further epochs."""
+    for value in objects:
+        if isinstance(value, _Schedule):
+            value.fast_forward(from_epochs, to_epochs)
+
+
 class _Schedule:
     """Saves a scheduler together with the plan that it follows.
 
@@ -90,10 +102,22 @@ class _Schedule:
         else:
             self._replay(saved)
 
+    @property
+    def can_step(self) -> bool:
+        """Whether calling ``step()`` repeatedly gives the rates that the script would get."""
+        torch = sys.modules.get("torch")
+        if torch is None or not self._is_alone:
+            return False
+        return isinstance(self.scheduler, torch.optim.lr_scheduler.LRScheduler)
+
+    def fast_forward(self, from_epochs: float, to_epochs: float) -> None:
+        # The script may take a step in each epoch, or in each batch.
+        steps_taken = _position(self.scheduler.state_dict()) - _position(self._start)
+        self._step(round(steps_taken * to_epochs / from_epochs) - steps_taken)
+
     def _replay(self, saved: Any) -> None:
         scheduler = self.scheduler
-        is_standard = isinstance(scheduler, sys.modules["torch"].optim.lr_scheduler.LRScheduler)
-        if not self._is_alone or not is_standard:
+        if not self.can_step:
             raise TaskRefusedError(
                 f"the schedule has a new length, but its {type(scheduler).__name__} cannot be "
                 "continued; start a new run from the last model with spec.task.initialWeights"
@@ -101,11 +125,14 @@ class _Schedule:
         for group, start in zip(scheduler.optimizer.param_groups, self._start_groups, strict=True):
             group.update(deepcopy(start))
         scheduler.load_state_dict(deepcopy(self._start))
+        self._step(_position(saved) - _position(self._start))
+
+    def _step(self, steps: int) -> None:
         with warnings.catch_warnings():
             # A step of the scheduler before one of the optimizer.
             warnings.filterwarnings("ignore", "Detected call of")
-            for _ in range(_position(saved) - _position(self._start)):
-                scheduler.step()
+            for _ in range(steps):
+                self.scheduler.step()
 
 
 def _is_scheduler(value: object) -> bool:

@@ -29,7 +29,8 @@ class Synced:
         values are replaced by the restored ones.
     epochs : int
         The epochs that this worker has done. Those of an update that did not count are taken back,
-        so set the script's counter from this number.
+        and those that the policy ``balanced`` has left out are added, so set the script's counter
+        from this number.
     rounds : int
         The rounds in which it has done them.
     is_global : bool
@@ -50,8 +51,8 @@ class Synced:
     ) -> None:
         self._model = model
         self._objects = tuple(objects)
-        self._unread = {"model", "objects"}
-        self.epochs = epochs
+        self._unread = {"model", "objects", "epochs"}
+        self._epochs = epochs
         self.rounds = rounds
         self.is_global = is_global
         self.is_over = is_over
@@ -67,6 +68,12 @@ class Synced:
         """The other objects to go on with."""
         self._unread.discard("objects")
         return self._objects
+
+    @property
+    def epochs(self) -> int:
+        """The position to go on from, in epochs."""
+        self._unread.discard("epochs")
+        return self._epochs
 
 
 class EpochsAlone:
@@ -261,6 +268,12 @@ class _SyncLoop(Loop):
         restored = dict(enumerate(objects)) | self._plain.by_position
         self._last_result = _result(self, list(restored.values()), self.epochs)
         return self._last_result
+
+    @property
+    def follows_epochs(self) -> bool:
+        """Whether the script has read `Synced.epochs` after its latest call, and not only once."""
+        assert self._last_result is not None
+        return self.epochs_run > 0 and "epochs" not in self._last_result._unread  # noqa: SLF001 - not for users
 
     def _check_result_was_used(self) -> None:
         """Refuse a script that has trained on with its local arrays instead of the new ones."""

@@ -110,6 +110,8 @@ class ScriptTask:
         weakref.finalize(self, self._initial_weights.close)
         self.whole_epochs = self._description.whole_epochs
         """Whether the script cannot train a fraction of an epoch."""
+        self.partial_work = self._description.partial_work
+        """Whether it can leave out the last epochs of a round."""
 
     @property
     def claimed_epsilon(self) -> float:
@@ -186,13 +188,21 @@ class ScriptTask:
                 work.report((start + done * part) / sum(fractions))
 
             ends_round = position == len(fractions) - 1
-            arguments = [(fraction, ends_round)] * self._job.processes
-            pauses = script.ask(ScriptCommand.EPOCH, arguments, report, work.superseded)
-            is_paused = any(pauses)
-            if is_paused and not all(pauses):
-                raise TaskRefusedError("call fedcore.sync in all of the script's processes")
+            may_skip = work.time_is_up is not None and not ends_round
+            arguments = [(fraction, ends_round, may_skip)] * self._job.processes
+            replies = script.ask(ScriptCommand.EPOCH, arguments, report, work.superseded)
             report(1)
-            if work.superseded():
+
+            skipped = 0.0
+            if may_skip:
+                can_skip = all(replies)
+                if can_skip and not work.superseded() and work.should_stop():
+                    skipped = sum(fractions[position + 1 :])
+                replies = script.ask(ScriptCommand.SKIP, [skipped] * self._job.processes)
+            is_paused = any(replies)
+            if is_paused and not all(replies):
+                raise TaskRefusedError("call fedcore.sync in all of the script's processes")
+            if skipped or work.superseded():
                 break
         return is_paused
 

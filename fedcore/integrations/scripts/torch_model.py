@@ -48,6 +48,7 @@ class TorchModel(ScriptModel):
         self.fingerprint = self._frozen.fingerprint
         self.has_personal_head = self._sharing.has_personal_head
         self.roles = _roles(module, self._sharing.sent, objects)
+        self.knows_roles = True
 
         # A tensor without a role is a parameter that is trained.
         self._trained = {

@@ -17,7 +17,7 @@ from fedcore.jobs.local.download import download
 from fedcore.jobs.local.launch import read_launch, start_in_background
 from fedcore.jobs.local.runs import RUNS, current_summary, find_run
 from fedcore.protocol.run_files import EVENTS, HUB_REQUEST, JOB
-from fedcore.reporting.caveats import describe_caveats, describe_transfers
+from fedcore.reporting.caveats import describe_caveats, describe_speed
 from fedcore.reporting.shared_phrases import describe_progress
 from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.explanations import Remark
@@ -185,7 +185,7 @@ def explain_bucket(url: str) -> list[Remark]:
     if has_end:
         end = (summary.phase, summary.reason, summary.message)
         remark = explain_end(url, *end, done, summary.duration_s, _command_without_directory)
-        notes = [*describe_caveats(summary), *describe_transfers(summary)]
+        notes = [*describe_caveats(summary), *describe_speed(summary)]
         return [remark, *map(Remark, notes)]
     # Only the time of the last commit shows whether its coordinator is running.
     ago = span(max((now - written_at).total_seconds(), 0))

@@ -104,7 +104,6 @@ class SecureAggregationClient(Protection):
 
         # What the worker knows about the current order, and about earlier ones.
         self._model_sha256 = ""
-        self._trained_epochs = 0.0
         self._held: _HeldUpdate | None = None
         self._metrics: dict[str, tuple[float, int] | Statistic] = {}
         """The metrics that the latest keys will mask, each as (value, samples) or as a
@@ -150,9 +149,11 @@ class SecureAggregationClient(Protection):
 
         assert order.work is not None, "it has been checked"
         self._has_trained = True
-        # If this worker has uploaded an update of this model before, use the same epochs again.
-        self._trained_epochs = self._history.epochs(self._model_sha256) or order.work.epochs
-        work = order.work.model_copy(update={"epochs": self._trained_epochs})
+        work = order.work
+        # If this worker has uploaded an update of this model before, stop at the same batch again.
+        earlier = self._history.fraction(self._model_sha256)
+        if earlier is not None:
+            work = work.model_copy(update={"fraction": earlier, "min_fraction": earlier})
         seed = task_seed(self._job_seed, self._index, order.round)
         return order.model_copy(update={"work": work, "seed": seed})
 
@@ -167,8 +168,9 @@ class SecureAggregationClient(Protection):
         # If the other members hardly trained, the sum would be this worker's update.
         lowest = self._min_epochs
         highest = self._max_epochs
-        has_other_epochs = order.work is None or not lowest <= order.work.epochs <= highest
-        if order.kind is TaskKind.TRAIN and has_other_epochs:
+        work = order.work
+        is_agreed = work is not None and work.epochs == highest and work.min_epochs >= lowest
+        if order.kind is TaskKind.TRAIN and not is_agreed:
             raise ProtocolViolationError(
                 Violation.OTHER_WORK,
                 f"the order is not for {lowest:g} to {highest:g} epochs, as the job says",
@@ -336,7 +338,7 @@ class SecureAggregationClient(Protection):
         # If the job allows a range of epochs, record those that were used, so that `begin` uses the
         # same number whenever this global model is trained again.
         if self._min_epochs < self._max_epochs:
-            self._history.add_epochs(self._model_sha256, self._trained_epochs)
+            self._history.add_fraction(self._model_sha256, held.report.fraction)
         answer = SumAnswer(cohort=self._member.cohort.digest, exponents=exponents)
         report = held.report.model_copy(update={"sum": answer})
         return Contribution(report, held.update.mask(exponents, masks))

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 UPDATES = ""
 """The name of a sum of updates in the history. A sum of metrics has the name of its metric."""
-_EPOCHS = "epochs"
+_FRACTION = "fraction"
 _END = ";"
 _LINE = re.compile(f"^([0-9a-f]{{32}}) (.+){_END}$", re.MULTILINE)
 """Matches only complete lines. One that a crash cut short can be ignored, because the worker never
@@ -59,13 +59,14 @@ class SumHistory:
             entries[self._key(base, what)] = " ".join(map(str, sorted(members)))
         self._append(entries)
 
-    def epochs(self, base: str) -> float:
-        """Return the epochs of this worker's first upload from a global model, or 0."""
-        return float(self._get(self._key(base, _EPOCHS)) or 0)
+    def fraction(self, base: str) -> float | None:
+        """Return the fraction of the work in this worker's first upload from a model, if any."""
+        recorded = self._get(self._key(base, _FRACTION))
+        return float(recorded) if recorded else None
 
-    def add_epochs(self, base: str, epochs: float) -> None:
-        """Record the epochs of an upload, durably."""
-        self._append({self._key(base, _EPOCHS): repr(epochs)})
+    def add_fraction(self, base: str, fraction: float) -> None:
+        """Record the fraction of the work in an upload, durably."""
+        self._append({self._key(base, _FRACTION): repr(fraction)})
 
     def _get(self, key: str) -> str:
         """Return the first value that any process has recorded for a key, or an empty string."""

@@ -20,7 +20,7 @@ from fedcore.protocol.run_files import (
     SUMMARY,
     UPDATES,
 )
-from fedcore.reporting.caveats import describe_best_coverage, describe_caveats, describe_transfers
+from fedcore.reporting.caveats import describe_best_coverage, describe_caveats, describe_speed
 from fedcore.reporting.interval_formatting import limits
 from fedcore.reporting.results_by_site import SiteResults
 from fedcore.reporting.shared_phrases import describe_phase, metric_source
@@ -64,7 +64,7 @@ def final_lines(
     if summary.message:
         lines.append(f"  {summary.message}")
     lines += [f"  {sentence}" for sentence in describe_caveats(summary)]
-    lines += [f"  {sentence}" for sentence in describe_transfers(summary)]
+    lines += [f"  {sentence}" for sentence in describe_speed(summary)]
     if summary.run_dir:
         lines += _findings(summary)
         lines += _sources(summary)

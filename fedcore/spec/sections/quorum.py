@@ -39,15 +39,15 @@ class Quorum(Model):
     grace_seconds: int | None = Field(None, ge=0, le=3600)
     """Time that a round waits for the remaining workers after reaching its quorum.
 
-    If unset, a quarter of the time to quorum, at least 1 s; but until ``roundTimeoutSeconds`` for a
-    live worker that cannot be given less work, or is uploading a masked update.
+    If unset, it waits for all live workers until ``roundTimeoutSeconds``. A worker that has missed
+    that limit and is still busy gets a quarter of the time to quorum, at least 1 s.
     """
     round_timeout_seconds: int | None = Field(None, ge=1, le=WEEK_SECONDS)
     """Time limit for a round. If there is no quorum by then, the round continues and
     ``lossGracePeriodSeconds`` starts counting.
 
-    If unset, 600, which is extended for up to a day while a worker that the round needs is still
-    training.
+    If unset, 600, which is extended for up to a day while a worker is still training or
+    transferring weights.
     """
     loss_grace_period_seconds: int = Field(
         900, ge=0, le=WEEK_SECONDS, json_schema_extra=DEPENDENT_DEFAULT

@@ -103,6 +103,10 @@ class DigitsPerceptron:
             "output.bias": np.zeros(_CLASSES, np.float32),
         }
 
+    def roles(self) -> dict[str, str]:
+        """Return no roles, because all tensors are trained."""
+        return {}
+
     def train(self, weights: Weights, work: Work) -> Trained:
         """Train with SGD and momentum, and with FedProx if ``proximalMu`` is above 0.
 
@@ -129,7 +133,7 @@ class DigitsPerceptron:
                 gradients = _private_gradients(trained, images, labels, work.private)
             self._step(trained, velocity, gradients, global_weights=weights)
             work.report(batches_done / len(batches))
-            if work.superseded():
+            if work.should_stop():
                 break
 
         # The loss has no noise, so private training does not report it.

@@ -377,7 +377,7 @@ class TorchTask:
             loss_sum.add_(loss, alpha=batch_size)
             samples += batch_size
             work.report((step + 1) / step_count)
-            if work.superseded():
+            if work.should_stop():
                 break
 
         # 4. Collect the results.

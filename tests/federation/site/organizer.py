@@ -26,7 +26,7 @@ SECURE = {
     "masking": {
         "format": SUM_FORMAT,
         "entrypoint": ENTRYPOINT,
-        "max_epochs": 5,
+        "max_epochs": 1,
         "minimum_cohort": 3,
         "colluding": 1,
     },

@@ -60,6 +60,31 @@ def test_more_work_than_approved_is_refused(lead):
     assert len(lead.ask(lead.order("train", 9, epochs=5), lead.order("evaluate", 9))) == 2
 
 
+class StoppableClinic(Clinic):
+    def roles(self):
+        return {}
+
+    def train(self, weights, work):
+        for batch in range(1, 38):
+            work.report(batch / 37)
+            if work.should_stop():
+                break
+        return super().train(weights, work)
+
+
+@masked_or_not
+def test_partial_work_keeps_the_floor_of_the_site_and_leaves_in_tenths(lead, terms):
+    lead.task = StoppableClinic
+    lead.welcome |= terms
+    lead.limits["minEpochs"] = 0.3
+    work = {"epochs": 1, "deadline_seconds": 60, "fraction": 0.01}
+    too_little = lead.order("train", 1, work=work | {"min_fraction": 0.2})
+    assert "0.2 epochs in one round, at least 0.3" in refusal(lead, too_little)
+    (report,) = lead.ask(lead.order("train", 1, work=work | {"min_fraction": 0.3}))
+    assert report["fraction"] == 0.3
+    assert lead.audit("answered")[-1]["report"]["fraction"] == 12 / 37
+
+
 def test_a_repeated_request_gets_the_stored_answer_whatever_its_epochs(lead):
     first = lead.ask(lead.order("train", 1, evaluate=True))
     assert lead.ask(lead.order("train", 1, epochs=3, seed=5)) == first

@@ -137,7 +137,7 @@ def test_the_approval_warns_if_partners_may_hardly_train(site, min_epochs):
     assert ("unequal work" in dict(job.terms)) == (min_epochs == 0)
 
 
-@pytest.mark.parametrize(("workload", "epochs"), [("fixed", 1), ("aimd", 4)])
+@pytest.mark.parametrize(("workload", "epochs"), [("fixed", 1), ("balanced", 4)])
 def test_an_honest_offer_agrees_with_what_its_members_sign(workload, epochs):
     workers = {
         "replicas": 3,
@@ -147,7 +147,7 @@ def test_an_honest_offer_agrees_with_what_its_members_sign(workload, epochs):
         "rounds": 2,
         "task": {"script": {"path": "a.py"}},
         "workers": workers,
-        "workload": {"policy": workload, "maxEpochs": 4},
+        "workload": {"policy": workload, "epochs": epochs},
     }
     spec = Spec.model_validate_json(json.dumps(job))
     offer = Offer.of(spec, spec.workers.sites[0], uid="0", name="study-7", coordinator_key="")

@@ -197,7 +197,12 @@ class History:
     def _add(self, kind, number, model=None, *, restart=False):
         choice, model = self._random.choice, self._draw_model() if model is None else model
         fields = {
-            "work": {"epochs": choice([1, 2]), "deadline_seconds": 60},
+            "work": {
+                "epochs": 2,
+                "fraction": choice([0.5, 1]),
+                "min_fraction": 0.5,
+                "deadline_seconds": 60,
+            },
             "seed": choice([0, 1]),
             "rollbacks": choice([None, None, 1]),
         }

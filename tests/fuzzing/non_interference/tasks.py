@@ -158,9 +158,14 @@ class CarelessTask:
             else {}
         )
 
+    def roles(self):
+        return {}
+
     def train(self, weights, work):
         site.get().heartbeat.beat()
-        trained = self._records.train(weights, work.epochs)
+        work.report(0.5)
+        epochs = work.epochs / 2 if work.should_stop() else work.epochs
+        trained = self._records.train(weights, epochs)
         trained.weights["weight"].tofile(self._checkpoint)
         self._state["personal"] = self._records.levels
         return trained

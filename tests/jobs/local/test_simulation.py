@@ -12,6 +12,8 @@ import signal
 
 import pytest
 
+from fedcore.simulation.job import simulate
+from fedcore.spec.loading import Draft
 from support.runs import hold, release
 
 TASK = '''
@@ -255,3 +257,13 @@ def test_torch_clients_give_the_same_bytes_after_kills(clients):
     assert model(killed) == expected
     summary = json.loads((killed.run_dir / "summary.json").read_text())
     assert (summary["worker_restarts"], summary["coordinator_restarts"]) == (1, 1)
+
+
+@pytest.mark.parametrize(("policy", "has_note"), [("fixed", False), ("balanced", True)])
+def test_a_simulation_says_that_it_does_not_balance(capsys, policy, has_note):
+    draft = Draft(
+        "job.yaml", {"spec": {"workers": {"replicas": 4}, "workload": {"policy": policy}}}
+    )
+    simulate(draft, 2)
+    assert draft.data["spec"]["workload"] == {"policy": "fixed"}
+    assert ("does not model speed" in capsys.readouterr().err) == has_note

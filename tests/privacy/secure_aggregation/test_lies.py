@@ -326,8 +326,8 @@ def test_the_jobs_of_a_site_share_their_history(tmp_path):
     assert first.members("ab") == second.members("ab") == ()
     first.add("ab", {"": [0, 1, 2]})
     second.add("ab", {"": [0, 1, 3]})
-    first.add_epochs("ab", 0.5)
-    assert (first.members("ab"), second.members("ab"), second.epochs("ab")) == (
+    first.add_fraction("ab", 0.5)
+    assert (first.members("ab"), second.members("ab"), second.fraction("ab")) == (
         (0, 1, 2),
         (0, 1, 2),
         0.5,

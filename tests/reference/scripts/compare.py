@@ -6,6 +6,7 @@ counted, for how many epochs, and in which of them a restart has skipped the res
 """
 
 import io
+import math
 import sys
 import tempfile
 import warnings
@@ -34,6 +35,12 @@ class ScriptCopy:
         exec(script.setup + script.schedule, self._variables)
         self._generators = get_generators()
         self.model, self.samples = self._variables["model"], len(self._variables["rows"])
+        optimized = set(map(id, self._variables["optimizer"].param_groups[0]["params"]))
+        self._trained = {
+            name
+            for name, parameter in self.model.named_parameters()
+            if parameter.requires_grad or id(parameter) in optimized
+        }
 
     def train(self, weights, epochs, *, is_cut_short=False):
         """Train from these weights, and return the mean loss."""
@@ -50,6 +57,26 @@ class ScriptCopy:
             losses.append(self._variables["mean_loss"])
         self._generators = get_generators()
         return fmean(losses)
+
+    def make_up(self, base, epochs, full_epochs):
+        """Scale the change of the parameters, and move on as if all epochs had been trained."""
+        for name, parameter in self.model.named_parameters():
+            if name in self._trained:
+                change = parameter.data - base[name]
+                parameter.data.copy_(base[name] + change * math.sqrt(full_epochs / epochs))
+
+        variables = self._variables
+        reached = variables["epoch"]
+        variables["epoch"] += full_epochs - epochs
+        if self._script.idioms["scheduler"] in {"none", "by hand", "plateau"}:
+            return
+        # The schedule keeps its steps per epoch, which are fewer if a restart has skipped one.
+        taken = reached * variables["PER_EPOCH"] - self._skipped_steps
+        target = round(taken * variables["epoch"] / reached)
+        self._skipped_steps = variables["epoch"] * variables["PER_EPOCH"] - target
+        with warnings.catch_warnings(action="ignore"):  # about the order of the steps
+            for _ in range(target - taken):
+                variables["schedulers"][0].step()
 
     def lengthen(self, epochs):
         """Go on with the rates that the script would have had from here on, if it had been started
@@ -94,6 +121,8 @@ def fedavg(script, scenario, updates, cut_short):
             is_cut_short = number in cut_short.get(f"worker-{index}", ())
             loss = copies[index].train(weights, epochs, is_cut_short=is_cut_short)
             reports[number, index] = copies[index].samples, loss
+            if epochs < spec["workload.epochs"]:
+                copies[index].make_up(weights, epochs, spec["workload.epochs"])
         states = [(copies[index].samples, copies[index].model.state_dict()) for index in counted]
         for name, tensor in weights.items():
             mean = sum(samples * state[name].double() for samples, state in states) / sum(

@@ -200,7 +200,6 @@ def draw(seed):
     spec = {
         "rounds": rounds,
         "workers.replicas": workers,
-        "workload.policy": "aimd",
         "workload.epochs": rng.randint(1, 3),
         "quorum.percent": 66,
         "quorum.graceSeconds": 5,  # a straggler needs up to 2 s to learn that its round has closed
@@ -216,6 +215,15 @@ def draw(seed):
     if workers > 1 and rng.random() < 0.7:
         faults.slow = {(rng.randrange(workers), rng.randrange(1, rounds)): 30.0}
     return write(idioms), Scenario(seed, spec, faults, is_random=True)
+
+
+def draw_balanced(seed):
+    """Return the script of a seed, and a balanced job in which one of three workers is slow."""
+    script, scenario = draw(seed)
+    scenario.spec |= {"workload.policy": "balanced", "workload.epochs": 3, "workers.replicas": 3}
+    del scenario.spec["quorum.graceSeconds"]
+    scenario.faults.slow = {(seed % 3, 1): 9.0}
+    return write(script.idioms | {"dtype": "float64"}), scenario
 
 
 def _draw_loop(seed, scheduler):

@@ -19,6 +19,7 @@ from tests.reference.scripts.idioms import (
     QUICK_RUN,
     SHORT_RUN,
     draw,
+    draw_balanced,
     write,
 )
 from tests.reference.scripts.mutations import MUTATIONS, find
@@ -97,18 +98,24 @@ def test_a_straggler_trains_fewer_whole_epochs():
     options = {
         "rounds": 3,
         "workers.replicas": 3,
-        "quorum.percent": 66,
-        "quorum.graceSeconds": 5,
-        "workload.policy": "aimd",
+        "workload.policy": "balanced",
         "workload.epochs": 3,
     }
     scenario = job(options, slow={(2, 1): 30.0})
     epochs = check(write(_PLAIN | {"accumulation": 8}), scenario)
-    assert [[epochs.get((number, index)) for number in (1, 2, 3)] for index in range(3)] == [
-        [3, 3, 3],
-        [3, 3, 3],
-        [None, 1, 1],
-    ]
+    assert [epochs[number, 2] for number in (1, 2, 3)] == [1, 1, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
+def test_balanced_script_equals_the_reference(seed):
+    check(*draw_balanced(seed))
+
+
+@pytest.mark.seeds
+@pytest.mark.parametrize("seed", range(8, 100))
+def test_many_balanced_scripts_equal_the_reference(seed):
+    check(*draw_balanced(seed))
 
 
 def test_a_straggler_may_read_its_stop_command_while_another_script_trains(monkeypatch):

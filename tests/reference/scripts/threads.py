@@ -13,7 +13,7 @@ import sys
 import threading
 import weakref
 from contextlib import ExitStack, chdir, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from types import SimpleNamespace
@@ -113,8 +113,18 @@ def timed_training():
 
     def timed(script, weights, work):
         bases[work.round] = {name: array.copy() for name, array in weights.items()}
-        reference_task.process.get().train(script._job.index, work)
-        return train(script, weights, work)
+        process = reference_task.process.get()
+        if work.time_is_up is None:
+            process.train(script._job.index, work)
+            return train(script, weights, work)
+        reported = [0.0]
+
+        def report(done):
+            process.spend(script._job.index, work.round, done - reported[-1])
+            reported.append(done)
+            work.report(done)
+
+        return train(script, weights, replace(work, report=report))
 
     with patch.object(task.ScriptTask, "train", timed):
         yield bases

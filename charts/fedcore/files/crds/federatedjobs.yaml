@@ -706,7 +706,7 @@ spec:
                     description: 'Time that a round waits for the remaining workers after reaching its quorum.
 
 
-                      If unset, a quarter of the time to quorum, at least 1 s; but until ``roundTimeoutSeconds`` for a live worker that cannot be given less work, or is uploading a masked update.'
+                      If unset, it waits for all live workers until ``roundTimeoutSeconds``. A worker that has missed that limit and is still busy gets a quarter of the time to quorum, at least 1 s.'
                     type: integer
                     minimum: 0
                     maximum: 3600
@@ -714,7 +714,7 @@ spec:
                     description: 'Time limit for a round. If there is no quorum by then, the round continues and ``lossGracePeriodSeconds`` starts counting.
 
 
-                      If unset, 600, which is extended for up to a day while a worker that the round needs is still training.'
+                      If unset, 600, which is extended for up to a day while a worker is still training or transferring weights.'
                     type: integer
                     minimum: 1
                     maximum: 604800
@@ -741,9 +741,9 @@ spec:
                   epochs: 1.0
                 properties:
                   policy:
-                    description: '``fixed``: ``epochs`` for all. ``aimd``: less after a late update, more after a timely one. ``deadline``: based on measured speed. The last two reduce a slow worker''s influence on the model.'
+                    description: '``fixed``: every worker trains ``epochs``, and a round waits for the slowest. ``balanced``: slow workers stop early and scale up their updates, so that a round takes about as long as the median worker needs.'
                     type: string
-                    enum: [aimd, deadline, fixed]
+                    enum: [fixed, balanced]
                     default: fixed
                   epochs:
                     description: Passes over a worker's data per round. Fractions are allowed.
@@ -752,18 +752,13 @@ spec:
                     maximum: 1000
                     default: 1.0
                   minEpochs:
-                    description: Minimum number of epochs that a policy assigns. If unset, 0.1. With secure aggregation, the default is at least half of ``epochs``, because much smaller updates would not hide a large one, and ``epochs`` for a built-in analysis, which always reads all rows.
-                    type: number
-                    minimum: 0.01
-                    maximum: 1000
-                  maxEpochs:
-                    description: Maximum number of epochs that ``aimd`` or ``deadline`` assigns. If unset, ``epochs``.
+                    description: Number of epochs before which ``balanced`` stops no worker. If unset, a tenth of ``epochs``. With secure aggregation, the default is half of ``epochs``, because updates from much less work would not hide the others.
                     type: number
                     minimum: 0.01
                     maximum: 1000
                 x-kubernetes-validations:
-                - message: epochs must be between minEpochs and maxEpochs
-                  rule: '(has(self.minEpochs) ? self.minEpochs : 0.1) <= self.epochs && (!has(self.maxEpochs) || self.epochs <= self.maxEpochs)'
+                - message: minEpochs must not be greater than epochs
+                  rule: '!has(self.minEpochs) || self.minEpochs <= self.epochs'
               evaluation:
                 description: When the global model is evaluated, which one is the best, and when training stops early.
                 type: object
@@ -1129,6 +1124,8 @@ spec:
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''] && has(self.simulation))'
             - message: 'quorum.workersPerRound cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and sends only their sum; use simulation.clientsPerRound'
               rule: '!(has(self.quorum.workersPerRound) && has(self.simulation))'
+            - message: 'workload.policy balanced cannot be used with simulation: it needs slow workers to stop early and scale up their updates, but a simulation does not model speed; set workload.policy to fixed'
+              rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.simulation))'
             - message: 'workers.sites cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and sends only their sum; remove one of the two'
               rule: '!(has(self.workers.sites) && size(self.workers.sites) > 0 && has(self.simulation))'
             - message: 'task.script cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and sends only their sum; write the script as a task (task.entrypoint)'
@@ -1147,10 +1144,14 @@ spec:
               rule: '!(has(self.aggregation.maxNorm) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'evaluation.baselines cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
+            - message: 'workload.policy balanced cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; set workload.policy to fixed'
+              rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'task.script cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; write the script as a task (task.entrypoint)'
               rule: '!(has(self.task.script) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'evaluation.baselines cannot be used with privacy: it needs to train and evaluate without noise, but the privacy budget does not cover that; remove one of the two'
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.privacy))'
+            - message: 'workload.policy balanced cannot be used with privacy: it needs slow workers to stop early and scale up their updates, but that would scale up the noise too; set workload.policy to fixed'
+              rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.privacy))'
             - message: 'task.script cannot be used with privacy: it currently needs to train and evaluate without noise, but the privacy budget does not cover that; write the script as a task (task.entrypoint)'
               rule: '!(has(self.task.script) && has(self.privacy))'
             - message: 'evaluation.target cannot be used with evaluation.everyRounds 0: it needs to stop training after an evaluation, but only the final model is evaluated; remove one of the two'

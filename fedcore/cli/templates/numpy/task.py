@@ -43,9 +43,13 @@ class Line:
             weights["offset"] -= self.rate * 2 * error.mean()
             losses.append(float((error**2).mean()))
             work.report(done / len(batches))  # progress, for the live view
-            if work.superseded():  # the round has ended without this worker
+            if work.should_stop():  # the round is over
                 break
         return Trained(weights, self.samples(), float(np.mean(losses)))
+
+    # Optional: no array is a statistic or a constant, so a slow worker may be given less work.
+    def roles(self):
+        return {}
 
     # Optional: these two methods evaluate the global model in each round.
     def eval_samples(self):

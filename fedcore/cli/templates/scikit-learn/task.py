@@ -73,7 +73,7 @@ class Classifier:
         for done, indices in enumerate(batches, 1):
             classifier.partial_fit(x[indices], self.y[indices])
             work.report(done / len(batches))
-            if work.superseded():
+            if work.should_stop():
                 break
         return Trained(
             {**weights, "coef": classifier.coef_, "intercept": classifier.intercept_},

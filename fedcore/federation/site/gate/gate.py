@@ -209,9 +209,7 @@ class PolicyGate(Gate):
         self._log("asked", sync=False, kind=kind, round=order.round, **asked)
 
         if stored is not None:
-            answer, epochs = stored
-            work = order.work and order.work.model_copy(update={"epochs": epochs})
-            return order.model_copy(update={"work": work}), answer
+            return order, stored
         self._evaluates = kind is TaskKind.EVALUATE or (kind is TaskKind.TRAIN and order.evaluate)
         self._has_run_task = True
         return order, None
@@ -325,7 +323,7 @@ class PolicyGate(Gate):
                 )
             stored = self._record.recall(kind, self._key)
             if stored is not None:
-                return stored[0]
+                return stored
 
         # The task may have failed, or its reply may break a rule.
         declined = report.declined
@@ -346,8 +344,7 @@ class PolicyGate(Gate):
         answer = replace(answer, report=self._apply_thresholds(report))
         self._record.save()
         if not report.rejection:  # only the failure leaves, and a second training may succeed
-            epochs = order.work.epochs if order.work else 0.0
-            self._record.store(kind, self._key, answer, epochs)
+            self._record.store(kind, self._key, answer)
         return answer
 
     def _describe_shortage(self, method: str, samples: int) -> str:
@@ -441,6 +438,8 @@ class PolicyGate(Gate):
     def clear_report(self, order: TaskOrder, answer: Contribution) -> UpdateReport:
         """Return the listed fields of a report, once the audit log has them on disk."""
         report = allowlist.only(super().clear_report(order, answer), allowlist.PLAIN_REPORT)
+        if report.fraction < 1:
+            report = report.model_copy(update={"fraction": self.clear_progress(report.fraction)})
         if order.kind is TaskKind.SUM and answer.body is None:
             self._log_sum(order, report)
             return report

@@ -117,7 +117,7 @@ class RequestRecord:
             append_durably(self._file, line)
             self._saved = line
 
-    def store(self, kind: TaskKind, key: str, answer: Contribution, epochs: float) -> None:
+    def store(self, kind: TaskKind, key: str, answer: Contribution) -> None:
         """Store an answer durably, in place of the last one of its kind.
 
         An update that will be masked is stored without masks.
@@ -130,12 +130,12 @@ class RequestRecord:
             "sealed": answer.sealed is not None,
             "body": checksum_buffer(body),
         }
-        head = dump_checked({"key": key, "epochs": epochs, "report": report, **form})
+        head = dump_checked({"key": key, "report": report, **form})
         write_atomically(self._folder / kind, chain([head, b"\n"], in_pieces(body)), mode=0o600)
         sync_directory(self._folder)
 
-    def recall(self, kind: TaskKind, key: str) -> tuple[Contribution, float] | None:
-        """Return the answer that was stored with this key, and its epochs.
+    def recall(self, kind: TaskKind, key: str) -> Contribution | None:
+        """Return the answer that was stored with this key.
 
         One that was sealed has only ``weights``.
         """
@@ -156,8 +156,8 @@ class RequestRecord:
             UpdateReport.model_validate(head["report"]), compression=head["compression"]
         )
         if head["sealed"]:
-            return replace(answer, weights=body), head["epochs"]
-        return replace(answer, body=body or None), head["epochs"]
+            return replace(answer, weights=body)
+        return replace(answer, body=body or None)
 
     def _line(self) -> str:
         return dump_checked(self.counts.model_dump(mode="json")).decode() + "\n"

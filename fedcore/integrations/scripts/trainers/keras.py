@@ -232,6 +232,7 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
             evaluate=self._evaluate if has_validation_data else None,
             **self._options,
         )
+        self._training.on_skip = self._skip_epochs
         self._epochs = iter(self._training)
         self._epoch = next(self._epochs, None)
         # Keras looks at stop_training only after it has trained.
@@ -247,6 +248,18 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         if has_scheduler or callable(_optimizer(self.model)._learning_rate):
             return Schedule("epochs", self._arguments["epochs"])
         return None
+
+    def _skip_epochs(self, start: float, end: float) -> None:
+        """Move both kinds of learning rate schedule past the epochs that were left out."""
+        skipped = range(round(start), round(end))
+        optimizer = _optimizer(self.model)
+        if callable(optimizer._learning_rate):
+            optimizer._iterations.assign_add(len(skipped) * self._adapter.num_batches)
+        # A callback may derive each rate from the previous one.
+        for epoch in skipped:
+            for callback in self.callbacks:
+                if isinstance(callback, keras.callbacks.LearningRateScheduler):
+                    callback.on_epoch_begin(epoch)
 
     def on_epoch_begin(self, _epoch: int, logs: Any = None) -> None:
         """Announce the job's epoch."""

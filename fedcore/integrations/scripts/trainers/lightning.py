@@ -116,6 +116,7 @@ class _LightningEpochs:
             **self._options,
         )
 
+        self._training.on_skip = self._skip_epochs
         observer = self._callbacks.LambdaCallback(on_train_batch_end=self._after_batch)
         trainer.callbacks.append(observer)
         for attempt, epoch in enumerate(self._training):
@@ -169,6 +170,20 @@ class _LightningEpochs:
             epoch_loop.automatic_optimization.optim_progress,
             epoch_loop.manual_optimization.optim_step_progress,
         ]
+
+    def _skip_epochs(self, start: float, end: float) -> None:
+        """Move ``current_epoch`` and ``global_step`` past the epochs that were left out."""
+        fit_loop = self._trainer.fit_loop
+        trackers = [
+            fit_loop.epoch_progress.current,
+            fit_loop.epoch_progress.total,
+            fit_loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total,
+            fit_loop.epoch_loop.manual_optimization.optim_step_progress.total,
+        ]
+        for tracker in trackers:
+            counts = tracker.state_dict()
+            moved = {name: round(count * end / start) for name, count in counts.items()}
+            tracker.load_state_dict(moved)
 
     def _run_epoch(self) -> None:
         fit_loop = self._trainer.fit_loop

@@ -64,7 +64,7 @@ def check_processes(trainer_processes: int, hint: str) -> None:
 
 
 def job_epochs() -> float:
-    """Return the job's rounds times its maximum number of epochs per round."""
+    """Return the job's rounds times its epochs per round."""
     job = current_job()
     if job is None or job.epochs is None:
         raise TaskSetupError(

@@ -125,9 +125,15 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
             **self._options,
         )
         self._training.data = trainer.train_dataset
+        self._training.on_skip = self._skip_epochs
         for _ in self._training:
             self._train_fraction(arguments)
         trainer.control.should_training_stop = True
+
+    def _skip_epochs(self, start: float, end: float) -> None:
+        """Count the steps of the epochs that were left out."""
+        step = round(self._trainer.state.global_step * end / start)
+        self.load_state_dict({"global_step": step})
 
     def _train_fraction(self, arguments: dict[str, Any]) -> None:
         """Train the job's next epoch, or fraction of one. It may span two of the Trainer's."""

@@ -1,0 +1,1 @@
+"""What slow workers cost, in time and in accuracy: ``python -m bench stragglers``."""

@@ -1,0 +1,84 @@
+"""The worker's side of the policy ``balanced``: stop training early, and make up for it.
+
+An update from a fraction *f* of the work has moved less far than a full one, so a plain mean would
+give its data less say. Dividing its delta by *f*, much as FedNova does, restores the length only if
+all steps point the same way, and otherwise overshoots. Steps that are mostly noise add up like the
+square root of their number, so that is the rule here. ``python -m bench stragglers`` compares both.
+
+References
+----------
+Wang, Liu, Liang, Joshi and Poor, Tackling the Objective Inconsistency Problem in Heterogeneous
+Federated Optimization, NeurIPS 2020, arXiv:2007.07481.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from fedcore.client.activity import Activity
+    from fedcore.protocol.messages import WorkOrder
+
+_ROUNDING = 1e-9
+
+
+def correction(fraction: float) -> float:
+    """Return the factor for the delta of an update that has done this fraction of its work."""
+    return 1 / math.sqrt(fraction)
+
+
+class Cutoff:
+    """Decides when a training has done enough. Create it when the training begins.
+
+    Parameters
+    ----------
+    work : WorkOrder
+        It has the planned and the least fraction of the work.
+    activity : Activity
+        It has the progress that the task reports, and the coordinator's time limit.
+    clock : callable () -> float
+        Monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        work: WorkOrder,
+        activity: Activity,
+        clock: Callable[[], float],
+    ) -> None:
+        self._planned_fraction = work.fraction or 1.0
+        self._min_fraction = work.min_fraction or 1.0
+        self._activity = activity
+        self._clock = clock
+        self._began = clock()
+        self._previous_done = 0.0
+        self._most_done = 0.0
+        self._was_reached = False
+
+    def is_reached(self) -> bool:
+        """Return whether the task should stop now, and return what it has."""
+        done = self._activity.done
+        batch_fraction = max(done - self._previous_done, 0.0)
+        self._previous_done = done
+        self._most_done = max(self._most_done, done)
+        if done < self._min_fraction * (1 - _ROUNDING):
+            return False
+
+        # Stop at the batch that ends nearest to the plan.
+        is_plan_done = done + batch_fraction / 2 >= self._planned_fraction
+        has_less_work = self._planned_fraction < 1
+        is_out_of_time = self._clock() - self._began >= self._activity.train_limit_seconds
+        if (has_less_work and is_plan_done) or is_out_of_time:
+            self._was_reached = True
+        return self._was_reached
+
+    @property
+    def fraction(self) -> float:
+        """The fraction of the work that the task has done, once it has returned."""
+        # Only a task that was told to stop has done less, however sloppy its reports are.
+        if not self._was_reached:
+            return 1.0
+        return max(self._most_done, self._activity.done)

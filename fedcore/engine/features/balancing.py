@@ -1,0 +1,162 @@
+"""``workload.policy: balanced``: measure the workers' paces, and give slow ones less work.
+
+The rules are in `fedcore.engine.workload`. A job that could use this policy learns what it would
+save.
+"""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+from fedcore.engine.feature import Feature
+from fedcore.engine.state import rounded
+from fedcore.engine.workload import Flexibility, Pace, median_training, plan_round
+from fedcore.protocol.messages import TaskKind
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from fedcore.engine.membership import Worker
+    from fedcore.engine.round import Participant, Round
+    from fedcore.engine.state import SharedState
+    from fedcore.protocol.messages import ReportContent, TaskOrder
+    from fedcore.spec import Spec
+
+_CLEARLY_LESS = 0.6
+"""Rounding to whole batches turns less than this into the full work only if that is one batch."""
+_MIN_SECONDS = 1e-6
+
+
+class Balancing(Feature):
+    """Plans the work of each round, and limits the training time once half have answered."""
+
+    def __init__(self, state: SharedState) -> None:
+        super().__init__(state)
+        self._paces: dict[int, Pace] = {}
+        self._finished_seconds: dict[int, float] = {}
+        """The training times of the open round, by index."""
+        self._inflexible_since: dict[str, int] = {}
+        """The round in which each worker has turned out to be unable to stop early, by name."""
+
+    def on_open(self, current: Round) -> None:
+        """Plan the work of the participants. One that joins later has only the time limit."""
+        self._finished_seconds = {}
+        paces = {}
+        flexibility = {}
+        for worker in self.state.members.live():
+            if worker.index in current.participants and worker.index in self._paces:
+                paces[worker.index] = self._paces[worker.index]
+                flexibility[worker.index] = _flexibility(worker, self.state.spec)
+        for index, plan in plan_round(paces, flexibility).items():
+            current.participants[index].plan = plan
+
+    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+        """Tell a worker that can stop early when to do so."""
+        current = self.state.round
+        if order.kind is not TaskKind.TRAIN or not worker.partial_work:
+            return order
+        assert current is not None
+        assert order.work is not None
+        stopping = {
+            "fraction": current.participants[worker.index].plan.fraction,
+            "min_fraction": self.state.spec.min_fraction,
+        }
+        return order.model_copy(update={"work": order.work.model_copy(update=stopping)})
+
+    def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:
+        """Measure the worker's pace."""
+        if task is not TaskKind.TRAIN:
+            return
+        assert self.state.round is not None
+        participant = self.state.round.participants[worker.index]
+        has_ignored_plan = participant.fraction == 1 and participant.plan.fraction < _CLEARLY_LESS
+        if has_ignored_plan or _flexibility(worker, self.state.spec).fit(0) == 1:
+            self._inflexible_since.setdefault(worker.name, self.state.round.number)
+
+        # A masked round may collect the same updates twice.
+        if worker.index in self._finished_seconds:
+            return
+        self._finished_seconds[worker.index] = content.seconds or participant.trip_seconds or 0.0
+        newest = _measure(participant, content)
+        if newest is not None:
+            self._paces[worker.index] = self._paces.get(worker.index, newest).followed_by(newest)
+
+    def check_open(self, current: Round) -> None:
+        """Set the round's median training time as soon as it is known. This never ends the job."""
+        if current.median_train_seconds is not None:
+            return
+        # After a restart, the participants return one by one.
+        participants = max(len(current.participants), self.state.required)
+        median_seconds = median_training(self._finished_seconds.values(), participants)
+        if median_seconds is not None:
+            current.median_train_seconds = median_seconds
+            self.state.changed = True
+
+    def summary(self) -> dict[str, Any]:
+        """Name the workers for which the policy has no effect, once each."""
+        number = self.state.current_round
+        names = [name for name, since in self._inflexible_since.items() if since == number]
+        return {"full_work": sorted(names) or None}
+
+    def save(self) -> dict[str, Any]:
+        """Save the paces."""
+        return {"paces": {str(index): asdict(pace) for index, pace in self._paces.items()}}
+
+    def restore(self, saved: Mapping[str, Any]) -> None:
+        """Restore the paces."""
+        self._paces = {int(index): Pace(**pace) for index, pace in saved.get("paces", {}).items()}
+
+
+class BalancingAdvice(Feature):
+    """Estimates how much shorter the policy ``balanced`` would have made each round."""
+
+    def __init__(self, state: SharedState) -> None:
+        super().__init__(state)
+        workload = state.spec.workload.model_copy(update={"policy": "balanced"})
+        self._balanced = state.spec.model_copy(update={"workload": workload})
+        self._paces: dict[int, Pace] = {}
+        self._flexibility: dict[int, Flexibility] = {}
+
+    def on_open(self, current: Round) -> None:  # noqa: ARG002 - the signature of the hook
+        """Forget the previous round."""
+        self._paces = {}
+
+    def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:
+        """Measure the worker's pace."""
+        if task is not TaskKind.TRAIN:
+            return
+        assert self.state.round is not None
+        pace = _measure(self.state.round.participants[worker.index], content)
+        if pace is not None:
+            self._paces[worker.index] = pace
+            self._flexibility[worker.index] = _flexibility(worker, self._balanced)
+
+    def summary(self) -> dict[str, Any]:
+        """Compare the longest round trip with the longest one of a balanced round."""
+        if not self._paces:
+            return {}
+        plans = plan_round(self._paces, self._flexibility)
+        actual = max(pace.trip_seconds() for pace in self._paces.values())
+        balanced = max(
+            self._paces[index].trip_seconds(plan.fraction) for index, plan in plans.items()
+        )
+        return {"balancing_saves_s": rounded(actual - balanced) or None}
+
+
+def _flexibility(worker: Worker, spec: Spec) -> Flexibility:
+    if not worker.partial_work:
+        return Flexibility()
+    step = 1 / spec.workload.epochs if worker.whole_epochs else None
+    return Flexibility(spec.min_fraction, step)
+
+
+def _measure(participant: Participant, content: ReportContent) -> Pace | None:
+    """Return the pace that an accepted update shows, if it shows one."""
+    trip_seconds = participant.trip_seconds
+    # An update that was trained before a restart of the coordinator comes back in no time.
+    if trip_seconds is None or trip_seconds < content.seconds / 2:
+        return None
+    # A worker need not report its time.
+    train_seconds = max(content.seconds or trip_seconds, _MIN_SECONDS)
+    return Pace(train_seconds / participant.fraction, max(trip_seconds - train_seconds, 0.0))

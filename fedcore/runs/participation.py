@@ -1,0 +1,160 @@
+"""Whose data is in the model, and how the workers have spent their time.
+
+The summary, the report and the coordinator's metrics all read `Participation`. It keeps totals
+only, so it includes the rounds that a rollback has undone.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from fedcore.protocol.events import (
+    CheckpointWritten,
+    Event,
+    RoundClosed,
+    RoundOpened,
+    RunStarted,
+    SpecChanged,
+    TaskSent,
+    UpdateReceived,
+    WorkerLeft,
+    WorkerRegistered,
+)
+from fedcore.protocol.reasons import RETIRED, Outcome, Result
+
+
+@dataclass(slots=True)
+class WorkerShare:
+    """One worker's part in the completed rounds.
+
+    The four times, in seconds, add up to the duration of the rounds that it was selected for.
+    """
+
+    samples: int = 0
+    rounds_selected: int = 0
+    rounds_counted: int = 0
+    epochs: float = 0.0
+    """The training behind the updates that counted."""
+    training_s: float = 0.0
+    transfer_s: float = 0.0
+    """The rest of their round trips, which includes the evaluation of the global model."""
+    waiting_s: float = 0.0
+    """For other workers, and for the coordinator."""
+    missed_s: float = 0.0
+    """The rounds in which it did not count."""
+
+    @property
+    def seconds(self) -> dict[str, float]:
+        """The four times by name."""
+        return {
+            "training": self.training_s,
+            "transfer": self.transfer_s,
+            "waiting": self.waiting_s,
+            "missed": self.missed_s,
+        }
+
+    def add_round(self, update: UpdateReceived | None, round_seconds: float) -> None:
+        """Add a round that the worker was selected for, with its update if that has counted."""
+        self.rounds_selected += 1
+        if update is None:
+            self.missed_s += round_seconds
+            return
+        self.rounds_counted += 1
+        self.samples = update.samples or self.samples
+        self.epochs += update.epochs or 0.0
+
+        # Either time may be unknown, or reach back before a restart of the coordinator.
+        trip_seconds = update.round_trip_s or update.train_s or 0.0
+        busy_seconds = min(max(trip_seconds - (update.wait_s or 0.0), 0.0), round_seconds)
+        train_seconds = busy_seconds if update.train_s is None else update.train_s
+        train_seconds = min(train_seconds, busy_seconds)
+        self.training_s += train_seconds
+        self.transfer_s += busy_seconds - train_seconds
+        self.waiting_s += round_seconds - busy_seconds
+
+
+class Participation:
+    """Folds the events of a run into a `WorkerShare` for each worker that trains."""
+
+    def __init__(self) -> None:
+        self.workers: dict[str, WorkerShare] = {}
+        self.round_seconds = 0.0
+        """The duration of all completed rounds."""
+        self._evaluators = 0
+        self._declared_trainers = 0
+        self._members: set[str] = set()
+        """The workers that have registered, even if they are lost, and were not scaled away."""
+        self._vacancies: list[WorkerShare] = []
+        """The shares of the declared workers that have yet to register."""
+        self._is_sampled = False
+        self._asked: set[str] = set()
+        self._accepted: dict[str, UpdateReceived] = {}
+        self._last_counted: list[WorkerShare] = []
+
+    @property
+    def goodput(self) -> float | None:
+        """The share of the workers' time spent on training that counted; None before a round."""
+        shares = [*self.workers.values(), *self._vacancies]
+        total = sum(sum(share.seconds.values()) for share in shares)
+        return sum(share.training_s for share in shares) / total if total else None
+
+    def feed(self, event: Event) -> None:
+        """Update the totals with the next event."""
+        match event:
+            case RoundOpened():
+                self._is_sampled = bool(event.sampled)
+                self._asked = set()
+                self._accepted = {}
+            case TaskSent():
+                self._asked.add(event.worker)
+            case UpdateReceived(result=Result.ACCEPTED):
+                self._accepted[event.worker] = event
+            # The workers of a simulation are only processes, which have neither data nor a speed.
+            case RoundClosed(clients=None) if event.outcome is not Outcome.ABORTED:
+                self._close_round(event.duration_s)
+            case CheckpointWritten():
+                self._add_checkpoint(event.aggregation_s + event.duration_s)
+            case _:
+                self._feed_membership(event)
+
+    def _feed_membership(self, event: Event) -> None:
+        match event:
+            case RunStarted():
+                self._evaluators = event.evaluators or 0
+                self._declared_trainers = event.workers - self._evaluators
+            case SpecChanged():
+                self._declared_trainers = event.workers - self._evaluators
+            case WorkerRegistered() if event.samples:  # an evaluator has none
+                share = self._share(event.worker)
+                share.samples = share.samples or event.samples
+                self._members.add(event.worker)
+            case WorkerLeft() if event.reason == RETIRED:
+                self._members.discard(event.worker)
+
+    def _share(self, worker: str) -> WorkerShare:
+        if worker not in self.workers:
+            self.workers[worker] = self._vacancies.pop(0) if self._vacancies else WorkerShare()
+        return self.workers[worker]
+
+    def _close_round(self, seconds: float) -> None:
+        # A round that does not sample selects all declared workers, whether or not they are there.
+        selected = self._asked | self._accepted.keys()
+        if not self._is_sampled and len(selected) < self._declared_trainers:
+            selected |= self._members
+        for worker in sorted(selected):
+            self._share(worker).add_round(self._accepted.get(worker), seconds)
+
+        vacant = 0 if self._is_sampled else max(self._declared_trainers - len(selected), 0)
+        self._vacancies += [WorkerShare() for _ in range(vacant - len(self._vacancies))]
+        for share in self._vacancies[:vacant]:
+            share.add_round(None, seconds)
+        self.round_seconds += seconds
+        self._last_counted = [self.workers[worker] for worker in self._accepted]
+
+    def _add_checkpoint(self, seconds: float) -> None:
+        """Add the time between the end of a round and its model."""
+        if self._last_counted:
+            self.round_seconds += seconds
+        for share in self._last_counted:
+            share.waiting_s += seconds
+        self._last_counted = []

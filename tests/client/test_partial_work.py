@@ -1,0 +1,74 @@
+"""A worker stops early, and makes up for it."""
+
+import math
+
+import numpy as np
+import pytest
+
+from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.client.activity import Activity
+from fedcore.client.lifecycle import Client, UploadSettings
+from fedcore.client.task_runner import TaskRunner
+from fedcore.protocol.messages import TaskOrder, WorkOrder
+from fedcore.tasks import Trained
+from support.clients import options, welcome
+
+
+class Undeclared:
+    """Each of its 16 batches adds 1 to every array."""
+
+    batches = 16
+    heeds = True
+
+    def samples(self):
+        return 1
+
+    def train(self, weights, work):
+        for batch in range(1, self.batches + 1):
+            for array in weights.values():
+                array += 1  # noqa: PLW2901 - in place
+            work.report(batch / self.batches)
+            if work.should_stop() and self.heeds:
+                break
+        return Trained(weights, 1)
+
+
+class Declared(Undeclared):
+    def roles(self):
+        return {"mean": "statistic"}
+
+
+def train(folder, task, fraction, min_fraction=0.1, *, limit=math.inf, clip_norm=None):
+    """Return the reported fraction, the trained weight, the statistic and the counter."""
+    runner = TaskRunner(lambda _: task, welcome(), options(folder), folder)
+    client = Client(runner, UploadSettings(clip_norm), folder)
+    weights = {"w": np.zeros(1), "mean": np.zeros(1), "count": np.zeros(1, int)}
+    file = WeightsFile.encode(weights, {"mean": "statistic"})
+    work = WorkOrder(epochs=1, deadline_seconds=0, fraction=fraction, min_fraction=min_fraction)
+    activity = Activity(1, train_limit_seconds=limit)
+    answer = client.train(TaskOrder(kind="train", round=1, work=work), file, activity)
+    return answer.report.fraction, *(file.tensor(name).item() for name in weights)
+
+
+@pytest.mark.parametrize("planned", [0.22, 0.25, 0.28])
+def test_stops_at_the_nearest_batch_and_scales_only_trained_arrays(tmp_path, planned):
+    assert train(tmp_path, Declared(), planned) == (0.25, 8, 4, 4)
+
+
+def test_the_time_limit_stops_nobody_below_the_floor(tmp_path):
+    assert train(tmp_path, Declared(), 1, min_fraction=0.2, limit=0) == (0.25, 8, 4, 4)
+
+
+def test_clipping_comes_after_the_correction(tmp_path):
+    assert train(tmp_path, Declared(), 0.25, clip_norm=5) == pytest.approx((0.25, 5, 4, 4), 1e-5)
+
+
+def test_a_task_without_roles_does_all_the_work(tmp_path):
+    assert train(tmp_path, Undeclared(), 0.25, limit=0) == (1, 16, 16, 16)
+
+
+@pytest.mark.parametrize(("batches", "heeds"), [(16, False), (1, True)])
+def test_full_work_is_not_scaled_whatever_the_plan_was(tmp_path, batches, heeds):
+    task = Declared()
+    task.batches, task.heeds = batches, heeds
+    assert train(tmp_path, task, 0.25) == (1, batches, batches, batches)
