@@ -50,7 +50,7 @@ SCENARIOS = {
     "adam": replace(_OWN_DIGITS, optimizer="adam", rate=0.004),
     "momentum": Scenario(optimizer="momentum", rate=0.03),
     "deep": Scenario(hidden=(64, 64, 64, 64), rate=0.1),
-    "high-rate": Scenario(rate=0.8),
+    "high-rate": Scenario(rate=0.8),  # at 1.2, waiting for everybody is unstable too
     "batchnorm": Scenario(is_convolutional=True, rate=0.05),
 }
 

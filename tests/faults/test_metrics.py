@@ -17,6 +17,19 @@ def counted(seen, name, label):
     return {key: value for key, value in seen.by(name, label).items() if value}
 
 
+def assert_shares_cover_the_whole_run(seen, summary):
+    assert round(seen.value("fedcore_goodput_ratio"), 4) == summary["goodput"]
+    ratios = seen.by("fedcore_worker_counted_ratio", "worker")
+    assert len(ratios) >= 3
+    for worker, ratio in ratios.items():
+        share = summary["participation"][worker]
+        assert ratio == share["rounds_counted"] / summary["rounds_completed"]
+        assert seen.value("fedcore_worker_counted_epochs", worker=worker) == share["epochs"]
+        for activity, seconds in share["seconds"].items():
+            spent = seen.value("fedcore_worker_spent_seconds", worker=worker, activity=activity)
+            assert round(spent, 3) == seconds
+
+
 def test_counters_of_a_resumed_coordinator_are_what_it_wrote_itself(runs):
     runs.environment["FEDCORE_METRICS_MONITORED"] = "1"
     fields = {
@@ -95,4 +108,5 @@ def test_counters_of_a_resumed_coordinator_are_what_it_wrote_itself(runs):
         event["kind"] for event in done.named("worker_registered") if event["resume"] == 1
     )
     assert counted(last, "fedcore_worker_registrations_total", "kind") == registered
+    assert_shares_cover_the_whole_run(last, done.summary)
     last.assert_clean()
