@@ -6,6 +6,7 @@ from textwrap import indent
 
 from tests.reference.jobs import Faults, Scenario
 
+QUICK_BALANCED_RUN = (6,)
 QUICK_RUN = (0, 2, 3, 17, 34)
 """The seeds of `make test`. They find every bug in mutations.py."""
 SHORT_RUN = range(50)

@@ -7,7 +7,7 @@ of them differs from the reference.
 
 import sys
 
-from tests.reference.scripts.idioms import QUICK_RUN
+from tests.reference.scripts.idioms import QUICK_BALANCED_RUN, QUICK_RUN
 from tests.support.mutations import report, run_mutated
 
 _SCRIPTS = "integrations/scripts"
@@ -26,7 +26,20 @@ MUTATIONS = {
 """,  # noqa: E501
         ),
     ],
-    "the coordinator records a fraction, and the script rounds it up": [_FRACTIONS],
+    "the coordinator records a fraction, and the script rounds it up": [
+        _FRACTIONS,
+        (
+            "engine/state.py",
+            "participant.fraction if result is Result.ACCEPTED else ",
+            "",
+        ),
+    ],
+    "a straggler's update is averaged like a full one": [
+        ("client/partial_work.py", "return 1 / math.sqrt(fraction)", "return 1.0")
+    ],
+    "a straggler's schedule counts only its own epochs": [
+        (f"{_SCRIPTS}/loop.py", "fast_forward(self.objects, reached, self.trained)", "pass")
+    ],
     "a continued run restores the old length of a schedule": [
         (f"{_SCRIPTS}/schedules.py", "if plan == self._plan:", "if True:")
     ],
@@ -56,12 +69,13 @@ MUTATIONS = {
 }
 """For each bug, its replacements: the file, the correct text, and the wrong one."""
 _FIRST_DIFFERENCE = f"""
-from tests.reference.scripts.compare import check_seed
-for seed in {QUICK_RUN}:
+from tests.reference.scripts.compare import check
+from tests.reference.scripts.idioms import draw, draw_balanced
+for script, scenario in [*map(draw_balanced, {QUICK_BALANCED_RUN}), *map(draw, {QUICK_RUN})]:
     try:
-        check_seed(seed)
+        check(script, scenario)
     except AssertionError as error:
-        print(f"seed {{seed}}: {{' '.join(str(error).split())[:100]}}")
+        print(f"seed {{scenario.seed}}: {{' '.join(str(error).split())[:100]}}")
         break
 """
 

@@ -16,6 +16,7 @@ from tests.reference.scripts.idioms import (
     IDIOMS,
     LONG_RUN,
     LOOP_IDIOMS,
+    QUICK_BALANCED_RUN,
     QUICK_RUN,
     SHORT_RUN,
     draw,
@@ -106,8 +107,7 @@ def test_a_straggler_trains_fewer_whole_epochs():
     assert [epochs[number, 2] for number in (1, 2, 3)] == [1, 1, 1]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", slow_except(range(8), QUICK_BALANCED_RUN))
 def test_balanced_script_equals_the_reference(seed):
     check(*draw_balanced(seed))
 
