@@ -182,7 +182,7 @@ class Dispatcher:
         else:
             deadlines = [state.deadline]
 
-        waits = [state.rejoin_until, self.evaluators.awaited_until]
+        waits = [state.rejoin.until, self.evaluators.awaited_until]
         waits += self.final.return_deadlines()
         if state.open_round is not None and state.open_round.grace_ends_at is not None:
             waits.append(state.open_round.grace_ends_at)

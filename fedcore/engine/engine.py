@@ -396,7 +396,7 @@ class Engine:
         if lost_at is None:
             return None
         # After a restart, workers always get time to register again first.
-        return max(lost_at, self.state.rejoin_until)
+        return max(lost_at, self.state.rejoin.until)
 
     def _is_out_of_time(self, now: float) -> bool:
         return self.active_deadline is not None and now >= self.active_deadline

@@ -203,7 +203,7 @@ class FinalTasks:
         if index in state.given_up:
             return -math.inf
         # After a restart of the coordinator, every worker gets time to register again.
-        return max(state.rejoin_until, self._return_deadline(index))
+        return max(state.rejoin.until, self._return_deadline(index))
 
     def _return_deadline(self, index: int) -> float:
         """Return until when it is worth waiting for an absent worker; ``-inf`` if it is not."""

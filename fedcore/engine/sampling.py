@@ -6,6 +6,7 @@ from itertools import islice
 from typing import TYPE_CHECKING
 
 from fedcore.engine.round import Answered
+from fedcore.engine.slots import suspended_slots
 from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.seeds import shuffled_indexes
 
@@ -37,9 +38,18 @@ def sample_workers(state: SharedState, current: Round, now: float) -> list[Worke
         return []
     order = sampling_order(state, current.number)
     # After a restart, wait for the original sample instead of replacing it.
-    if now < state.rejoin_until:
+    if now < state.rejoin.until:
         order = islice(order, state.sample_size)
     return list(islice(available(state, current, order), vacancies))
+
+
+def expects_return(state: SharedState, current: Round, now: float) -> bool:
+    """Return whether a worker of the round's sample may still come back after a restart."""
+    if now >= state.rejoin.until:
+        return False
+    sample = islice(sampling_order(state, current.number), state.sample_size)
+    expected = state.rejoin.expected - state.given_up.keys() - suspended_slots(state.spec)
+    return not expected.isdisjoint(sample)
 
 
 def available(state: SharedState, current: Round, indexes: Iterable[int]) -> Iterator[Worker]:

@@ -89,6 +89,7 @@ class Sessions:
             self._note_left(worker, Departure.with_detail(DepartureCause.STALLED, detail), now)
 
         # 3. The worker takes part once it has loaded its data.
+        state.rejoin.hear_from(worker)
         if not worker.preparing:
             self._activate(worker)
             self._rejoin_round(worker, has_stalled=bool(hello.stalled))
@@ -180,6 +181,7 @@ class Sessions:
         was_lost = state.members.hear(worker, now)
         if was_lost:
             self._note_live(worker, "reconnect")
+        state.rejoin.hear_from(worker)
         return worker
 
     def remove(self, worker: Worker, departure: Departure, now: float) -> None:
@@ -189,6 +191,7 @@ class Sessions:
         self._note_left(worker, departure, now)
 
     def _note_left(self, worker: Worker, departure: Departure, now: float) -> None:
+        self._state.rejoin.expected.discard(worker.index)
         self.lost_at[worker.index] = now
         self.departures[worker.index] = departure
         self._state.record(WorkerLeft(worker=worker.name, reason=departure.to_wire()))

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.membership import Members, silence_seconds
 from fedcore.engine.quorum import QuorumState
+from fedcore.engine.rejoin import Rejoin
 from fedcore.engine.repeated_failures import Failures
 from fedcore.engine.round_trips import RoundTripTimer
 from fedcore.engine.slots import sites_by_slot
@@ -143,7 +144,7 @@ class SharedState:
         self.failures = Failures()
         self.trips = RoundTripTimer()
         self.quorum = QuorumState()
-        self.rejoin_until = now  # after a restart, workers do not count as lost until this time
+        self.rejoin = Rejoin(until=now, latest=now)
         self.timer_started_at: float | None = None
         """When the time limit of the current stage started; None if it has none."""
         self.time_limit: int | None = None
@@ -283,7 +284,11 @@ class SharedState:
 
     def expect_rejoin(self, now: float) -> None:
         """Give workers time to register again after a restart."""
-        self.rejoin_until = now + silence_seconds(self.spec.workers.replicas)
+        self.rejoin = Rejoin(
+            until=now + silence_seconds(self.spec.workers.replicas),
+            latest=now + self.spec.quorum.timeout_seconds,
+            expected=set(self.members.attempts),
+        )
 
     def update_quorum(self, now: float) -> None:
         """Update the quorum from the number of live workers."""
@@ -291,7 +296,7 @@ class SharedState:
             return
         is_short = self.members.live_count < self.required
         # After a restart, workers first get time to register again.
-        if is_short and self.quorum.met and now < self.rejoin_until:
+        if is_short and self.quorum.met and now < self.rejoin.until:
             return
         self.set_quorum(self.quorum.with_shortage(short=is_short, now=now), now)
 

@@ -9,6 +9,7 @@ from fedcore.engine.evaluation import evaluation_of, summarize_evaluation
 from fedcore.engine.exchange import WorkerExchange
 from fedcore.engine.quorum import closing_outcome, grace_seconds
 from fedcore.engine.round import Answered, Participant, Round
+from fedcore.engine.sampling import expects_return
 from fedcore.engine.state import Stage, rounded, rounded_or_none
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.events import (
@@ -119,6 +120,7 @@ class TrainingRounds:
         may_be_hung = worker.index in self._unresponsive
         participant = Participant(waited_for, has_long_grace=not may_be_hung)
         self._round.participants[worker.index] = participant
+        self._state.rejoin.expected.discard(worker.index)
         return participant
 
     def _participant(self, worker: Worker, now: float) -> Participant:
@@ -130,7 +132,7 @@ class TrainingRounds:
         participants = self._round.participants
         if worker.index in participants:
             return participants[worker.index]
-        is_rejoining = now < self._state.rejoin_until
+        is_rejoining = now < self._state.rejoin.until
         return self._join(worker, waited_for=is_rejoining)
 
     def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
@@ -464,6 +466,9 @@ class TrainingRounds:
         )
         if outcome is None:
             return None
+        has_grace_left = allows_long_grace or now < current.grace_ends_at
+        if has_grace_left and expects_return(state, current, now):
+            return None
         is_waiting_for_evaluators = now < self._evaluators.awaited_until
         if is_waiting_for_evaluators:
             return None
@@ -500,6 +505,7 @@ class TrainingRounds:
         # 3. Update the state that is saved with the new model.
         self._update_last_counted_rounds()
         state.enter(Stage.CLOSING)
+        state.rejoin.expected.clear()
         state.set_quorum(state.quorum.with_round_closed(now), now)
         stragglers = [
             participant

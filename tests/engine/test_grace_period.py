@@ -198,3 +198,38 @@ def test_the_start_waits_for_a_live_worker_that_is_loading_its_data(
         job.register(index, samples=0 if index == SLOW else 100)
     wait(job, seconds, range(live))
     assert (job.engine.phase != "Starting") == has_begun
+
+
+def restart_without_one(bottle, **quorum):
+    """Return a resumed job whose open round has the updates of all workers but `SLOW`."""
+    job = begin(bottle, {}, **quorum).restarted()
+    for index in range(SLOW):
+        job.register(index)
+    reach_quorum(job)
+    return job
+
+
+@pytest.mark.parametrize("loading_seconds", [0, 40])
+def test_after_a_restart_the_round_waits_for_the_last_worker_to_return(bottle, loading_seconds):
+    job = restart_without_one(bottle)
+    wait(job, 10, range(SLOW))
+    job.register(SLOW, samples=0)
+    wait(job, loading_seconds)
+    job.register(SLOW)
+    number = job.task(SLOW).round
+    wait(job, 5)
+    job.submit(SLOW, number)
+    assert [event["accepted"] for event in job.events("round_closed")] == [4]
+
+
+@pytest.mark.parametrize(
+    ("is_loading", "quorum", "seconds"),
+    [(False, {}, 15), (True, {}, TIMEOUT), (True, {"graceSeconds": 3}, 3)],
+)
+def test_a_worker_that_does_not_return_delays_only_one_round(bottle, is_loading, quorum, seconds):
+    job = restart_without_one(bottle, **quorum)
+    if is_loading:
+        job.register(SLOW, samples=0)
+    wait(job, seconds)
+    reach_quorum(job)
+    assert [event["duration_s"] for event in job.events("round_closed")] == [seconds, 0]

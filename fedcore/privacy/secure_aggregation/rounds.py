@@ -143,7 +143,7 @@ class SecureRounds(RoundProtocol):
             return super().sample(current, now)
 
         # After a restart, wait for the original groups instead of adding others.
-        is_rejoining = now < state.rejoin_until
+        is_rejoining = now < state.rejoin.until
         sampled: list[Worker] = []
         # `slots` counts all workers of the groups so far, and `usable` those that can be in a sum.
         slots = 0
