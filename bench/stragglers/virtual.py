@@ -100,17 +100,13 @@ class VirtualJob:
         self, index: int, planned: float, activity: Activity, epoch_seconds: float
     ) -> tuple[Weights, float]:
         """Return a site's corrected update, and the fraction of the work that it has done."""
-
-        def report(done: float) -> None:
-            activity.done = done
-
         assert activity.round is not None
         order = WorkOrder(
             epochs=1, deadline_seconds=0, fraction=planned, min_fraction=self._min_fraction
         )
         cutoff = Cutoff(order, activity, clock=lambda: activity.done * epoch_seconds)
         seed = task_seed(self._seed, index, activity.round)
-        work = Work(1, seed, activity.round, report=report, time_is_up=cutoff.is_reached)
+        work = Work(1, seed, activity.round, report=activity.report, time_is_up=cutoff.is_reached)
         start = {name: array.copy() for name, array in self._model.items()}
         update = self._tasks[index].train(start, work).weights
 

@@ -17,11 +17,18 @@ class Activity:
     """None for work that belongs to no round."""
     done: float = 0.0
     """Fraction of the work that is done, 0 to 1."""
+    has_overshot: bool = False
+    """Whether the task's last report was above 1."""
     train_limit_seconds: float = math.inf
     """See `fedcore.protocol.messages.HeartbeatReply.train_limit_seconds`."""
     superseded: threading.Event = field(default_factory=threading.Event)
     """Set when the result is no longer needed."""
     ended: threading.Event = field(default_factory=threading.Event)
+
+    def report(self, done: float) -> None:
+        """Note the progress that the task reports."""
+        self.done = min(max(done, 0.0), 1.0)
+        self.has_overshot = done > 1 and not math.isclose(done, 1, rel_tol=1e-6)
 
     def follow(self, reply: HeartbeatReply) -> None:
         """Apply the coordinator's reply to a heartbeat."""

@@ -16,6 +16,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from fedcore.tasks.errors import TaskRefusedError
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -55,15 +57,27 @@ class Cutoff:
         self._clock = clock
         self._began = clock()
         self._previous_done = 0.0
-        self._most_done = 0.0
         self._was_reached = False
 
     def is_reached(self) -> bool:
-        """Return whether the task should stop now, and return what it has."""
+        """Return whether the task should stop now, and return what it has.
+
+        Raises
+        ------
+        TaskRefusedError
+            If its reports are not fractions of the work, so that the correction would be wrong.
+        """
         done = self._activity.done
-        batch_fraction = max(done - self._previous_done, 0.0)
+        batch_fraction = done - self._previous_done
         self._previous_done = done
-        self._most_done = max(self._most_done, done)
+        if batch_fraction < 0 or self._activity.has_overshot:
+            raise TaskRefusedError(
+                "with the policy balanced, the values for work.report must rise from 0 to 1 over "
+                "all epochs of a round"
+            )
+        # Nothing is left to skip. If the task goes on, its next report is refused.
+        if done == 1:
+            return False
         if done < self._min_fraction * (1 - _ROUNDING):
             return False
 
@@ -81,4 +95,4 @@ class Cutoff:
         # Only a task that was told to stop has done less, however sloppy its reports are.
         if not self._was_reached:
             return 1.0
-        return max(self._most_done, self._activity.done)
+        return max(self._previous_done, self._activity.done)

@@ -132,6 +132,7 @@ class TaskRunner:
         if welcome.evaluator is not None:
             self._task_index = welcome.replicas + welcome.evaluator
         self._secret = seed_secret(options, private=welcome.privacy is not None)
+        self._has_warned_of_weight = False
         self.state: Weights = {}
         """The task's ``context.state``."""
 
@@ -329,8 +330,20 @@ class TaskRunner:
             return report
         with self._user_code("training"):
             training = read_training(trained)
+        if report.fraction < 1:
+            self._check_weight(training.samples)
         fields = report.model_dump(exclude_unset=True) | training.training_fields()
         return UpdateReport(**fields)
+
+    def _check_weight(self, samples: int) -> None:
+        """Warn once if a task that has stopped early seems to count only what it has seen."""
+        is_lower = not self.abilities.samples_unknown and samples < self.abilities.samples
+        if is_lower and not self._has_warned_of_weight:
+            self._has_warned_of_weight = True
+            log_task_line(
+                "warning: after stopping early, Trained.samples was below samples(), which gives "
+                "this worker's data less weight; count all samples, not only those that were seen"
+            )
 
     def _train(
         self,
@@ -624,7 +637,7 @@ def _make_callbacks(
         return activity.superseded.is_set()
 
     def report(done: float) -> None:
-        activity.done = min(max(float(done), 0.0), 1.0)
+        activity.report(float(done))
         slowdown.wait()
         report_progress()
 

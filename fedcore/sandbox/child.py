@@ -86,7 +86,7 @@ class _ProgressRelay:
     def report(self, done: float | None = None) -> None:
         self._unsent.has_advanced = True
         if done is not None:
-            self._unsent.done = min(1.0, max(0.0, float(done)))
+            self._unsent.done = max(0.0, float(done))
         self._exchange()
 
     def superseded(self) -> bool:

@@ -60,7 +60,7 @@ class TaskProgress(_ChildMessage):
 
     kind: Literal["progress"] = "progress"
     has_advanced: bool = False
-    done: float | None = Field(None, ge=0, le=1)
+    done: float | None = Field(None, ge=0)
     can_stop: bool = False
     """Whether the task has called `fedcore.tasks.Work.time_is_up`."""
 

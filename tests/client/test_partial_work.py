@@ -7,6 +7,7 @@ import pytest
 
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Activity
+from fedcore.client.errors import WorkerExitError
 from fedcore.client.lifecycle import Client, UploadSettings
 from fedcore.client.task_runner import TaskRunner
 from fedcore.protocol.messages import TaskOrder, WorkOrder
@@ -72,3 +73,36 @@ def test_full_work_is_not_scaled_whatever_the_plan_was(tmp_path, batches, heeds)
     task = Declared()
     task.batches, task.heeds = batches, heeds
     assert train(tmp_path, task, 0.25) == (1, batches, batches, batches)
+
+
+@pytest.mark.parametrize(
+    ("reports", "planned"),
+    [
+        pytest.param([1, 2, 3], 0.25, id="batches"),
+        pytest.param([0.5, 1, 1.5, 2], 1, id="epochs"),
+        pytest.param([0.5, 1, 0.5, 1], 1, id="the fraction of each epoch"),
+    ],
+)
+def test_progress_in_another_unit_is_refused(tmp_path, reports, planned):
+    class Miscounting(Declared):
+        def train(self, weights, work):
+            for done in reports:
+                work.report(done)
+                if work.should_stop():
+                    break
+            return Trained(weights, 1)
+
+    with pytest.raises(WorkerExitError, match=r"work\.report must rise from 0 to 1"):
+        train(tmp_path, Miscounting(), planned)
+
+
+@pytest.mark.parametrize(
+    ("samples", "planned", "warnings"), [(4, 0.25, 1), (4, 1, 0), (1, 0.25, 0)]
+)
+def test_partial_work_with_a_lower_weight_is_warned_of(
+    tmp_path, capsys, samples, planned, warnings
+):
+    task = Declared()
+    task.samples = lambda: samples
+    train(tmp_path, task, planned)
+    assert capsys.readouterr().err.count("Trained.samples") == warnings
