@@ -69,6 +69,7 @@ _SHARED = (
     "metrics_noisy",
     "metrics_server",
     "metrics_partial",
+    "metrics_workers",
     "metrics_resolution",
     "sites",
     "validation_sites",

@@ -15,7 +15,14 @@ from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, TypeAdapter, ValidationError
 
 from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - as above
-from fedcore.protocol.reasons import ModelWarning, Outcome, Phase, Result, Uncompressed  # noqa: TC001 - as above
+from fedcore.protocol.reasons import (  # noqa: TC001 - as above
+    FullWork,
+    ModelWarning,
+    Outcome,
+    Phase,
+    Result,
+    Uncompressed,
+)
 
 
 def current_time() -> datetime:
@@ -513,8 +520,9 @@ class RoundClosed(Event):
     balancing_saves_s: float | None = None
     """In a job that could use the policy ``balanced``: how much shorter that would have made the
     round, if at all."""
-    full_work: list[str] | None = None
-    """With that policy: the workers that have just turned out to be unable to stop early."""
+    full_work: dict[str, FullWork] | None = None
+    """The workers that have just turned out to be unable to stop early, and why. Without that
+    policy, only the slow ones."""
 
 
 class VersionEvaluated(Event):
@@ -536,7 +544,7 @@ class VersionEvaluated(Event):
             "best_version",
             "reached_target",
             "not_compared",
-            "best_forgotten",
+            "best_since_version",
             "indexes",
             "metric_indexes",
             "final",
@@ -596,9 +604,9 @@ class VersionEvaluated(Event):
     not_compared: bool | None = None
     """True if the main metric lacks workers that the best value has, so that selection and early
     stopping ignore it."""
-    best_forgotten: bool | None = None
-    """True if selection starts again with other workers, although the metric had stopped
-    improving. An earlier model may then be better than the best one."""
+    best_since_version: int | None = None
+    """The version at which selection started again, with fewer workers or after the metric had
+    stopped improving. An earlier model may then be better than the best one."""
     final: bool | None = None
     """True for the evaluation after the last round. It replaces an earlier one of the same version,
     which may cover fewer workers."""

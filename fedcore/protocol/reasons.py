@@ -126,6 +126,17 @@ class Uncompressed(StrEnum):
     """A worker has uploaded plain weights."""
 
 
+class FullWork(StrEnum):
+    """Why the policy ``balanced`` cannot give a worker less work."""
+
+    UNABLE = "unable"
+    """It has not offered partial work."""
+    WHOLE_EPOCHS = "whole_epochs"
+    MIN_EPOCHS = "min_epochs"
+    IGNORED = "ignored"
+    """It was told to stop early, and did not."""
+
+
 class ModelWarning(StrEnum):
     """A sign that a script's result is not what its author expects. The job still succeeds.
 

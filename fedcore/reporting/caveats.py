@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, printable
-from fedcore.protocol.reasons import ModelWarning, Uncompressed
+from fedcore.protocol.reasons import FullWork, ModelWarning, Uncompressed
 from fedcore.spec.main_metric import TEST_PREFIX
 
 if TYPE_CHECKING:
@@ -21,6 +21,12 @@ _MIN_MISSED_SHARE = 0.2
 """A worker that has missed at least this many of its rounds, and this share of them, is named."""
 _MAX_NAMES = 5
 _MAX_METRICS = 8
+_FULL_WORK = {
+    FullWork.UNABLE: "the task lacks roles(), or the script cannot skip epochs",
+    FullWork.WHOLE_EPOCHS: "a script stops only between epochs, so raise workload.epochs",
+    FullWork.MIN_EPOCHS: "workload.minEpochs equals workload.epochs",
+    FullWork.IGNORED: "the training has one batch, or lacks work.report or work.should_stop",
+}
 _SCRIPT_ADVICE = {
     ModelWarning.SAVED_LOCAL: "call fedcore.sync(model) before saving, or save after training",
     ModelWarning.RELOADED_LOCAL: (
@@ -78,11 +84,13 @@ def describe_speed(summary: RunSummary) -> list[str]:
             "workers spent much of their time waiting for slower ones; to make the rounds of a new "
             f"job about {summary.balancing_saves_percent}% shorter, set workload.policy to balanced"
         )
-    if summary.workers_full_work:
-        sentences.append(
-            f"{first_names(summary.workers_full_work, _MAX_NAMES)} could not be given less work; "
-            "docs/guides/slow-workers.md says what workload.policy balanced needs"
-        )
+    for cause, explanation in _FULL_WORK.items():
+        names = [name for name, found in summary.workers_full_work.items() if found is cause]
+        if names:
+            sentences.append(
+                f"the policy balanced cannot give {first_names(names, _MAX_NAMES)} less work: "
+                f"{explanation} (see docs/guides/slow-workers.md)"
+            )
     return sentences
 
 
@@ -104,7 +112,7 @@ def describe_best_coverage(summary: RunSummary) -> str:
         if key in summary.best.coverage:
             covered, widest = summary.best.coverage[key]
             parts.append(f"{covered:,} of {widest:,} {noun}")
-    return f"covers only {' and '.join(parts)}, so it may be due to chance"
+    return f"covers only {' and '.join(parts)}, so it may not hold for the others"
 
 
 def describe_note(site: str, note: str) -> str:
@@ -219,6 +227,12 @@ def _about_inexact_metrics(summary: RunSummary) -> Iterator[str]:
     """Warn of metrics that binning has made imprecise, or that cover only part of the data."""
     if not summary.metrics:
         return
+    if summary.metrics_workers is not None:
+        evaluated, most = summary.metrics_workers
+        yield (
+            f"only {evaluated} of {most} workers have evaluated the final model, which may do "
+            "worse on the others' data"
+        )
     for name, error in summary.metrics_resolution.items():
         if error > _POOR_RESOLUTION:
             yield (

@@ -41,7 +41,14 @@ from fedcore.protocol.events import (
     WorkerRegistered,
     WorkerWarned,
 )
-from fedcore.protocol.reasons import EARLY_STOPS, ModelWarning, Outcome, Result, Uncompressed
+from fedcore.protocol.reasons import (
+    EARLY_STOPS,
+    FullWork,
+    ModelWarning,
+    Outcome,
+    Result,
+    Uncompressed,
+)
 from fedcore.protocol.run_files import worker_name
 from fedcore.runs.participation import Participation
 
@@ -160,7 +167,7 @@ class RunState:
     outweighed: set[str] = field(default_factory=set)
     participation: Participation = field(default_factory=Participation)
     balancing_saves_s: float = 0.0
-    full_work: set[str] = field(default_factory=set)
+    full_work: dict[str, FullWork] = field(default_factory=dict)
     traffic: Traffic = field(default_factory=Traffic)
     _stopped_workers: set[str] = field(default_factory=set)
     """Workers that have not registered again since the last continuation."""

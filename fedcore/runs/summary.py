@@ -13,7 +13,14 @@ from pydantic import BaseModel, ConfigDict, Field
 from fedcore.protocol.events import RunFinished, current_time
 from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA
-from fedcore.protocol.reasons import EXIT_CODE, EndReason, ModelWarning, Phase, Uncompressed
+from fedcore.protocol.reasons import (
+    EXIT_CODE,
+    EndReason,
+    FullWork,
+    ModelWarning,
+    Phase,
+    Uncompressed,
+)
 from fedcore.protocol.run_files import worker_name
 from fedcore.runs.state import RunState
 from fedcore.spec.main_metric import TEST_PREFIX
@@ -133,6 +140,8 @@ class RunSummary(_SummaryModel):
     """None if it is unknown which metrics are pooled."""
     metrics_noisy: list[str] = []
     metrics_server: list[str] = []
+    metrics_workers: tuple[int, int] | None = None
+    """How many workers have evaluated the final model, and an earlier one, if that was more."""
     metrics_partial: dict[str, tuple[int, int]] = {}
     """The samples that a metric covers, and all evaluated samples, where these differ."""
     metrics_resolution: dict[str, float] = {}
@@ -157,7 +166,7 @@ class RunSummary(_SummaryModel):
     participation: dict[str, WorkerSummary] = {}
     goodput: float | None = None
     balancing_saves_percent: int | None = None
-    workers_full_work: list[str] = []
+    workers_full_work: dict[str, FullWork] = {}
     workers_left_out: list[str] = []
     workers_unfinished: dict[str, str] = {}
     warnings: dict[ModelWarning, list[str]] = {}
@@ -288,6 +297,9 @@ def _add_metrics(summary: RunSummary, state: RunState, last: VersionEvaluated) -
         summary.metrics = dict(last.metrics) or None
         if last.intervals is not None:
             summary.metrics_intervals = dict(last.intervals)
+        most_workers = max(event.workers for event in state.evaluations)
+        if 0 < last.workers < most_workers:
+            summary.metrics_workers = (last.workers, most_workers)
     if last.metric_samples:
         summary.metrics_partial = {
             name: (samples, _evaluated_samples(state, last, name))
@@ -319,9 +331,6 @@ def _add_gaps_in_metrics(summary: RunSummary, state: RunState) -> None:
     not_compared = {event.version for event in state.evaluations if event.not_compared}
     if not_compared:
         summary.rounds_not_compared = sorted(not_compared)
-    restarts = [event.version for event in state.selectable.values() if event.best_forgotten]
-    if restarts:
-        summary.best_since_round = max(restarts)
 
 
 def _add_model_selection(summary: RunSummary, state: RunState, last: VersionEvaluated) -> None:
@@ -331,6 +340,8 @@ def _add_model_selection(summary: RunSummary, state: RunState, last: VersionEval
         summary.main_metric = last.main_metric
     if last.mode is not None:
         summary.mode = last.mode
+    if last.best_since_version is not None:
+        summary.best_since_round = last.best_since_version
     if last.best_version in state.selectable:
         best = state.selectable[last.best_version]
         summary.best = BestModel(round=best.version, metrics=dict(best.metrics))
@@ -454,8 +465,12 @@ def _add_participation(summary: RunSummary, state: RunState) -> None:
     saved_share = state.balancing_saves_s / participation.round_seconds
     if saved_share >= _MIN_SAVED_SHARE and state.balancing_saves_s >= _MIN_SAVED_SECONDS:
         summary.balancing_saves_percent = round(100 * saved_share)
+    elif saved_share > 0:
+        return  # the policy is neither used nor recommended, so its obstacles do not matter
     if state.full_work:
-        summary.workers_full_work = sorted(map(state.display_name, state.full_work))
+        summary.workers_full_work = {
+            state.display_name(worker): cause for worker, cause in sorted(state.full_work.items())
+        }
 
 
 def _find_left_out(state: RunState) -> list[str]:

@@ -85,7 +85,7 @@ def test_a_metric_that_only_some_sites_report(tmp_path, mode, name):
     )
     assert f"{name} covers only 60 of the 80 evaluated samples" in message
     assert f"{name} covers only 60 samples" in tables["Metrics"].note
-    assert "due to chance" not in message
+    assert "for the others" not in message
     assert "noise" not in message
 
 
@@ -118,9 +118,7 @@ def test_a_best_value_from_a_sample(tmp_path, sampling, holders):
         tmp_path, sampling | {"evaluation.metric": "score", "evaluation.mode": "max"}
     )
     for text in (message, tables["Metrics"].note):
-        assert (
-            f"value covers only {holders} and 40 of 80 samples, so it may be due to chance" in text
-        )
+        assert f"value covers only {holders} and 40 of 80 samples, so it may not hold" in text
 
 
 @pytest.mark.parametrize(("target", "is_missed"), [(1.5, False), (1.6, True)])

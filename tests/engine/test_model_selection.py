@@ -8,7 +8,7 @@ import pytest
 
 from fedcore import metrics
 from fedcore.reporting.caveats import describe_caveats
-from fedcore.runs.summary import RunSummary
+from fedcore.runs.summary import RunSummary, summarize
 from fedcore.tasks import Evaluated, Trained
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
@@ -177,10 +177,28 @@ def test_a_round_without_a_small_hard_site_sets_no_record_even_after_a_restart(b
     assert [event["best_version"] for event in evaluated] == [2, 2, 5, 6]
 
 
-@pytest.mark.parametrize(("second_loss", "is_forgotten"), [(8, False), (10, True)])
-def test_selection_goes_on_without_a_site_that_is_gone_for_good(bottle, second_loss, is_forgotten):
+def test_selection_goes_on_without_a_site_that_is_gone_for_good(bottle):
     job = bottle(4, rounds=20, quorum={"graceSeconds": 1})
-    evaluated = evaluate_rounds(job, [9, second_loss, *[None] * 6])
+    evaluated = evaluate_rounds(job, [9, 8, *[None] * 6])
     assert [event["version"] for event in evaluated if "not_compared" in event] == [2, 3, 4, 5, 6]
-    assert evaluated[-1]["best_version"] == 7
-    assert ("best_forgotten" in evaluated[-1]) == is_forgotten
+    assert (evaluated[-1]["best_version"], evaluated[-1]["best_since_version"]) == (7, 7)
+
+
+@pytest.mark.parametrize(("last_loss", "best"), [(8.5, 1), (7, 9)])
+def test_the_best_model_of_all_sites_competes_again_when_the_site_returns(bottle, last_loss, best):
+    job = bottle(4, rounds=20, quorum={"graceSeconds": 1})
+    evaluate_rounds(job, [9, 8, *[None] * 7])
+    assert job.engine._checkpoint(9)["retained"] == [1, 7]
+    (last,) = evaluate_rounds(job.restarted(), [last_loss])
+    assert (last["best_version"], last.get("best_since_version")) == (best, None)
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_the_result_says_if_the_final_metrics_lack_a_site(bottle, tmp_path, has_left):
+    job = bottle(4, rounds=2, quorum={"roundTimeoutSeconds": 5})
+    evaluate_rounds(job, [9, 8])
+    for index in range(3 if has_left else 4):
+        job.measure(index, job.task(index).round, loss=0.1)
+    job.wait(5)
+    caveats = " ".join(describe_caveats(summarize(job.records, run_dir=tmp_path)))
+    assert ("only 3 of 4 workers have evaluated the final model" in caveats) == has_left

@@ -513,7 +513,7 @@ class Rounds(RuleBasedStateMachine):
             assert self.engine.round.accepted == len(self.counted.get(self.engine.round.number, []))
         judged = (
             self.engine.stage not in {Stage.STARTING, Stage.ENDED, *AFTER_THE_LAST_ROUND}
-            and self.now >= self.engine.state.rejoin_until
+            and self.now >= self.engine.state.rejoin.until
         )
         if judged and self.engine.members.live_count < self.required:
             assert not self.engine.quorum.met
@@ -532,7 +532,7 @@ class Rounds(RuleBasedStateMachine):
         if (
             grace
             and self.engine.stage not in {Stage.CLOSING, *AFTER_THE_LAST_ROUND}
-            and self.now >= self.engine.state.rejoin_until
+            and self.now >= self.engine.state.rejoin.until
         ):
             assert self.lost_seconds <= grace
 

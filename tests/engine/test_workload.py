@@ -6,6 +6,7 @@ import pytest
 
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.workload import TOLERANCE, Flexibility, Pace, plan_round
+from fedcore.protocol.reasons import FullWork
 
 ANY = Flexibility(0.1)
 FAST = (Pace(10), ANY)
@@ -50,10 +51,10 @@ def test_work_is_reduced_only_as_far_as_that_shortens_the_round():
             assert plans[index].fraction >= floors[index].min_fraction
 
 
-def begin(bottle, policy="balanced", *, partial_work=True):
-    job = bottle(4, rounds=9, workload={"policy": policy, "epochs": 2})
+def begin(bottle, policy="balanced", *, epochs=2, partial_work=True, whole_epochs=False):
+    job = bottle(4, rounds=9, workload={"policy": policy, "epochs": epochs})
     for index in range(4):
-        job.register(index, partial_work=partial_work)
+        job.register(index, partial_work=partial_work, whole_epochs=whole_epochs)
     job.ask(0)
     job.submit(0, 0, base="")
     return job
@@ -144,7 +145,7 @@ def test_a_task_that_ignores_its_plan_is_named(bottle):
     run_round(job, [10, 10, 10, 40])
     for index in range(4):
         job.submit(index, job.task(index).round)
-    assert job.events("round_closed")[1]["full_work"] == ["worker-3"]
+    assert job.events("round_closed")[1]["full_work"] == {"worker-3": FullWork.IGNORED}
 
 
 def test_paces_survive_a_restart_and_the_interrupted_round_has_its_limit(bottle):
@@ -157,11 +158,19 @@ def test_paces_survive_a_restart_and_the_interrupted_round_has_its_limit(bottle)
     assert resumed.task(3).work.fraction == 10 / 80
 
 
-@pytest.mark.parametrize(("partial_work", "saved"), [(True, 30), (False, None)])
-def test_a_fixed_round_says_what_balancing_would_save(bottle, partial_work, saved):
-    job = begin(bottle, "fixed", partial_work=partial_work)
+@pytest.mark.parametrize(
+    ("abilities", "obstacles"),
+    [
+        ({}, None),
+        ({"partial_work": False}, {"worker-3": FullWork.UNABLE}),
+        ({"whole_epochs": True, "epochs": 1}, {"worker-3": FullWork.WHOLE_EPOCHS}),
+    ],
+)
+def test_a_fixed_round_says_what_balancing_would_save_and_need(bottle, abilities, obstacles):
+    job = begin(bottle, "fixed", **abilities)
     assert run_round(job, [10, 10, 10, 40]) == [1] * 4
-    assert job.events("round_closed")[0].get("balancing_saves_s") == saved
+    (closed,) = job.events("round_closed")
+    assert (closed["balancing_saves_s"], closed.get("full_work")) == (30, obstacles)
 
 
 @pytest.mark.parametrize("seconds", [0, 5e-324, 3e7])

@@ -345,6 +345,17 @@ def with_coarse_bins(job, groups):
     ]
 
 
+def _start_again(best, aside, compared, covered):
+    """Return the best version for other data, and the version and coverage that are put aside."""
+    if aside and not lacks(covered, aside[1]):
+        if not lacks(aside[1], covered):
+            return aside[0], None
+        aside = None
+    if compared and lacks(covered, compared):
+        aside = aside or (best, compared)
+    return None, aside
+
+
 def select_model(job, evaluations):
     """Return the round with the best model, and the end reason and last round of the job.
 
@@ -352,11 +363,13 @@ def select_model(job, evaluations):
 
     A failed value is worse than any other. A value is ignored if it lacks data that the compared
     ones have, but at most five times in a row. Any other value from different data starts the
-    comparison again. A job with a target or patience fails if it never has a value.
+    comparison again, but the best model from before a loss of data comes back with that data.
+    A job with a target or patience fails if it never has a value.
     """
     defaults = ("roc_auc", "auc", "f1", "rmse", "loss")
     name, best, reference, stalled, end = job.metric, None, None, 0, None
     seen, compared, ignored = {}, None, 0
+    aside = None
     for evaluation in evaluations:
         number, values = (
             evaluation["version"],
@@ -380,7 +393,8 @@ def select_model(job, evaluations):
                 continue
             ignored = 0
             if not compared or lacks(covered, compared) or lacks(compared, covered):
-                best, reference, compared = None, None, covered
+                best, aside = _start_again(best, aside, compared, covered)
+                reference, compared = None, covered
         sign = (
             1
             if (job.mode or ("min" if name.endswith(("loss", "rmse")) else "max")) == "max"

@@ -13,6 +13,7 @@ from fedcore.engine.feature import Feature
 from fedcore.engine.state import rounded
 from fedcore.engine.workload import Flexibility, Pace, median_training, plan_round
 from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.reasons import FullWork
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -28,6 +29,22 @@ _CLEARLY_LESS = 0.6
 _MIN_SECONDS = 1e-6
 
 
+class _Obstacles:
+    """Why workers cannot be given less work, and in which round that was first seen."""
+
+    def __init__(self) -> None:
+        self._by_name: dict[str, tuple[FullWork, int]] = {}
+
+    def note(self, worker: Worker, obstacle: FullWork | None, round_number: int) -> None:
+        if obstacle is not None:
+            self._by_name.setdefault(worker.name, (obstacle, round_number))
+
+    def found_in(self, round_number: int) -> dict[str, FullWork] | None:
+        entries = sorted(self._by_name.items())
+        found = {name: obstacle for name, (obstacle, since) in entries if since == round_number}
+        return found or None
+
+
 class Balancing(Feature):
     """Plans the work of each round, and limits the training time once half have answered."""
 
@@ -36,8 +53,7 @@ class Balancing(Feature):
         self._paces: dict[int, Pace] = {}
         self._finished_seconds: dict[int, float] = {}
         """The training times of the open round, by index."""
-        self._inflexible_since: dict[str, int] = {}
-        """The round in which each worker has turned out to be unable to stop early, by name."""
+        self._obstacles = _Obstacles()
 
     def on_open(self, current: Round) -> None:
         """Plan the work of the participants. One that joins later has only the time limit."""
@@ -71,8 +87,8 @@ class Balancing(Feature):
         assert self.state.round is not None
         participant = self.state.round.participants[worker.index]
         has_ignored_plan = participant.fraction == 1 and participant.plan.fraction < _CLEARLY_LESS
-        if has_ignored_plan or _flexibility(worker, self.state.spec).fit(0) == 1:
-            self._inflexible_since.setdefault(worker.name, self.state.round.number)
+        obstacle = FullWork.IGNORED if has_ignored_plan else _find_obstacle(worker, self.state.spec)
+        self._obstacles.note(worker, obstacle, self.state.current_round)
 
         # A masked round may collect the same updates twice.
         if worker.index in self._finished_seconds:
@@ -95,9 +111,7 @@ class Balancing(Feature):
 
     def summary(self) -> dict[str, Any]:
         """Name the workers for which the policy has no effect, once each."""
-        number = self.state.current_round
-        names = [name for name, since in self._inflexible_since.items() if since == number]
-        return {"full_work": sorted(names) or None}
+        return {"full_work": self._obstacles.found_in(self.state.current_round)}
 
     def save(self) -> dict[str, Any]:
         """Save the paces."""
@@ -109,14 +123,18 @@ class Balancing(Feature):
 
 
 class BalancingAdvice(Feature):
-    """Estimates how much shorter the policy ``balanced`` would have made each round."""
+    """Estimates how much shorter the policy ``balanced`` would have made each round.
+
+    It assumes that the user removes the obstacles that it names.
+    """
 
     def __init__(self, state: SharedState) -> None:
         super().__init__(state)
         workload = state.spec.workload.model_copy(update={"policy": "balanced"})
         self._balanced = state.spec.model_copy(update={"workload": workload})
         self._paces: dict[int, Pace] = {}
-        self._flexibility: dict[int, Flexibility] = {}
+        self._workers: dict[int, Worker] = {}
+        self._obstacles = _Obstacles()
 
     def on_open(self, current: Round) -> None:  # noqa: ARG002 - the signature of the hook
         """Forget the previous round."""
@@ -130,18 +148,42 @@ class BalancingAdvice(Feature):
         pace = _measure(self.state.round.participants[worker.index], content)
         if pace is not None:
             self._paces[worker.index] = pace
-            self._flexibility[worker.index] = _flexibility(worker, self._balanced)
+            self._workers[worker.index] = worker
 
     def summary(self) -> dict[str, Any]:
         """Compare the longest round trip with the longest one of a balanced round."""
         if not self._paces:
             return {}
-        plans = plan_round(self._paces, self._flexibility)
+        flexibility = {index: self._best_flexibility(self._workers[index]) for index in self._paces}
+        plans = plan_round(self._paces, flexibility)
         actual = max(pace.trip_seconds() for pace in self._paces.values())
         balanced = max(
             self._paces[index].trip_seconds(plan.fraction) for index, plan in plans.items()
         )
-        return {"balancing_saves_s": rounded(actual - balanced) or None}
+        saved_seconds = rounded(actual - balanced)
+        if not saved_seconds:
+            return {}
+
+        number = self.state.current_round
+        slow_workers = [self._workers[index] for index, plan in plans.items() if plan.fraction < 1]
+        for worker in slow_workers:
+            self._obstacles.note(worker, _find_obstacle(worker, self._balanced), number)
+        return {"balancing_saves_s": saved_seconds, "full_work": self._obstacles.found_in(number)}
+
+    def _best_flexibility(self, worker: Worker) -> Flexibility:
+        if _find_obstacle(worker, self._balanced) is None:
+            return _flexibility(worker, self._balanced)
+        return Flexibility(self._balanced.min_fraction)
+
+
+def _find_obstacle(worker: Worker, spec: Spec) -> FullWork | None:
+    if not worker.partial_work:
+        return FullWork.UNABLE
+    if spec.min_fraction == 1:
+        return FullWork.MIN_EPOCHS
+    if _flexibility(worker, spec).fit(0) == 1:
+        return FullWork.WHOLE_EPOCHS
+    return None
 
 
 def _flexibility(worker: Worker, spec: Spec) -> Flexibility:

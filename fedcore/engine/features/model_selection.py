@@ -48,6 +48,19 @@ class Coverage(NamedTuple):
         """Return whether none of the other value's data is missing from this one."""
         return self.workers >= other.workers and self.share >= _COMPARABLE_SHARE * other.share
 
+    def matches(self, other: Coverage) -> bool:
+        """Return whether both values are from the same data."""
+        return self.includes(other) and other.includes(self)
+
+
+class EarlierBest(NamedTuple):
+    """The fields of `SelectionState` from before some workers counted as gone."""
+
+    coverage: Coverage
+    version: int | None
+    value: float | None
+    since_version: int | None
+
 
 class SelectionState(BaseModel):
     """The history of the main metric, as far as selection and early stopping need it.
@@ -62,6 +75,10 @@ class SelectionState(BaseModel):
     best_value: float | None = None
     coverage: Coverage | None = None
     """That of the values which are being compared."""
+    since_version: int | None = None
+    """See `fedcore.protocol.events.VersionEvaluated.best_since_version`."""
+    earlier: EarlierBest | None = None
+    """It competes again if those workers return."""
     ignored: int = 0
     """Number of the latest evaluations that lack some of it."""
     is_improving: bool = True
@@ -111,10 +128,9 @@ class ModelSelection(Feature):
                 selection.last_version = event.version
                 selection.ignored += 1
 
-        is_best_forgotten = False
         if value is not None and is_new:
             selection.ignored = 0
-            is_best_forgotten = self._adopt(coverage) and not selection.is_improving
+            self._adopt(coverage, event.version)
 
         # A failed metric counts as an evaluation without improvement, but a missing one does not
         # count at all. Nor does the second evaluation of a version.
@@ -136,7 +152,7 @@ class ModelSelection(Feature):
                 "best_version": selection.best_version,
                 "reached_target": self._reaches_target(value) or None,
                 "not_compared": is_ignored or None,
-                "best_forgotten": is_best_forgotten or None,
+                "best_since_version": selection.since_version,
             }
         )
 
@@ -171,16 +187,34 @@ class ModelSelection(Feature):
         samples = (event.metric_samples or {}).get(metric, event.samples)
         return Coverage("" if is_sampled else indexes, samples / max(event.samples, 1))
 
-    def _adopt(self, coverage: Coverage) -> bool:
-        """Start the comparison again if a value is from other data, and return whether it is."""
+    def _adopt(self, coverage: Coverage, version: int) -> None:
+        """Compare values of this coverage from now on."""
         selection = self.selection
         before = selection.coverage
-        if before is not None and before.includes(coverage) and coverage.includes(before):
-            return False
+        if before is not None and before.matches(coverage):
+            return
         selection.coverage = coverage
+        selection.reference = None  # so patience starts again
+
+        # If the missing workers have returned, so does the best model that they have evaluated.
+        earlier = selection.earlier
+        if earlier is not None and coverage.includes(earlier.coverage):
+            selection.earlier = None
+            if coverage.matches(earlier.coverage):
+                selection.best_version = earlier.version
+                selection.best_value = earlier.value
+                selection.since_version = earlier.since_version
+                return
+
+        # Otherwise start again. If workers have gone, put the best model aside for their return.
+        if before is not None and not coverage.includes(before):
+            selection.earlier = selection.earlier or EarlierBest(
+                before, selection.best_version, selection.best_value, selection.since_version
+            )
+            selection.since_version = version
+        elif not selection.is_improving:
+            selection.since_version = version
         selection.best_value = None
-        selection.reference = None
-        return True
 
     def _gain(self, value: float, other: float) -> float:
         """Return by how much ``value`` is better than ``other``."""
@@ -275,6 +309,8 @@ class ModelSelection(Feature):
         entries: dict[str, Any] = {"selection": self.selection.model_dump(mode="json")}
         if self.selection.best_version is not None:
             entries[RETAINED] = [self.selection.best_version]
+        if self.selection.earlier is not None:
+            entries[RETAINED].append(self.selection.earlier.version)
         return entries
 
     def restore(self, saved: Mapping[str, Any]) -> None:
