@@ -105,15 +105,14 @@ class RoundTrips:
         trips = _seconds(rows)
         for seed, each in zip(seeds, axes, strict=True):
             image = self._draw_strip(
-                each, [row for row in rows if int(row["seed"]) == seed], (min(trips), max(trips))
+                each, [row for row in rows if int(row["seed"]) == seed], max(trips)
             )
             each.set_title(f"seed {seed}", fontsize=10)
         strips.colorbar(image, ax=list(axes), label="round trip, s")
         self._draw_spread(spread.subplots(), rows)
 
-    def _draw_strip(self, axes: Axes, rows: Sequence[Row], span: tuple[float, float]) -> AxesImage:
+    def _draw_strip(self, axes: Axes, rows: Sequence[Row], longest: float) -> AxesImage:
         import numpy as np
-        from matplotlib.colors import LogNorm
         from matplotlib.ticker import MaxNLocator
 
         from fedcore.reporting.plots import style
@@ -128,7 +127,7 @@ class RoundTrips:
                 late.append(place)
         extent = (0.5, self.rounds + 0.5, self.workers - 0.5, -0.5)
         image = axes.imshow(
-            cells, cmap="cividis", norm=LogNorm(*span), aspect="auto", extent=extent
+            cells, cmap="cividis", vmin=0, vmax=longest, aspect="auto", extent=extent
         )
         axes.plot(
             [number + 1 for _, number in late],
@@ -180,7 +179,7 @@ class RoundTrips:
                     alpha=0.6,
                 )
         style.limit_rounds(axes, numbers)
-        axes.set_yscale("log")
+        axes.set_ylim(bottom=0)
         axes.set_ylabel("round trip, s")
         style.legend(axes)
 
@@ -195,7 +194,7 @@ class RoundTrips:
             f"{count(self.workers, 'worker')} with unequal shares of the data, quorum 80 %, "
             f"policy balanced, {shipped_digits().words}; slowed: {slowed}. Above: one heatmap per "
             "run; a cross is a late update, an empty cell a missing one. Below: all round trips, "
-            "their median and the range from p10 to p90. Both scales are logarithmic. n = "
+            "their median and the range from p10 to p90. n = "
             f"{count(runs, 'run')}, {count(len(rows), 'round trip')}."
         )
 
