@@ -332,6 +332,7 @@ boards:
               of: max(last_over_time(fedcore_target_rounds{<job>}[$__range]) <newest>)
           - title: Main metric
             style: numbers
+            width: 4
             description: >-
               The main metric (evaluation.metric) of the last evaluated global model, and its best value so far. What is good depends on the
               task.
@@ -369,6 +370,7 @@ boards:
               "": histogram_quantile(0.95, sum by (le) (rate(fedcore_worker_round_trip_seconds_bucket{<job>}[$__range])))
           - title: Goodput
             style: number
+            width: 2
             description: >-
               Share of the workers' time that has gone into training that counted. Good: above 80 %. Otherwise the dashboard Workers shows
               whether they wait, transfer or miss rounds.
@@ -712,7 +714,7 @@ boards:
               Samples: max by (worker) (last_over_time(fedcore_worker_samples{<each>}[$__range]) <newest>)
               Last round: max by (worker) (last_over_time(fedcore_worker_last_accepted_round{<each>}[$__range]) <newest>)
               Last seen: 1000 * max by (worker) (last_over_time(fedcore_worker_last_seen_timestamp_seconds{<each>}[$__range]) <newest>)
-      - height: 10
+      - height: 12
         panels:
           - title: Participation
             style: table
@@ -721,6 +723,7 @@ boards:
               evaluation. Good: it has counted in all of them, and most of its time is training.
             options: {sortBy: [{displayName: Worker, desc: false}]}
             overrides:
+              Data: {unit: percentunit, decimals: 1}
               Rounds counted: {unit: percentunit, decimals: 0}
               Epochs counted: {decimals: 1}
               Training: {unit: s}
@@ -729,6 +732,7 @@ boards:
               Missed: {unit: s}
             labels: {worker: Worker}
             queries:
+              Data: max by (worker) (last_over_time(fedcore_worker_data_ratio{<each>}[$__range]) <newest>)
               Rounds counted: max by (worker) (last_over_time(fedcore_worker_counted_ratio{<each>}[$__range]) <newest>)
               Epochs counted: max by (worker) (last_over_time(fedcore_worker_counted_epochs{<each>}[$__range]) <newest>)
               Training: max by (worker) (last_over_time(fedcore_worker_spent_seconds{<each>, activity="training"}[$__range]) <newest>)

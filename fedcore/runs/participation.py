@@ -98,6 +98,11 @@ class Participation:
         total = sum(sum(share.seconds.values()) for share in shares)
         return sum(share.training_s for share in shares) / total if total else None
 
+    def data_shares(self) -> dict[str, float]:
+        """Return each worker's share of all training samples, 0 to 1."""
+        samples = sum(share.samples for share in self.workers.values())
+        return {name: share.samples / max(samples, 1) for name, share in self.workers.items()}
+
     def feed(self, event: Event) -> None:
         """Update the totals with the next event."""
         match event:

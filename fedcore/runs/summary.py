@@ -450,12 +450,12 @@ def _add_participation(summary: RunSummary, state: RunState) -> None:
     if participation.goodput is None:
         return
     summary.goodput = round(participation.goodput, 4)
-    samples = sum(share.samples for share in participation.workers.values())
+    data_shares = participation.data_shares()
     summary.participation = {}
     for worker in sorted(participation.workers, key=lambda name: (len(name), name)):
         share = participation.workers[worker]
         summary.participation[state.display_name(worker)] = WorkerSummary(
-            data_share=round(share.samples / max(samples, 1), 4),
+            data_share=round(data_shares[worker], 4),
             rounds_selected=share.rounds_selected,
             rounds_counted=share.rounds_counted,
             epochs=round(share.epochs, 4),

@@ -20,7 +20,7 @@ def counted(seen, name, label):
 def assert_shares_cover_the_whole_run(seen, summary):
     assert round(seen.value("fedcore_goodput_ratio"), 4) == summary["goodput"]
     ratios = seen.by("fedcore_worker_counted_ratio", "worker")
-    assert len(ratios) >= 3
+    assert len(ratios) == 4
     for worker, ratio in ratios.items():
         share = summary["participation"][worker]
         assert ratio == share["rounds_counted"] / summary["rounds_completed"]

@@ -276,6 +276,9 @@ WORKER_LAST_ROUND = gauge(
 )
 WORKER_EPOCHS = gauge("fedcore_worker_assigned_epochs", "Epochs in the worker's last task", _WORKER)
 WORKER_SAMPLES = gauge("fedcore_worker_samples", "Training samples of the worker", _WORKER)
+WORKER_DATA = gauge(
+    "fedcore_worker_data_ratio", "The worker's share of all training samples", _WORKER
+)
 WORKER_COUNTED = gauge(
     "fedcore_worker_counted_ratio",
     "Share of the rounds that the worker was selected for in which it counted",
@@ -298,6 +301,7 @@ PER_WORKER = (
     WORKER_LAST_ROUND,
     WORKER_EPOCHS,
     WORKER_SAMPLES,
+    WORKER_DATA,
     WORKER_COUNTED,
     WORKER_COUNTED_EPOCHS,
     WORKER_TIME,

@@ -21,6 +21,7 @@ from fedcore.coordinator.metrics.counters import READ_COUNTERS
 from fedcore.coordinator.metrics.gauges import (
     WorkerSelection,
     job_series,
+    participation_series,
     read_workers,
     worker_series,
 )
@@ -127,6 +128,7 @@ class MetricsPage:
             spec.metrics.per_worker, readings, history.closed_rounds
         )
         yield from worker_series(readings, selected)
+        yield from participation_series(history.participation, spec.metrics.per_worker, selected)
 
 
 def _encoder(accept: str) -> tuple[Callable[[Collector], bytes], str]:

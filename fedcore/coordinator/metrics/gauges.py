@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.metrics.counters import MetricsState
     from fedcore.engine.engine import Engine
     from fedcore.engine.membership import Worker
-    from fedcore.runs.participation import WorkerShare
+    from fedcore.runs.participation import Participation
 
 
 Policy: TypeAlias = Literal["auto", "always", "never"]
@@ -43,7 +43,6 @@ class WorkerReading:
     accepted_round: int | None
     epochs: float | None
     samples: int
-    share: WorkerShare | None = None
 
 
 def choose(policy: Policy, workers: Sequence[WorkerReading]) -> Collection[str]:
@@ -266,7 +265,6 @@ def _reading(worker: Worker, history: MetricsState, unix_offset: float) -> Worke
         accepted_round=past.accepted_round,
         epochs=past.epochs,
         samples=worker.samples,
-        share=history.participation.workers.get(worker.name),
     )
 
 
@@ -290,14 +288,25 @@ def worker_series(workers: Sequence[WorkerReading], shown: Iterable[str]) -> Ite
         for metric, value in optional.items():
             if value is not None:
                 yield metric, labels, value
-        yield from _participation(worker.name, worker.share)
     yield m.SERIES_DROPPED, (), dropped
 
 
-def _participation(name: str, share: WorkerShare | None) -> Iterator[Series]:
-    if share is None or not share.rounds_selected:
-        return
-    yield m.WORKER_COUNTED, (name,), share.rounds_counted / share.rounds_selected
-    yield m.WORKER_COUNTED_EPOCHS, (name,), share.epochs
-    for activity, seconds in share.seconds.items():
-        yield m.WORKER_TIME, (name, activity), seconds
+def participation_series(
+    participation: Participation, policy: Policy, selected: Collection[str]
+) -> Iterator[Series]:
+    """Yield each worker's part in the model; in a large job, that of the selected ones.
+
+    A worker that has left keeps these series, because it goes on missing rounds.
+    """
+    is_small = len(participation.workers) <= _MAX_ALL
+    shows_all = policy == "always" or (policy == "auto" and is_small)
+    data_shares = participation.data_shares()
+    for name, share in participation.workers.items():
+        is_shown = shows_all or name in selected
+        if not is_shown or not share.rounds_selected:
+            continue
+        yield m.WORKER_DATA, (name,), data_shares[name]
+        yield m.WORKER_COUNTED, (name,), share.rounds_counted / share.rounds_selected
+        yield m.WORKER_COUNTED_EPOCHS, (name,), share.epochs
+        for activity, seconds in share.seconds.items():
+            yield m.WORKER_TIME, (name, activity), seconds

@@ -291,6 +291,15 @@ def finish(coordinator):
             pass
 
 
+def test_a_worker_that_has_left_is_shown_to_miss_the_rounds(start):
+    coordinator = start(linger=600)
+    scrape(url(coordinator))
+    finish(coordinator)
+    seen = scrape(url(coordinator))
+    assert sorted(seen.by("fedcore_worker_counted_ratio", "worker").values()) == [0, 1, 1]
+    assert seen.value("fedcore_worker_data_ratio") == pytest.approx(1)
+
+
 def test_finished_coordinator_ends_at_once_when_nobody_scrapes(start):
     coordinator = start(linger=600)
     finish(coordinator)
