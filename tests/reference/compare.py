@@ -188,7 +188,11 @@ def read_timing(job, record, closed):
 def check_participation(scenario, job, record, timing, expected):
     """Check what the job defines of the timing that the reference was given."""
     spec = scenario.spec
-    assert all(job.min_epochs <= epochs <= job.epochs for epochs in timing.epochs.values())
+    for (client, number), epochs in timing.epochs.items():
+        # A training that is superseded stops at once, even below the floor.
+        has_counted = client in timing.on_time.get(number, ())
+        assert epochs <= job.epochs
+        assert epochs >= job.min_epochs or not has_counted
     is_only_slow = (
         not replace(scenario.faults, slow={}) and "diverges" not in job.parameters["traits"]
     )
