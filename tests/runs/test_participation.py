@@ -34,6 +34,8 @@ def test_by_default_no_speed_changes_a_byte_of_the_model(tmp_path, monkeypatch, 
     monkeypatch.setattr(harness, "_LONGEST_JOB_SECONDS", 100_000)
     generator = random.Random(seed)
     workers = generator.randint(4, 6)
+    sizes = [round(10 ** generator.uniform(1, 5)) for _ in range(workers)]
+    monkeypatch.setattr("tests.reference.task.SAMPLES", sizes)
     slow = {
         (index, number): generator.choice([0, 0, 3, 590, generator.uniform(0, 900)])
         for index in range(workers)
