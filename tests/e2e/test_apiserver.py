@@ -114,11 +114,7 @@ def test_defaults_are_those_of_the_models(fresh):
         expected.pop("startupDeadlineSeconds"),
         expected["quorum"].pop("lossGracePeriodSeconds"),
     ) == (1800, 900), "not for sites"
-    dependent = (
-        expected["quorum"].pop("percent"),
-        expected["workload"].pop("minEpochs"),
-    )
-    assert dependent == (75, 0.1), "not with secure aggregation"
+    assert expected["quorum"].pop("percent") == 75, "not with secure aggregation"
     assert stored["spec"] == expected
 
 
