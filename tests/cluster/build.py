@@ -178,15 +178,22 @@ def _add_kubernetes(folder: Path) -> None:
 
 
 def coscheduler() -> Path:
-    """Return the gang scheduler's program, after building it if need be. Raises as `programs`.
+    """Return the gang scheduler's program, after building it if need be. Raises as `programs`."""
+    return _compile_add_on("scheduler", ".") / "coscheduler"
 
-    It has an entry of its own in the cache, so that a new version of it compiles nothing else.
-    """
-    folder = COMPONENTS / "scheduler"
+
+def kueue_controller() -> Path:
+    """Return Kueue's program likewise."""
+    return _compile_add_on("kueue", "sigs.k8s.io/kueue/cmd/kueue") / "kueue"
+
+
+def _compile_add_on(name: str, package: str) -> Path:
+    """Build a program that only one shard needs, as an entry of its own in the cache."""
+    folder = COMPONENTS / name
     cache().mkdir(parents=True, exist_ok=True)
     with (cache() / "programs.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        return _compile(Module(folder, folder / "go.mod", (".",))) / "coscheduler"
+        return _compile(Module(folder, folder / "go.mod", (package,)))
 
 
 def _compile(module: Module) -> Path:

@@ -1,8 +1,8 @@
 """Files of other projects' Go modules: CRDs and schemas that examples are checked against.
 
 They come through Go's module cache, by version and checksum, and are not copied into this
-repository. Karpenter, eksctl, scheduler-plugins and the Prometheus operator are under the Apache
-License 2.0.
+repository. Karpenter, eksctl, Kueue, scheduler-plugins and the Prometheus operator are under the
+Apache License 2.0.
 """
 
 import json
@@ -69,3 +69,5 @@ SCHEDULER_PLUGINS = Module(
 )
 """The version of components/scheduler/go.mod: the first for Kubernetes 1.35. Its Coscheduling
 plugin is that of the release v0.34.7."""
+KUEUE = Module("sigs.k8s.io/kueue", "v0.17.0", "h1:7hzb38M4eKGzYW+CFv2s1L+swzzacUCHOCXxZmAV90I=")
+"""The version of components/kueue/go.mod."""
