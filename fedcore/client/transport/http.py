@@ -54,6 +54,7 @@ _TRANSFER_SECONDS = 60.0
 _PLAIN_TEXT_ANSWER = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE"}
 """OpenSSL's error reasons, in old and new versions, for a port that does not speak TLS."""
 _GROWTH_BYTES = 16 * 2**20
+_QUICK_CONNECT_SECONDS = (0.5, 0.5, 1.0, 1.0)
 _CONNECT_SECONDS = 10.0
 
 
@@ -483,6 +484,27 @@ def _describe(error: Exception) -> str:
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
 
 
+class _DirectConnection(http.client.HTTPConnection):
+    """Looks up its host again if that does not answer quickly.
+
+    For a moment, DNS still has the address of a pod that has gone, where nothing answers at all.
+    """
+
+    def connect(self) -> None:
+        for seconds in _QUICK_CONNECT_SECONDS:
+            self.timeout = seconds
+            with contextlib.suppress(TimeoutError):
+                super().connect()
+                self.sock.settimeout(_CONNECT_SECONDS)
+                return
+        self.timeout = _CONNECT_SECONDS
+        super().connect()
+
+
+class _DirectTlsConnection(http.client.HTTPSConnection, _DirectConnection):
+    """Adds TLS. The handshake comes afterwards, and always has the full time."""
+
+
 def _open_connection(
     host: str, port: int | None, context: ssl.SSLContext | None, proxy: Proxy | None
 ) -> http.client.HTTPConnection:
@@ -493,11 +515,11 @@ def _open_connection(
         port = http.client.HTTP_PORT if context is None else http.client.HTTPS_PORT
     address = (host, port) if proxy is None else (proxy.host, proxy.port)
     if context is None:
-        connection = http.client.HTTPConnection(
-            *address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES
-        )
+        plain = _DirectConnection if proxy is None else http.client.HTTPConnection
+        connection = plain(*address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES)
     else:
-        connection = http.client.HTTPSConnection(
+        secure = _DirectTlsConnection if proxy is None else http.client.HTTPSConnection
+        connection = secure(
             *address, timeout=_CONNECT_SECONDS, blocksize=LONG_PIECE_BYTES, context=context
         )
     if proxy is not None:
