@@ -451,6 +451,12 @@ class Engine:
             spec = feature.pin(spec)
         self.state.spec = spec
 
+        # A limit on waiting that was off, as it is behind scheduling gates, counts from now.
+        if spec.startup_deadline_seconds and not old_spec.startup_deadline_seconds:
+            self.dispatcher.startup.restart_clock(now)
+        if spec.quorum.loss_grace_period_seconds and not old_spec.quorum.loss_grace_period_seconds:
+            self.state.quorum = self.quorum.with_clock_restarted(now)
+
         if self.size != old_size:
             self.state.record(SpecChanged(**self.size))
         self.dispatcher.sessions.apply_spec(old_spec, now)

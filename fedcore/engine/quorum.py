@@ -95,6 +95,10 @@ class QuorumState:
         """Return the state after a round has closed."""
         return _with_clock(replace(self, missed=False), now)
 
+    def with_clock_restarted(self, now: float) -> QuorumState:
+        """Return the state in which the time without a quorum counts from now."""
+        return _with_clock(replace(self, since=None, carried=0.0), now)
+
     def lost_seconds(self, now: float) -> float:
         """Return how long the quorum has been lost; 0 while it is met."""
         return 0.0 if self.since is None else self.carried + now - self.since

@@ -73,6 +73,10 @@ class Startup:
             return False
         return all(members.live_at(index) is not None for index in self._state.validation_slots)
 
+    def restart_clock(self, now: float) -> None:
+        """Measure the deadline from now."""
+        self._started_at = now
+
     def check_deadline(self, now: float) -> EndRequest | None:
         """Return an end request if the job could not start in time, else None."""
         state = self._state

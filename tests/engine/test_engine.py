@@ -447,6 +447,28 @@ def test_startup_deadline(bottle):
     assert job.engine.end.reason is EndReason.STARTUP_DEADLINE_EXCEEDED
 
 
+def test_a_startup_deadline_counts_from_when_it_is_turned_on(bottle):
+    job = bottle(4, startupDeadlineSeconds=0)
+    job.wait(3600)
+    job.send(msg.ChangeSpec(job.spec.model_copy(update={"startup_deadline_seconds": 60})))
+    job.wait(59)
+    assert job.engine.end is None
+    job.wait(2)
+    assert job.engine.end.reason is EndReason.STARTUP_DEADLINE_EXCEEDED
+
+
+def test_a_loss_grace_period_counts_from_when_it_is_turned_on(bottle):
+    job = bottle(2, quorum={"lossGracePeriodSeconds": 0})
+    job.begin()
+    keep_alive(job, 300, [])
+    quorum = job.spec.quorum.model_copy(update={"loss_grace_period_seconds": 60})
+    job.send(msg.ChangeSpec(job.spec.model_copy(update={"quorum": quorum})))
+    job.wait(59)
+    assert job.engine.end is None
+    job.wait(2)
+    assert job.engine.end.reason is EndReason.QUORUM_LOST
+
+
 def test_active_deadline(bottle):
     job = bottle(1, activeDeadlineSeconds=50)
     job.begin()
