@@ -7,12 +7,17 @@ only, so it includes the rounds that a rollback has undone.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 
 from fedcore.protocol.events import (
     CheckpointWritten,
+    ClockJumped,
+    CoordinatorResumed,
     Event,
+    QuorumLost,
     RoundClosed,
     RoundOpened,
+    RunContinued,
     RunStarted,
     SpecChanged,
     TaskSent,
@@ -27,7 +32,8 @@ from fedcore.protocol.reasons import RETIRED, Outcome, Result
 class WorkerShare:
     """One worker's part in the completed rounds.
 
-    The four times, in seconds, add up to the duration of the rounds that it was selected for.
+    The four times, in seconds, add up to the duration of the rounds that it was selected for,
+    with the downtime before them.
     """
 
     samples: int = 0
@@ -64,13 +70,56 @@ class WorkerShare:
         self.epochs += update.epochs or 0.0
 
         # Either time may be unknown, or reach back before a restart of the coordinator.
-        trip_seconds = update.round_trip_s or update.train_s or 0.0
-        busy_seconds = min(max(trip_seconds - (update.wait_s or 0.0), 0.0), round_seconds)
+        trip_seconds = (update.round_trip_s or 0.0) - (update.wait_s or 0.0)
+        busy_seconds = min(max(trip_seconds, update.train_s or 0.0), round_seconds)
         train_seconds = busy_seconds if update.train_s is None else update.train_s
         train_seconds = min(train_seconds, busy_seconds)
         self.training_s += train_seconds
         self.transfer_s += busy_seconds - train_seconds
         self.waiting_s += round_seconds - busy_seconds
+
+
+class _Downtime:
+    """Measures how long a round was held up by a restart of the coordinator, or a lost quorum.
+
+    The time for which a job was stopped does not count, because it had no workers.
+    """
+
+    def __init__(self) -> None:
+        self._due_at: datetime | None = None
+        """When the current round could have begun."""
+        self._seconds = 0.0
+        self._is_held_up = False
+        self._has_waiting_workers = True
+        self._attempts: dict[str, int] = {}
+
+    @property
+    def seconds(self) -> float:
+        """The downtime before the current round was last opened."""
+        return self._seconds if self._is_held_up and self._has_waiting_workers else 0.0
+
+    def feed(self, event: Event) -> None:
+        match event:
+            case RoundOpened():
+                self._due_at = self._due_at or event.time
+                self._seconds = max((event.time - self._due_at).total_seconds(), 0.0)
+            case CheckpointWritten():
+                self._due_at = event.time
+                self._is_held_up = False
+                self._has_waiting_workers = True
+            case QuorumLost():
+                self._is_held_up = True
+            case CoordinatorResumed():
+                self._is_held_up = True
+                self._has_waiting_workers = False
+            case WorkerRegistered():
+                has_survived = self._attempts.get(event.worker) == event.attempt
+                self._has_waiting_workers |= has_survived
+                self._attempts[event.worker] = event.attempt
+            case RunContinued():
+                self._due_at = None
+            case ClockJumped() if self._due_at is not None:
+                self._due_at += timedelta(seconds=event.seconds)
 
 
 class Participation:
@@ -86,6 +135,7 @@ class Participation:
         """The workers that have registered, even if they are lost, and were not scaled away."""
         self._vacancies: list[WorkerShare] = []
         """The shares of the declared workers that have yet to register."""
+        self._downtime = _Downtime()
         self._is_sampled = False
         self._asked: set[str] = set()
         self._accepted: dict[str, UpdateReceived] = {}
@@ -105,6 +155,7 @@ class Participation:
 
     def feed(self, event: Event) -> None:
         """Update the totals with the next event."""
+        self._downtime.feed(event)
         match event:
             case RoundOpened():
                 self._is_sampled = bool(event.sampled)
@@ -116,7 +167,7 @@ class Participation:
                 self._accepted[event.worker] = event
             # The workers of a simulation are only processes, which have neither data nor a speed.
             case RoundClosed(clients=None) if event.outcome is not Outcome.ABORTED:
-                self._close_round(event.duration_s)
+                self._close_round(self._downtime.seconds + event.duration_s)
             case CheckpointWritten():
                 self._add_checkpoint(event.aggregation_s + event.duration_s)
             case _:

@@ -8,6 +8,7 @@ from fedcore.protocol import events
 from fedcore.reporting.caveats import describe_caveats, describe_speed
 from fedcore.runs.participation import Participation
 from fedcore.runs.summary import RunSummary
+from support.events import make_event
 from tests.reference import harness
 from tests.reference.jobs import BASE, Faults, Scenario
 
@@ -102,3 +103,23 @@ def test_rounds_before_a_worker_has_joined_and_after_it_is_lost_are_missed():
     assert (late.rounds_counted, late.rounds_selected) == (1, 3)
     assert late.seconds == {"training": 6, "transfer": 1, "waiting": 3, "missed": 20}
     assert participation.goodput == 24 / 60
+
+
+@pytest.mark.parametrize(
+    ("attempt", "seconds"),
+    [pytest.param(1, 40, id="the worker has waited"), pytest.param(2, 10, id="it was stopped too")],
+)
+def test_goodput_counts_the_downtime_of_the_coordinator(attempt, seconds):
+    participation = Participation()
+    for event in [
+        make_event("run_started", 0, workers=1),
+        make_event("worker_registered", 0, worker="a", attempt=1, samples=5),
+        make_event("round_opened", 0),
+        make_event("coordinator_resumed", 29),
+        make_event("worker_registered", 30, worker="a", attempt=attempt, samples=5),
+        make_event("round_opened", 30),
+        make_event("update", 40, worker="a", train_s=8, round_trip_s=10),
+        make_event("round_closed", 40, duration_s=10),
+    ]:
+        participation.feed(event)
+    assert participation.goodput == 8 / seconds
