@@ -73,6 +73,8 @@ nav:
           - Back up jobs and move them to a new cluster: guides/backup.md
           - Offer GPUs and data through profiles: guides/profiles.md
           - Connect outside sites to a cluster: guides/gateway.md
+          - Run on spot and unreliable nodes: guides/spot-nodes.md
+          - Queue jobs with Kueue: guides/kueue.md
           - Queue jobs with gang scheduling: guides/gang-scheduling.md
           - Work with meshes, policies and GitOps: guides/cluster-tools.md
           - Connect through a proxy: guides/proxies.md

@@ -14,6 +14,7 @@ resources:
   requests: {cpu: "1", memory: 2Gi}
 env: {}                            # environment variables of the workers, for example {HTTPS_PROXY: "http://proxy.example.org:3128"}
 networkPolicy: true                # deny all inbound connections, which the pod does not need
+podLabels: {}
 nodeSelector: {}
 tolerations: []
 affinity: {}

@@ -10,6 +10,7 @@ crds:
 rbac:
   create: true
   aggregate: true                  # create the ClusterRoles NAMESPACE-RELEASE-view, -edit and -submit; the first two extend the built-in ones
+  kueue: auto                      # a ClusterRole to read flavors and priority classes (docs/guides/kueue.md). auto: unless namespaces is set; always; never
 serviceAccount: {create: true, name: "", annotations: {}}
 
 replicas: 1                        # only one replica is active; the others take over if it fails
@@ -89,7 +90,7 @@ jobs:
     allow: auto                    # auto: if templates is any; always; never
     index:
       url: ""                      # package index for requirements that the image lacks. Empty: such projects are refused
-      secret: ""                   # Secret with its username and password, in the jobs' namespaces. Whoever submits a job there can read it
+      secret: ""                   # Secret with its username, password and private ca.crt (each optional), in the jobs' namespaces. Whoever submits a job there can read it
       egress: []                   # egress rules that lead to it, for the pods of projects with requirements
   admissionPolicy: true            # allow the operator to create only job pods that meet the restricted pod security level, and no jobs but those of `helm test`
   logFormat: text                  # of coordinators, strategies and workers: text or json

@@ -9,6 +9,8 @@ profiles:
       nodeSelector: {eks.amazonaws.com/capacityType: ON_DEMAND}
     workers:
       nodeSelector: {eks.amazonaws.com/capacityType: SPOT}
+      template:
+        spec: {terminationGracePeriodSeconds: 110}     # within the two minutes of a spot warning
   gpu-spot:                                # one GPU for each worker
     namespaces: [training]
     coordinator:

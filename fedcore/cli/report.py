@@ -19,6 +19,7 @@ from fedcore.reporting.write_report import (
     rebuild,
 )
 from fedcore.runs.locks import RunDirectoryLockedError, find_process
+from fedcore.runs.model_files import publish_models_so_far
 from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
@@ -32,11 +33,12 @@ def report_job(job: Any, copy_dir: Path | None) -> int:
     ``copy_dir`` receives the files of a job on a cluster.
     """
     run_dir = job.files() if copy_dir is None else job.files(copy_dir)
-    has_ended = job.summary().has_ended
+    current = job.summary()
     summary = read_summary(run_dir)
     if job.place != "local" and not summary.run_id:
         raise JobError(f"{job.name} has not started; `{job.command('why')}` says why")
     try:
+        publish_models_so_far(run_dir)
         with ExitStack() as locks:
             # The tables and the summary are left to the job's own processes, while there are any.
             # A hub writes them for its jobs, and the copy of a job on a cluster has them already.
@@ -44,7 +46,10 @@ def report_job(job: Any, copy_dir: Path | None) -> int:
             if is_idle_local_run:
                 locks.enter_context(locked(run_dir))
                 summary = rebuild(run_dir)
-            elif not has_ended:
+            elif current.phase == "Queued":
+                summary.phase = summary.reason = current.phase
+                summary.message = "It is waiting in its queue."
+            elif not current.has_ended:
                 mark_running(summary)
             page = write_job_report(run_dir, summary) if can_draw() else None
     except (OSError, RunDirectoryLockedError) as error:

@@ -21,6 +21,8 @@ class Activity:
     """Whether the task's last report was above 1."""
     train_limit_seconds: float = math.inf
     """See `fedcore.protocol.messages.HeartbeatReply.train_limit_seconds`."""
+    is_hurried: bool = False
+    """Whether partial work should end now, because the worker is about to be evicted."""
     superseded: threading.Event = field(default_factory=threading.Event)
     """Set when the result is no longer needed."""
     ended: threading.Event = field(default_factory=threading.Event)

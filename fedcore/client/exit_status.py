@@ -150,7 +150,7 @@ class ExitStatus:
 
 
 ASKED_TO_STOP = ExitStatus(ExitReason.LEFT, "asked to stop")
-DRAIN_OVERDUE = ExitStatus(ExitReason.LEFT, "asked to stop; the task did not return in time")
+STOP_OVERDUE = ExitStatus(ExitReason.LEFT, "asked to stop; the task did not return in time")
 OTHER_RUN = ExitStatus(ExitReason.LEFT, "the coordinator has started a different run")
 
 

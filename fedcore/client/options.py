@@ -78,6 +78,7 @@ class WorkerOptions(_Safeguards):
     INTERNAL: ClassVar[frozenset[str]] = frozenset(
         {
             "ready_file",
+            "stop_seconds",
             "drain_seconds",
             "termination_file",
             "termination_detail",
@@ -168,9 +169,11 @@ class WorkerOptions(_Safeguards):
     unreachable_seconds: float = Field(600.0, gt=0)
     """How long to retry when the coordinator does not respond. The default is longer than it takes
     to move its pod to another node."""
-    drain_seconds: float = Field(20.0, ge=0)
-    """Maximum time from SIGTERM to exit. The default stays below the 30 s that Kubernetes grants a
-    pod."""
+    stop_seconds: float = Field(20.0, ge=0)
+    """Maximum time for the task to return once it has been told to stop."""
+    drain_seconds: float = Field(0.0, ge=0)
+    """Time after SIGTERM in which the worker may still finish and send its work. The operator
+    derives it from the pod's grace period. 0: the worker stops at once."""
     _dataset: DatasetRules | None = None
     _check_rows: Callable[[Context], bool] | None = None
 

@@ -85,7 +85,7 @@ class Cutoff:
         is_plan_done = done + batch_fraction / 2 >= self._planned_fraction
         has_less_work = self._planned_fraction < 1
         is_out_of_time = self._clock() - self._began >= self._activity.train_limit_seconds
-        if (has_less_work and is_plan_done) or is_out_of_time:
+        if (has_less_work and is_plan_done) or is_out_of_time or self._activity.is_hurried:
             self._was_reached = True
         return self._was_reached
 

@@ -11,6 +11,8 @@ from fedcore._util.process.log import log_event
 from fedcore.engine.inputs_and_effects import JobEnd
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
+from fedcore.runs.account import for_status
+from fedcore.runs.continuation import find_resumption
 from fedcore.runs.directory import write_json
 from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import read_events
@@ -66,7 +68,7 @@ class ResultWriter:
         trackers.on_run_end(summary.to_json())
 
         if self._termination_file is not None:
-            message = _termination_message(end, summary, self._run_dir / MODEL)
+            message = _termination_message(end, summary, self._run_dir)
             try:
                 self._termination_file.write_text(json.dumps(message), encoding="utf-8")
             except OSError as error:
@@ -87,7 +89,7 @@ class ResultWriter:
                 log_event("last_files_incomplete", error=str(error))
 
 
-def _termination_message(end: JobEnd, summary: RunSummary, model: Path) -> dict[str, Any]:
+def _termination_message(end: JobEnd, summary: RunSummary, run_dir: Path) -> dict[str, Any]:
     """Return the message that tells the supervisor how the job has ended."""
     metrics = summary.metrics or {}
     message: dict[str, Any] = {
@@ -98,6 +100,7 @@ def _termination_message(end: JobEnd, summary: RunSummary, model: Path) -> dict[
         "message": end.message[:_MESSAGE_CHARS],
         "rounds": summary.rounds_completed,
         "metrics": metrics,
+        "summary": for_status(summary, find_resumption(run_dir)).to_api(),
     }
     main_metric = summary.main_metric
     if main_metric is not None:
@@ -115,7 +118,7 @@ def _termination_message(end: JobEnd, summary: RunSummary, model: Path) -> dict[
     message["artifact"] = MODEL
     # The checksum lets a download be verified. A run that has failed early has no model.
     with suppress(OSError):
-        message["sha256"] = hash_file(model)
+        message["sha256"] = hash_file(run_dir / MODEL)
 
     # If the message is too long, keep only the main metric and shorten the text. Otherwise the JSON
     # would be truncated, which the operator would take for a crash.
@@ -123,6 +126,13 @@ def _termination_message(end: JobEnd, summary: RunSummary, model: Path) -> dict[
         message["metrics"] = {name: metrics[name] for name in metrics if name == main_metric}
         message["message"] = end.message[:_SHORT_MESSAGE_CHARS]
     return message
+
+
+def report_interruption(termination_file: Path, summary: dict[str, Any]) -> None:
+    """Tell the supervisor how far a run has come that a signal has interrupted."""
+    message = {"schema": 1, "final": False, "summary": summary}
+    with suppress(OSError):
+        termination_file.write_text(json.dumps(message), encoding="utf-8")
 
 
 def repeat_end(end: RunFinished, run_dir: Path, termination_file: Path, note: str = "") -> int:

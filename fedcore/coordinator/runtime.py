@@ -34,7 +34,9 @@ from fedcore.protocol.events import (
 from fedcore.protocol.messages import FaultCode
 from fedcore.protocol.progress_response import MAX_SITE_REPORTS, NOTE_CHARS, Progress, SiteStatement
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase, Result
+from fedcore.runs.account import for_status
 from fedcore.runs.object_storage.errors import BucketError
+from fedcore.runs.summary import summarize_workers
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -565,7 +567,12 @@ class Runtime:
             recent_rounds=engine.state.recent,
             slowest_workers=self._slowest_workers(),
             checkpoint_version=engine.version,
+            summary=self.summary(),
         )
+
+    def summary(self) -> dict[str, Any]:
+        """Return the account of the run so far, for the status of its job."""
+        return for_status(summarize_workers(self.counters.history.run)).to_api()
 
     def _site_statements(self) -> list[SiteStatement]:
         reports = self.engine.dispatcher.sessions.site_reports.values()

@@ -21,6 +21,7 @@ from fedcore.coordinator.job_file import JobFile, JobInput, changes
 from fedcore.coordinator.late_delivery import announce_wait, has_only_to_deliver
 from fedcore.coordinator.metrics.exposition import MetricsPage
 from fedcore.coordinator.repeated_errors import RepeatedErrors
+from fedcore.coordinator.result import report_interruption
 from fedcore.coordinator.server.limits import Limits
 from fedcore.coordinator.server.transfers import TransferEndpoint
 from fedcore.coordinator.server.xmlrpc import RpcEndpoint
@@ -136,6 +137,9 @@ class Coordinator:
                     version=self._runtime.engine.version,
                     message="the run can be resumed from the last closed round",
                 )
+                termination_file = self._options.termination_file
+                if termination_file is not None and self._runtime.engine.end is None:
+                    report_interruption(termination_file, self._runtime.summary())
             return None
         finally:
             # Stop any retries of the storage first, because the runtime waits for its last write.

@@ -12,16 +12,23 @@ from urllib.request import ProxyHandler, build_opener
 
 from fedcore._util.text import count, first_names, natural_order
 from fedcore.jobs.errors import FAILED, JobError
-from fedcore.protocol.events import Listening
+from fedcore.protocol.events import Event, Listening
 from fedcore.protocol.progress_response import Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, LOGS
 from fedcore.reporting.caveats import describe_caveats, describe_speed
 from fedcore.reporting.shared_phrases import describe_progress
 from fedcore.reporting.views.durations import span
-from fedcore.reporting.views.explanations import ASK_SITES, AdvisedCommand, Remark
+from fedcore.reporting.views.explanations import (
+    ASK_SITES,
+    AdvisedCommand,
+    Remark,
+    describe_resumption,
+)
 from fedcore.reporting.views.final_message import explain_end, short
 from fedcore.reporting.views.live_state import LiveState
+from fedcore.runs.account import describe_absences
+from fedcore.runs.continuation import find_resumption
 from fedcore.runs.event_reader import read_events
 
 if TYPE_CHECKING:
@@ -63,7 +70,15 @@ class DirectoryJob(ABC):
 
     def can_resume(self) -> bool:
         """Return whether the job can be continued from this machine."""
+        return self._is_original() and find_resumption(self._run_dir).reason != "Impossible"
+
+    def _is_original(self) -> bool:
+        """Return whether the run was started here, unlike a copy from elsewhere."""
         return True
+
+    def event_log(self) -> Iterator[Event]:
+        """Yield the events in the run directory."""
+        return read_events(self._run_dir / EVENTS)
 
     def files(self) -> Path:
         """Return the run directory."""
@@ -83,7 +98,7 @@ class DirectoryJob(ABC):
             advice = ASK_SITES if self.definition().spec.workers.sites else read_logs
             obstacles = [Remark(sentence, (advice,)) for sentence in self._find_obstacles()]
             headline = Remark(f"{self.name} is running, and has completed {done}")
-            return [headline, *obstacles, *speed]
+            return [headline, *obstacles, *map(Remark, describe_absences(summary)), *speed]
         if not summary.has_ended:
             return [Remark(f"{self.name} is queued, and has completed {done}")]
 
@@ -97,8 +112,10 @@ class DirectoryJob(ABC):
         caveat_advice = (read_logs,) if has_worker_logs else ()
         remarks += [Remark(caveat, caveat_advice) for caveat in describe_caveats(summary)]
         remarks += speed
-        if summary.phase != Phase.SUCCEEDED and self.can_resume():
-            remarks.append(Remark("", (AdvisedCommand.RESUME.advice(self.command),)))
+        if self._is_original():
+            resumption = find_resumption(self._run_dir)
+            rounds = summary.rounds_target or 0
+            remarks.append(describe_resumption(resumption, rounds, self.command))
         return remarks
 
     def logs(self, selection: LogSelection) -> Iterator[str]:

@@ -115,6 +115,9 @@ class JobHandle(Protocol):
     def logs(self, selection: LogSelection) -> Iterator[str]:
         """Yield lines of the processes' logs, each with the name of its process in front."""
 
+    def event_log(self) -> Iterator[Event]:
+        """Yield all events that the coordinator has recorded so far."""
+
     def files(self) -> Path:
         """Return a run directory on this machine, with the models. It is copied if necessary."""
 

@@ -28,8 +28,8 @@ class Phase(StrEnum):
 class EndReason(StrEnum):
     """Why a job ended.
 
-    ``COORDINATOR_FAILED`` and ``INTERRUPTED`` are set by the supervisor, the others by the
-    coordinator.
+    ``COORDINATOR_FAILED``, ``UNSUPPORTED_ADMISSION`` and ``INTERRUPTED`` are set by the supervisor,
+    the others by the coordinator.
     """
 
     COMPLETED = "Completed"
@@ -44,6 +44,7 @@ class EndReason(StrEnum):
     STRATEGY_FAILED = "StrategyFailed"
     UPDATES_REJECTED = "UpdatesRejected"
     COORDINATOR_FAILED = "CoordinatorFailed"
+    UNSUPPORTED_ADMISSION = "UnsupportedAdmission"
     INTERNAL_ERROR = "InternalError"
     QUORUM_LOST = "QuorumLost"
     QUORUM_UNREACHABLE = "QuorumUnreachable"
@@ -69,6 +70,7 @@ EXIT_CODE: dict[EndReason, int] = {
     EndReason.STRATEGY_FAILED: 1,
     EndReason.UPDATES_REJECTED: 1,
     EndReason.COORDINATOR_FAILED: 1,
+    EndReason.UNSUPPORTED_ADMISSION: 1,
     EndReason.INTERNAL_ERROR: 1,
     EndReason.QUORUM_LOST: 3,
     EndReason.QUORUM_UNREACHABLE: 3,

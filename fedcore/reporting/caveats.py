@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, printable
 from fedcore.protocol.reasons import FullWork, ModelWarning, Uncompressed
+from fedcore.runs.account import describe_absences
 from fedcore.spec.main_metric import TEST_PREFIX
 
 if TYPE_CHECKING:
@@ -16,9 +17,6 @@ if TYPE_CHECKING:
 _POOR_RESOLUTION = 0.05
 """Above this, the result has a caveat. The actual error is usually a small part of the
 resolution."""
-_MIN_MISSED_ROUNDS = 2
-_MIN_MISSED_SHARE = 0.2
-"""A worker that has missed at least this many of its rounds, and this share of them, is named."""
 _MAX_NAMES = 5
 _MAX_METRICS = 8
 _FULL_WORK = {
@@ -63,8 +61,8 @@ def describe_caveats(summary: RunSummary, omitted_metrics: Collection[str] = ())
     ``omitted_metrics`` were computed, but are withheld from this summary.
     """
     return [
+        *describe_absences(summary),
         *_about_workers(summary),
-        *_about_missed_rounds(summary),
         *_about_sites(summary),
         *_about_missing_metrics(summary, omitted_metrics),
         *_about_inexact_metrics(summary),
@@ -121,15 +119,10 @@ def describe_note(site: str, note: str) -> str:
 
 
 def _about_workers(summary: RunSummary) -> Iterator[str]:
-    """Warn of workers that never took part, could not finish, warned, or lost their state.
+    """Warn of workers that could not finish, warned, or lost their state.
 
     Also give the epsilon that their scripts claim.
     """
-    if summary.workers_left_out and summary.rounds_completed:
-        workers = first_names(summary.workers_left_out, _MAX_NAMES)
-        rounds = count(summary.rounds_completed, "round")
-        whose = "its" if len(summary.workers_left_out) == 1 else "their"
-        yield f"{workers} took part in 0 of {rounds}: {whose} data is not in this model"
     if summary.workers_unfinished:
         labels = [f"{name} ({reason})" for name, reason in summary.workers_unfinished.items()]
         yield f"{first_names(labels, _MAX_NAMES)} could not finish with the final model"
@@ -155,19 +148,6 @@ def _about_workers(summary: RunSummary) -> Iterator[str]:
             f"{summary.claimed_delta:g} for the updates of "
             f"{first_names(sorted(claims), _MAX_NAMES)}; this is unverified, and covers no metrics"
         )
-
-
-def _about_missed_rounds(summary: RunSummary) -> Iterator[str]:
-    labels = []
-    for name, worker in summary.participation.items():
-        missed = worker.rounds_selected - worker.rounds_counted
-        is_much = missed >= max(_MIN_MISSED_ROUNDS, _MIN_MISSED_SHARE * worker.rounds_selected)
-        if is_much and name not in summary.workers_left_out:
-            labels.append(
-                f"{name} (counted in {worker.rounds_counted} of {worker.rounds_selected} rounds)"
-            )
-    if labels:
-        yield f"the model underrepresents the data of {first_names(labels, _MAX_NAMES)}"
 
 
 def _about_sites(summary: RunSummary) -> Iterator[str]:

@@ -30,6 +30,7 @@ from fedcore.runs.event_reader import count_continuations, read_end, read_event,
 from fedcore.runs.model_files import read_checkpoint_state
 from fedcore.spec.immutability import DEFINING_PARTS, FIXED_EVALUATION
 from fedcore.spec.loading import InvalidJobError, load_job
+from fedcore.spec.status import Resumption
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -132,16 +133,9 @@ def _check_trains_further(before: Spec, spec: Spec, end: RunFinished, path: Path
 
     ``before`` is the spec with which the run in ``path`` has reached its ``end``.
     """
-    # A private run cannot be extended, because its noise was calibrated for the planned rounds.
-    if spec.privacy is not None:
-        raise RunCompleteError(
-            path, "a run that has used the privacy budget that was planned for it"
-        )
-
-    strategy_notes = _read_latest_state(path).get(NOTES, {})
-    final_message = strategy_notes.get("done")  # None until the strategy has finished
-    if final_message is not None:
-        raise RunCompleteError(path, "a run that its strategy has completed")
+    obstacle = _lasting_obstacle(spec, path)
+    if obstacle:
+        raise RunCompleteError(path, obstacle)
 
     if end.reason in EARLY_STOPS:
         # The settings of the rule that stopped the run must change, or it would stop again at once.
@@ -159,6 +153,39 @@ def _check_trains_further(before: Spec, spec: Spec, end: RunFinished, path: Path
             f"a run that has completed its {count(before.rounds, 'round')}",
             _MORE_ROUNDS,
         )
+
+
+def _lasting_obstacle(spec: Spec, path: Path) -> str:
+    """Describe a run that has succeeded if no change can extend it; otherwise return nothing."""
+    # A private run cannot be extended, because its noise was calibrated for the planned rounds.
+    if spec.privacy is not None:
+        return "a run that has used the privacy budget that was planned for it"
+    strategy_notes = _read_latest_state(path).get(NOTES, {})
+    final_message = strategy_notes.get("done")  # None until the strategy has finished
+    return "" if final_message is None else "a run that its strategy has completed"
+
+
+def find_resumption(path: Path) -> Resumption:
+    """Return whether and how the run in a directory can go on, by the rules of `check_same_run`."""
+    end = read_end(path)
+    if end is None or end.phase is not Phase.SUCCEEDED:
+        return Resumption(reason="Possible")
+    try:
+        spec = load_job(path / JOB).spec
+    except InvalidJobError:
+        return Resumption(reason="Impossible", message=f"its {JOB} cannot be read")
+
+    obstacle = _lasting_obstacle(spec, path)
+    if obstacle:
+        return Resumption(reason="Impossible", message=f"this is {obstacle}")
+    if end.reason in EARLY_STOPS:
+        field = EARLY_STOPS[end.reason][0]
+        message = f"to train further, change evaluation.{field} and resume the job"
+        return Resumption(reason="NeedsChange", message=message)
+    # An evaluation has no rounds, and a built-in analysis chooses its own.
+    if spec.rounds == 0 or spec.task.analysis is not None:
+        return Resumption(reason="NotAdvised")
+    return Resumption(reason="NeedsMoreRounds")
 
 
 def _read_latest_state(path: Path) -> dict[str, Any]:

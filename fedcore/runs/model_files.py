@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
 import filecmp
+import os
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.checksums import checksum_file, load_checked
@@ -11,12 +14,16 @@ from fedcore.aggregation.tensors.request import REQUEST, model_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.protocol.run_files import (
     BEST_MODEL,
+    EVENTS,
     MODEL,
     RETAINED,
     VERSIONS,
 )
+from fedcore.runs.event_reader import read_end, read_events
+from fedcore.runs.summary import summarize
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from pathlib import Path
 
     from fedcore.runs.summary import RunSummary
@@ -31,6 +38,54 @@ def publish_newest_version(run_dir: Path) -> None:
 
     The coordinator may have been killed before it could do so.
     """
+    with _publishing(run_dir):
+        _publish_newest(run_dir)
+
+
+def publish_best_version(run_dir: Path, summary: RunSummary) -> None:
+    """Publish the global model that a summary names as the best one, as best.safetensors.
+
+    If there is no such checkpoint, an outdated best.safetensors is removed.
+    """
+    with _publishing(run_dir):
+        _publish_best(run_dir, summary)
+
+
+def publish_models_so_far(run_dir: Path) -> None:
+    """Publish the latest and the best model of a run that has not ended, even while it trains.
+
+    A copy from elsewhere has no checkpoints, and is left as it is. So is a read-only directory.
+    """
+    if not (run_dir / VERSIONS).is_dir() or not os.access(run_dir, os.W_OK):
+        return
+    with _publishing(run_dir):
+        while read_end(run_dir) is None:
+            summary = summarize(read_events(run_dir / EVENTS), run_dir=run_dir)
+            checkpoints = set((run_dir / VERSIONS).rglob("*"))
+            try:
+                _publish_newest(run_dir)
+                _publish_best(run_dir, summary)
+            except FileNotFoundError:
+                # Start over if the coordinator has replaced a checkpoint meanwhile.
+                if checkpoints == set((run_dir / VERSIONS).rglob("*")):
+                    raise
+            else:
+                return
+
+
+@contextmanager
+def _publishing(run_dir: Path) -> Iterator[None]:
+    """Let one process at a time publish, so that an earlier model never replaces the final one."""
+    with ExitStack() as stack:
+        # A file system that cannot lock a folder must not cost a run its model.
+        with suppress(OSError):
+            descriptor = os.open(run_dir / VERSIONS, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+
+
+def _publish_newest(run_dir: Path) -> None:
     for state_file in sorted((run_dir / VERSIONS).glob("*.json"), reverse=True):
         checkpoint = state_file.with_suffix(".safetensors")
         if checkpoint.is_file():
@@ -39,18 +94,20 @@ def publish_newest_version(run_dir: Path) -> None:
             return
 
 
-def publish_best_version(run_dir: Path, summary: RunSummary) -> None:
-    """Publish the global model that a summary names as the best one, as best.safetensors.
-
-    If there is no such checkpoint, an outdated best.safetensors is removed.
-    """
-    if summary.best is not None:
-        name = checkpoint_name(summary.best.round)
-        for checkpoint in (run_dir / VERSIONS / RETAINED / name, run_dir / VERSIONS / name):
-            if checkpoint.is_file():
-                _publish(checkpoint, run_dir / BEST_MODEL)
-                return
+def _publish_best(run_dir: Path, summary: RunSummary) -> None:
+    for name in best_checkpoint_paths(summary):
+        if (run_dir / name).is_file():
+            _publish(run_dir / name, run_dir / BEST_MODEL)
+            return
     (run_dir / BEST_MODEL).unlink(missing_ok=True)
+
+
+def best_checkpoint_paths(summary: RunSummary) -> list[str]:
+    """Return where in a run directory the checkpoint of the best model may be, if there is one."""
+    if summary.best is None:
+        return []
+    name = checkpoint_name(summary.best.round)
+    return [f"{VERSIONS}/{RETAINED}/{name}", f"{VERSIONS}/{name}"]
 
 
 def checkpoint_name(version: int) -> str:

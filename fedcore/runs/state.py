@@ -171,6 +171,8 @@ class RunState:
     traffic: Traffic = field(default_factory=Traffic)
     _stopped_workers: set[str] = field(default_factory=set)
     """Workers that have not registered again since the last continuation."""
+    _registered_under: dict[str, int] = field(default_factory=dict)
+    """The ``resume`` of the coordinator with which each worker has last registered."""
     _continued_worker_starts: int = 0
     _is_coordinator_stopped: bool = False
     _skipped_seconds: float = 0.0
@@ -373,8 +375,16 @@ class RunState:
                 self._continued_worker_starts += 1
                 self._stopped_workers.remove(event.worker)
             else:
-                previous_attempt = self.attempts.get(event.worker, 1)
-                self.worker_restarts += max(event.attempt - previous_attempt, 0)
+                self.worker_restarts += self._restarts_before(event)
+            self._registered_under[event.worker] = event.resume
+
+    def _restarts_before(self, event: WorkerRegistered) -> int:
+        """Return how often a worker has been restarted since its last registration."""
+        new_attempts = max(event.attempt - self.attempts.get(event.worker, 1), 0)
+        if self._registered_under.get(event.worker, 0) == event.resume:
+            return new_attempts
+        # Between two coordinators, the job may have been stopped, which skips attempt numbers.
+        return min(new_attempts, 1) if event.worker in self.attempts else 0
 
     def _keep_time(self, event: Event) -> None:
         """Advance the run's two time counters to an event.

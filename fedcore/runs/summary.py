@@ -258,6 +258,14 @@ def summarize(
     return summary
 
 
+def summarize_workers(state: RunState) -> RunSummary:
+    """Return the part of a summary that says who has taken part so far."""
+    summary = RunSummary(rounds_completed=len(state.with_quorum))
+    _add_workers(summary, state)
+    _add_participation(summary, state)
+    return summary
+
+
 def _add_end(summary: RunSummary, end: RunFinished | End) -> None:
     summary.phase = str(end.phase)
     summary.reason = str(end.reason)

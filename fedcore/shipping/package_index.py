@@ -15,8 +15,9 @@ from urllib.parse import urlsplit
 CREDENTIAL_VARIABLES = {
     "username": "FEDCORE_PACKAGE_INDEX_USERNAME",
     "password": "FEDCORE_PACKAGE_INDEX_PASSWORD",
+    "ca.crt": "FEDCORE_PACKAGE_INDEX_CA",
 }
-"""By their key in a Secret of the type ``kubernetes.io/basic-auth``."""
+"""By their key in the Secret, each of which is optional."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +30,8 @@ class PackageIndex:
     url: str
     username: str = field(default="", repr=False)
     password: str = field(default="", repr=False)
+    ca: str = field(default="", repr=False)
+    """Certificate of a private authority that has signed the index's own, in PEM."""
 
     @property
     def netrc(self) -> str:
@@ -46,7 +49,8 @@ def take_index(url: str) -> PackageIndex:
     """Return the index at a URL, and move its credentials there from the environment."""
     username = os.environ.pop(CREDENTIAL_VARIABLES["username"], "")
     password = os.environ.pop(CREDENTIAL_VARIABLES["password"], "")
-    return PackageIndex(url, username.strip(), password.strip())
+    ca = os.environ.pop(CREDENTIAL_VARIABLES["ca.crt"], "")
+    return PackageIndex(url, username.strip(), password.strip(), ca)
 
 
 def _quoted(text: str) -> str:

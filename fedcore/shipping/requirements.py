@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import site
+import ssl
 import subprocess
 import sys
 import sysconfig
@@ -171,10 +172,16 @@ def install(requirements: Sequence[str], index: PackageIndex, environment: Path)
         log = Path(private_folder, "log")
         log.touch()
         command = [str(python), "-I", "-m", "pip", "install", *_pip_options(index), f"--log={log}"]
+        variables = {**os.environ, "NETRC": str(netrc)}
+        if index.ca:
+            authorities = Path(private_folder, "ca.crt")
+            authorities.write_text(_trusted_certificates(index), "utf-8")
+            # Unlike pip's --cert, this also wins over a bundle that the image names.
+            variables["REQUESTS_CA_BUNDLE"] = str(authorities)
         result = subprocess.run(
             [*command, "--", fedcore, *requirements],
             cwd=environment,
-            env={**os.environ, "NETRC": str(netrc)},
+            env=variables,
             stdout=sys.stderr,
             stderr=subprocess.PIPE,
             text=True,
@@ -186,6 +193,12 @@ def install(requirements: Sequence[str], index: PackageIndex, environment: Path)
             cause = _explain_pip_failure(result, log.read_text("utf-8", "replace"), index)
             raise InstallError(f"pip cannot install the requirements: {cause}")
     return python
+
+
+def _trusted_certificates(index: PackageIndex) -> str:
+    """Return the index's authority and those of the system, since files may be on other hosts."""
+    system = ssl.create_default_context().get_ca_certs(binary_form=True)
+    return "\n".join([index.ca, *map(ssl.DER_cert_to_PEM_cert, system)])
 
 
 def _create_environment(environment: Path) -> Path:
@@ -235,6 +248,11 @@ def _explain_pip_failure(
                 f"they may have expired, so renew {source}"
             )
         return f"the package index needs credentials ({status}); this namespace must have {source}"
+    if "CERTIFICATE_VERIFY_FAILED" in result.stderr:
+        return (
+            "the package index's certificate is not trusted; add its CA as ca.crt to the Secret in "
+            "jobs.projects.index.secret"
+        )
     if "Retrying (" in result.stderr:
         return "the package index does not answer"
     first_error = re.search(r"^ERROR: (.*)", result.stderr, re.MULTILINE)

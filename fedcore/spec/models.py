@@ -205,7 +205,8 @@ class Spec(Model):
     """Time limit until enough workers for a quorum are ready. 0 means no limit. If unset, 1800, or
     no limit in a job with sites."""
     active_deadline_seconds: int | None = Field(None, ge=1, le=YEAR_SECONDS)
-    """Time limit for the job. It is reset when a job is resumed or continued."""
+    """Limit on the time for which the job runs. That time adds up across stops and preemptions, and
+    is reset when a job that has ended is continued."""
     ttl_seconds_after_finished: int | None = Field(None, ge=0, le=YEAR_SECONDS)
     """Time after the job ends at which the FederatedJob is deleted. If unset, it is kept. The
     checkpoint volume is kept by default."""

@@ -25,6 +25,8 @@ UNDELIVERED_SITES = 32
 """Maximum number of sites that are listed as lacking the final model."""
 MAX_PROBLEMS = 16
 MAX_ENDED_ATTEMPTS = 25
+MAX_WORKER_EXITS = 10
+MAX_NODES = 16
 HEARTBEAT_SECONDS = 30
 """Maximum age of ``lastHeartbeatTime`` while an operator runs. A job that trains has its status
 written more often anyway."""
@@ -60,7 +62,8 @@ class Condition(StatusModel):
     """A condition, as metav1.Condition."""
 
     type: Annotated[str, Field(max_length=316)]
-    """Accepted, Stalled, Suspended, Queued, CoordinatorReady, QuorumMet, Complete or Failed."""
+    """Accepted, Stalled, Suspended, Queued, Gated, CoordinatorReady, QuorumMet, Complete or
+    Failed."""
     status: Literal["True", "False", "Unknown"]
     """Whether the condition is true."""
     reason: Annotated[str, Field(min_length=1, max_length=1024)]
@@ -97,6 +100,17 @@ class LastExit(StatusModel):
     """Time at which it ended."""
     memory_limit: Number | None = None
     """Memory limit of the container, if it ran out of memory and had one."""
+    node: ObjectName | None = None
+    """Node of the pod, if it is known."""
+
+
+class NodeFailures(StatusModel):
+    """A node on which pods of the job have failed."""
+
+    node: ObjectName
+    """Name of the node."""
+    count: Count
+    """Number of attempts that have failed there."""
 
 
 class EndedAttempt(StatusModel):
@@ -168,6 +182,17 @@ class Resumption(StatusModel):
     """The answer as one word. A continuation that is Impossible is refused."""
     message: Message = ""
     """Human-readable explanation."""
+
+
+class SummaryStatus(StatusModel):
+    """The coordinator's own account of the run."""
+
+    rounds: Annotated[int, Field(ge=0, le=10**9)] = 0
+    """Number of completed rounds."""
+    absences: tuple[Annotated[str, Field(max_length=MISSING_CHARS)], ...] = Field((), max_length=2)
+    """Sentences about the workers whose data is missing from the model, or underrepresented."""
+    resumption: Resumption | None = None
+    """Whether the run can go on after its end, provided that its storage is intact."""
 
 
 class CoordinatorStatus(StatusModel):
@@ -243,9 +268,11 @@ class WorkerIndex(StatusModel):
     """Earliest start of the current attempt."""
     gave_up: bool = False
     """Whether the worker is no longer restarted. Raising ``workers.maxRestartsPerWorker`` restarts
-    it."""
+    it, unless its error is ``fatal``."""
+    fatal: bool = False
+    """Whether it was given up because its error would only repeat."""
     last_exit: LastExit | None = None
-    """How the previous attempt ended."""
+    """How the previous attempt ended. It is kept for only ten workers."""
 
 
 class QuorumStatus(StatusModel):
@@ -439,6 +466,35 @@ class DeliveryStatus(StatusModel):
     """Why the model cannot be delivered, even if a site returns."""
 
 
+class Queue(StatusModel):
+    """The job's labels for Kueue."""
+
+    name: Word
+    """Name of the LocalQueue."""
+    priority_class: Word = ""
+    """Name of the WorkloadPriorityClass."""
+
+
+class AdmittedPodSet(StatusModel):
+    """Pods that Kueue has admitted with the same flavors."""
+
+    indexes: Ranges = ""
+    """Indexes of the workers. Empty for the coordinator."""
+    additions: Annotated[str, Field(max_length=2**20)]
+    """What the flavors and admission checks add to these pods, as JSON."""
+
+
+class WorkloadStatus(StatusModel):
+    """The Workload with which the job asks Kueue for quota."""
+
+    name: ObjectName
+    """Name of the Workload."""
+    digest: Word
+    """Digest of the queue and the pod sets. If it changes, the job needs a new Workload."""
+    pod_sets: tuple[AdmittedPodSet, ...] = Field((), max_length=8)
+    """The assignments of its last admission."""
+
+
 class Status(StatusModel):
     """State of the job, written by the operator."""
 
@@ -474,8 +530,7 @@ class Status(StatusModel):
     """The operator's last heartbeat, renewed at least every 30 s. Unset if the job is suspended,
     has ended, or has an invalid spec."""
     start_time: Time | None = None
-    """Time at which the job was started, or last resumed, continued or admitted by a gang
-    scheduler."""
+    """Time at which the job was started, or last resumed, continued, queued or admitted."""
     quorum_first_met_time: Time | None = None
     """Time at which enough workers for a quorum were first ready. Cleared when the job is
     suspended."""
@@ -490,9 +545,15 @@ class Status(StatusModel):
     checkpoint_url: Annotated[str, Field(max_length=400)] | None = None
     """Location of the run in object storage, from the job or its profile. It is set when the job
     starts, unless the job has none."""
+    reader: Annotated[str, Field(max_length=2**20)] | None = None
+    """Labels, placement and resources of the pod with which a client reads the claim, as JSON."""
     gang_scheduler: ObjectName | None = None
     """Scheduler that places a quorum of the workers at once. It is chosen when the job starts,
     resumes or continues."""
+    queue: Queue | None = None
+    """The job's labels for Kueue, as the operator last accepted them."""
+    workload: WorkloadStatus | None = None
+    """The Workload with which the job asks Kueue for quota."""
     observed_resume_count: Count | None = None
     """The ``spec.resumeCount`` that has been acted on. A higher one continues the job."""
     continuation: Continuation | None = None
@@ -505,13 +566,17 @@ class Status(StatusModel):
     workers: WorkersStatus = WorkersStatus()
     """Totals over all workers."""
     worker_indexes: tuple[WorkerIndex, ...] = Field((), max_length=1000)
-    """Workers that have ended at least once, by index."""
+    """Workers that have ended at least once, by index. Values that are 0 or false are left out."""
+    node_failures: tuple[NodeFailures, ...] = Field((), max_length=MAX_NODES)
+    """The last 16 nodes on which pods have failed, the latest last. New pods avoid them."""
     ended_attempts: tuple[EndedAttempt, ...] = Field((), max_length=MAX_ENDED_ATTEMPTS)
     """The last 25 attempts that have failed or were disrupted, the newest last."""
     quorum: QuorumStatus = QuorumStatus()
     """Whether there are enough workers."""
     progress: ProgressStatus | None = None
     """Progress that the coordinator last reported."""
+    summary: SummaryStatus | None = None
+    """The coordinator's latest account of the run. Unset if none has reached the operator."""
     ending: Ending | None = None
     """The operator's request to the coordinator to end the job."""
     restarts: Count = 0
@@ -524,5 +589,14 @@ class Status(StatusModel):
     conditions: tuple[Condition, ...] = Field(
         (), max_length=16, json_schema_extra={"x-kubernetes-list-map-keys": ["type"]}
     )
-    """Accepted, Stalled (while the spec is refused), Suspended, Queued, CoordinatorReady,
+    """Accepted, Stalled (while the spec is refused), Suspended, Queued, Gated, CoordinatorReady,
     QuorumMet, Complete and Failed."""
+
+    def to_api(self) -> dict[str, Any]:
+        """Return it in the API's format, with short entries for up to a thousand workers."""
+        fields = super().to_api()
+        for entry in fields.get("workerIndexes", ()):
+            for name in ("restarts", "disruptions", "streak", "gaveUp", "fatal"):
+                if not entry[name]:
+                    del entry[name]
+        return fields

@@ -71,14 +71,17 @@ class RestartPolicy:
     max_restarts: int
     """The restart budget: how many restarts after failures are allowed."""
     backoff_seconds: float
-    """Delay before the first restart. It doubles with each further one, up to
-    ``max_backoff_seconds``."""
+    """Delay after the second exit in a row; the first has none. It doubles with each further one,
+    up to ``max_backoff_seconds``."""
     max_backoff_seconds: float = MAX_BACKOFF_SECONDS
     stable_seconds: float = STABLE_SECONDS
 
     def backoff(self, streak: int) -> float:
         """Return the delay in seconds after this many consecutive exits."""
-        doublings = min(streak - 1, _MAX_DOUBLINGS)
+        # As for the kubelet, a single failure is not yet a crash loop.
+        if streak == 1:
+            return 0.0
+        doublings = min(streak - 2, _MAX_DOUBLINGS)
         return min(self.backoff_seconds * 2.0**doublings, self.max_backoff_seconds)
 
 

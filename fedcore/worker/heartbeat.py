@@ -74,6 +74,12 @@ class HeartbeatThread:
                 self._activity = None
             activity.ended.set()
 
+    def hurry_work(self) -> None:
+        """Let the current activity end early, if it may do partial work."""
+        with self._changed:
+            if self._activity is not None:
+                self._activity.is_hurried = True
+
     def stop_work(self) -> None:
         """Supersede the current activity and all later ones, because the worker is stopping."""
         with self._changed:

@@ -10,7 +10,7 @@ from fedcore._util.process.launcher import importing, limit_threads
 from fedcore._util.process.log import log_event
 from fedcore._util.process.notes import leave_note
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import DRAIN_OVERDUE, ExitReason, write_termination
+from fedcore.client.exit_status import STOP_OVERDUE, ExitReason, write_termination
 from fedcore.client.transport.observer import Observer
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
@@ -44,7 +44,7 @@ def _work(
     timer: StallTimer,
 ) -> int:
     """Set up the worker's process, run the worker until it ends, and return the exit code."""
-    signals = SignalHandler(options.drain_seconds)
+    signals = SignalHandler(options.stop_seconds, options.drain_seconds)
     signals.install(options.lifeline_fd)
     # Limit the threads before the imports below, because NumPy reads the limit when it is imported.
     limit_threads(os.environ)
@@ -66,7 +66,7 @@ def _work(
     def give_up() -> None:
         worker.leave()
         ready.remove()
-        write_termination(options.termination_file, DRAIN_OVERDUE)
+        write_termination(options.termination_file, STOP_OVERDUE)
 
     # `give_up` runs if the worker has not stopped in time after a signal.
     signals.on_overdue(give_up)

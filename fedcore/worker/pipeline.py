@@ -26,7 +26,6 @@ from fedcore.worker.assembly import refuse_conflicts
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
-    from threading import Event
 
     from fedcore.client.activity import Activity
     from fedcore.client.transport.observer import Observer
@@ -36,11 +35,12 @@ if TYPE_CHECKING:
     from fedcore.worker.gate import Gate
     from fedcore.worker.heartbeat import HeartbeatThread
     from fedcore.worker.session import Session
+    from fedcore.worker.signals import SignalHandler
     from fedcore.worker.stalls import StallTimer
 
 
 _SIGNAL_SECONDS = 1.0
-"""Maximum time from a signal until another thread sets ``stopping``."""
+"""Maximum time from a signal until another thread sets ``leaving``."""
 _KINDS_WITH_WEIGHTS = {TaskKind.INIT, TaskKind.TRAIN}
 """The orders that a worker answers with weights."""
 _KINDS_WITHOUT_BASE = {TaskKind.INIT, TaskKind.WAIT, TaskKind.STOP}
@@ -80,7 +80,7 @@ class OrderPipeline:
         heartbeat: HeartbeatThread,
         timer: StallTimer,
         observer: Observer,
-        stopping: Event,
+        signals: SignalHandler,
     ) -> None:
         """Keep the worker's parts, and start without any remembered answer."""
         self._client = assembly.client
@@ -93,7 +93,10 @@ class OrderPipeline:
         self._heartbeat = heartbeat
         self._timer = timer
         self._observer = observer
-        self._stopping = stopping
+        self._leaving = signals.leaving
+        self._stopping = signals.stopping
+        self.is_in_masked_sum = False
+        """Whether the last answer was part of a masked sum, so that further steps may follow."""
         self._last_update: _AnsweredOrder | None = None
         """The worker's latest update or initial weights. They are kept until the next download."""
         self._last_finish: _AnsweredOrder | None = None
@@ -136,6 +139,7 @@ class OrderPipeline:
 
     def _answer(self, order: TaskOrder) -> None:
         """Take an order for the task through the remaining steps."""
+        self.is_in_masked_sum = False
         session_id = self._session.id
         with self._heartbeat.activity(order.round) as activity:
             # 2. Download the global model, which may carry a strategy's request.
@@ -302,8 +306,8 @@ class OrderPipeline:
                 answer = self._client.train(order, file, activity, request)
         except WorkerExitError as error:
             # Lightning's trainer turns a signal into SystemExit, which is no failure of the task.
-            # Another thread sets `_stopping` after a signal, so give that thread a moment.
-            if isinstance(error.__cause__, SystemExit) and self._stopping.wait(_SIGNAL_SECONDS):
+            # Another thread sets `_leaving` after a signal, so give that thread a moment.
+            if isinstance(error.__cause__, SystemExit) and self._leaving.wait(_SIGNAL_SECONDS):
                 return None
             self._observer.task_ended("failed")
             raise
@@ -378,6 +382,7 @@ class OrderPipeline:
 
     def _send(self, order: TaskOrder, answer: Contribution) -> None:
         """Send an answer, and log what became of an update."""
+        self.is_in_masked_sum = answer.report.sum is not None
         reply, upload_seconds = self._session.send(order, answer, self._heartbeat.activity(None))
         if not _is_update(order, answer):
             return

@@ -19,28 +19,33 @@ from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus
 from fedcore.client.transport.errors import TransientError
 
 if TYPE_CHECKING:
-    import threading
     from collections.abc import Callable
 
     from fedcore.client.options import WorkerOptions
     from fedcore.worker.readiness import ReadinessFile
+    from fedcore.worker.signals import SignalHandler
 
 T = TypeVar("T")
 
 _BACKOFF = wait_exponential(multiplier=0.1, max=5.0)
+_RESTART_SECONDS = 30.0
+_RESTART_PAUSE_SECONDS = 0.5
+"""Longest pause in the first `_RESTART_SECONDS` of an outage, in which a restarted coordinator is
+likely to return."""
 
 
 class Retries:
     """Repeats the requests of a session; several threads may use it.
 
-    Once ``stopping`` is set, nothing is retried. ``ready`` may expire during an outage.
+    Once the worker is stopping, nothing is retried. ``ready`` may expire during an outage.
     """
 
     def __init__(
-        self, options: WorkerOptions, stopping: threading.Event, ready: ReadinessFile
+        self, options: WorkerOptions, signals: SignalHandler, ready: ReadinessFile
     ) -> None:
         self._options = options
-        self._stopping = stopping
+        self._signals = signals
+        self._stopping = signals.stopping
         self._ready = ready
         self._answered_at = time.monotonic()
         self._retrying = Retrying(
@@ -48,7 +53,7 @@ class Retries:
             wait=_pause_seconds,
             stop=self._should_give_up,
             sleep=sleep_using_event(self._stopping),
-            before_sleep=self._log_outage,
+            before_sleep=self._note_outage,
             reraise=True,
         )
 
@@ -79,14 +84,16 @@ class Retries:
     def _silent_seconds(self) -> float:
         return time.monotonic() - self._answered_at
 
-    def _log_outage(self, state: RetryCallState) -> None:
+    def _note_outage(self, state: RetryCallState) -> None:
         self._ready.expire()
+        # If the coordinator has gone too, the whole job is being stopped, and a drain is in vain.
+        if state.attempt_number > 1 and not _last_error(state).answered:
+            self._signals.end_drain()
         # Attempts 1, 2, 4, 8...: a long outage is a few lines.
         if state.attempt_number.bit_count() == 1:
-            error = state.outcome.exception() if state.outcome is not None else None
             log_event(
                 "coordinator_unreachable",
-                error=str(error),
+                error=str(_last_error(state)),
                 attempts=state.attempt_number,
                 silent_s=round(self._silent_seconds(), 1),
             )
@@ -94,8 +101,17 @@ class Retries:
 
 def _pause_seconds(state: RetryCallState) -> float:
     """Return the time that the coordinator has asked to wait, plus jittered exponential backoff."""
-    error = state.outcome.exception() if state.outcome is not None else None
-    requested = error.retry_after_seconds if isinstance(error, TransientError) else 0.0
+    error = _last_error(state)
+    longest = _BACKOFF(state)
+    if not error.answered and (state.seconds_since_start or 0.0) < _RESTART_SECONDS:
+        longest = min(longest, _RESTART_PAUSE_SECONDS)
     # Tenacity's own jitter draws from the global generator, which the task may be using in another
     # thread.
-    return requested + SystemRandom().uniform(0, _BACKOFF(state))
+    return error.retry_after_seconds + SystemRandom().uniform(0, longest)
+
+
+def _last_error(state: RetryCallState) -> TransientError:
+    assert state.outcome is not None
+    error = state.outcome.exception()
+    assert isinstance(error, TransientError)
+    return error

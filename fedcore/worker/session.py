@@ -68,6 +68,7 @@ if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
     from fedcore.worker.gate import Gate
     from fedcore.worker.readiness import ReadinessFile
+    from fedcore.worker.signals import SignalHandler
 
 
 Transport: TypeAlias = HttpClient
@@ -95,8 +96,8 @@ class Session:
         The worker's identity, and how long to retry.
     gate : Gate
         Clears each message.
-    stopping : threading.Event
-        When it is set, calls are no longer retried.
+    signals : SignalHandler
+        Once the worker is stopping, calls are no longer retried.
     ready : ReadinessFile
         Refreshed whenever the coordinator responds.
     observer : Observer, optional
@@ -113,7 +114,7 @@ class Session:
         self,
         options: WorkerOptions,
         gate: Gate,
-        stopping: threading.Event,
+        signals: SignalHandler,
         ready: ReadinessFile,
         observer: Observer | None = None,
         instance: str = "",
@@ -126,7 +127,8 @@ class Session:
         self._options = options
         self._gate = gate
         self._client = client or HttpClient(options.coordinator, options.ca_file, self._observer)
-        self._stopping = stopping
+        self._leaving = signals.leaving
+        self._stopping = signals.stopping
         self._ready = ready
         self._instance = instance or uuid.uuid4().hex
         self._abilities = Abilities()
@@ -144,7 +146,7 @@ class Session:
         delta."""
         self._body_limit = BodyLimit()
         self._registering = threading.Lock()
-        self._retries = Retries(options, stopping, ready)
+        self._retries = Retries(options, signals, ready)
 
     @property
     def welcome(self) -> Welcome:
@@ -340,7 +342,7 @@ class Session:
         return reply
 
     def _next_request(self) -> NextRequest:
-        if self._stopping.is_set():
+        if self._leaving.is_set():
             return NextRequest(wait_seconds=0.0)
         # The response comes before a heartbeat is due, see `HeartbeatThread`.
         return NextRequest(

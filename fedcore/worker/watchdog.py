@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.log import log_event
-from fedcore.client.exit_status import DRAIN_OVERDUE, write_termination
-from fedcore.worker.signals import EXIT_KILLED, STOP_SIGNALS, SignalPipes
+from fedcore.client.exit_status import STOP_OVERDUE, write_termination
+from fedcore.worker.signals import DRAIN_SIGNAL, EXIT_KILLED, STOP_SIGNALS, SignalPipes
 from fedcore.worker.stalls import MAX_TICK_SECONDS, StallTimer
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ _HANDLED = (*STOP_SIGNALS, signal.SIGCHLD)
 _TRACEBACK_SIGNAL = signal.SIGUSR2
 _TRACEBACK_SECONDS = 0.2
 _LEAVE_SECONDS = 7.0
-"""Time for a worker whose drain is overdue to tell the coordinator and exit by itself."""
+"""Time for a worker whose stop is overdue to tell the coordinator and exit by itself."""
 _PR_SET_PDEATHSIG = 1
 _EXIT_BY_SIGNAL = 128
 """A shell adds this to the number of the signal that has killed a process."""
@@ -154,7 +154,7 @@ class _Watchdog:
             now = time.monotonic()
             if self._kill_at is not None and (stall or now >= self._kill_at):
                 self._kill()
-                return self._report_overdue_drain()
+                return self._report_overdue_stop()
 
             if not stall:
                 stall = self._timer.advance(now - checked_at)
@@ -169,7 +169,7 @@ class _Watchdog:
             return code
         self._timer.note_kill(stall)
         if self._kill_at is not None:
-            return self._report_overdue_drain()
+            return self._report_overdue_stop()
         return None
 
     def _reap(self) -> int | None:
@@ -186,8 +186,9 @@ class _Watchdog:
                 return code if code >= 0 else _EXIT_BY_SIGNAL - code
 
     def _ask_to_stop(self, number: signal.Signals) -> None:
-        self._kill_at = time.monotonic() + self._options.drain_seconds + _LEAVE_SECONDS
-        os.kill(self._child, number)
+        seconds = self._options.drain_seconds or self._options.stop_seconds
+        self._kill_at = time.monotonic() + seconds + _LEAVE_SECONDS
+        os.kill(self._child, DRAIN_SIGNAL if self._options.drain_seconds else number)
 
     def _kill_at_once(self) -> int:
         self._kill()
@@ -219,6 +220,6 @@ class _Watchdog:
             with suppress(psutil.Error):
                 process.kill()
 
-    def _report_overdue_drain(self) -> int:
-        write_termination(self._options.termination_file, DRAIN_OVERDUE)
-        return DRAIN_OVERDUE.exit_code
+    def _report_overdue_stop(self) -> int:
+        write_termination(self._options.termination_file, STOP_OVERDUE)
+        return STOP_OVERDUE.exit_code

@@ -15,6 +15,7 @@ from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus, after_stop
 from fedcore.client.transport.observer import Observer
+from fedcore.protocol.messages import TaskKind
 from fedcore.tasks.errors import describe_error
 from fedcore.worker.assembly import assemble, check_welcome
 from fedcore.worker.diagnosis import diagnose
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 
 _MODEL_GONE_SECONDS = 1.0
 """Longest pause before asking for the next order, after a model could not be downloaded."""
+_KINDS_WITHOUT_NEW_WORK = {TaskKind.WAIT, TaskKind.SUM, TaskKind.STOP}
 _LEAVES_JOB = {ExitReason.LEFT, ExitReason.CRASHED, ExitReason.INVALID, ExitReason.DISK_FULL}
 """Exit reasons that the coordinator does not know about. The worker reports them, so that it is not
 awaited for three missed heartbeats."""
@@ -96,13 +98,16 @@ class WorkerLoop:
         self._admitted_options = options
         """The options after the site's policy has been applied to them."""
         self._has_task = False
+        self._has_work = False
+        """Whether the worker would lose work, or drop out of a masked sum, if it stopped now."""
+        self._signals = signals
         self._stopping = signals.stopping
         self._observer = observer or Observer()
         self._gate = self._create_gate()
         self._session = Session(
             options,
             self._gate,
-            signals.stopping,
+            signals,
             ready,
             self._observer,
             self._timer.instance,
@@ -111,6 +116,7 @@ class WorkerLoop:
         )
         self._downloader = ModelDownloader(self._session)
         self._heartbeat = heartbeat(self._session)
+        signals.allow_drain(lambda: self._has_work, self._heartbeat.hurry_work)
         signals.on_stop(self._heartbeat.stop_work)
         signals.on_stop(self._session.interrupt)
 
@@ -142,7 +148,7 @@ class WorkerLoop:
 
         Use this if the process must exit before `run` has returned.
         """
-        self._session.leave(ExitStatus(ExitReason.LEFT, "drain overdue"))
+        self._session.leave(ExitStatus(ExitReason.LEFT, "stop overdue"))
 
     def _work(self) -> NoReturn:
         """Join the job and carry out its orders. Every way to end raises an exception."""
@@ -163,10 +169,13 @@ class WorkerLoop:
             heartbeat=self._heartbeat,
             timer=self._timer,
             observer=self._observer,
-            stopping=self._stopping,
+            signals=self._signals,
         )
         while not self._stopping.is_set():
             self._take_order(pipeline)
+            self._has_work = pipeline.is_in_masked_sum
+            if not self._has_work:
+                self._signals.end_drain()
         raise WorkerExitError(ASKED_TO_STOP)
 
     def _join(self, create_task: Callable[[Context], Task]) -> WorkerAssembly:
@@ -219,6 +228,9 @@ class WorkerLoop:
         except SessionLostError as error:
             self._session.renew(error.session)
             return
+        if order.kind not in _KINDS_WITHOUT_NEW_WORK and self._signals.leaving.is_set():
+            raise WorkerExitError(ASKED_TO_STOP)
+        self._has_work = True
         try:
             self._gate.check_run(self._session.welcome)
             pipeline.carry_out(order)

@@ -77,6 +77,19 @@ def test_namespaced_mode_has_the_same_rights_in_each_namespace_and_none_elsewher
     assert environment(container)["FEDCORE_NAMESPACES"] == "a,b"
 
 
+@pytest.mark.parametrize(
+    ("values", "is_granted"),
+    [
+        ("rbac.kueue=auto", True),
+        ("rbac.kueue=never", False),
+        ("namespaces={a},rbac.kueue=always", True),
+    ],
+)
+def test_the_right_to_read_flavors_can_be_chosen(render, values, is_granted):
+    bindings = render(f"--set={values}").of("ClusterRoleBinding")
+    assert ("own-r-kueue" in [one["roleRef"]["name"] for one in bindings]) == is_granted
+
+
 def test_no_rule_has_a_wildcard(render):
     for role in [*render().of("ClusterRole"), *render().of("Role")]:
         assert "*" not in str(role["rules"])

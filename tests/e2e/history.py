@@ -143,7 +143,7 @@ def checked_statuses(cluster: Kubernetes) -> Iterator[StatusChecker]:
     """
     checker = StatusChecker()
     cluster.wait_for_crds("federatedjobs.fedcore.dev")
-    with _watch(cluster, ALL_JOBS, checker.told):
+    with watched(cluster, ALL_JOBS, checker.told):
         yield checker
     checker.check()
 
@@ -156,14 +156,15 @@ def recorded(cluster: Kubernetes, namespace: str) -> Iterator[History]:
     """
     history = History()
     with (
-        _watch(cluster, PODS.format(namespace), history.pods),
-        _watch(cluster, JOBS.format(namespace), history.jobs),
+        watched(cluster, PODS.format(namespace), history.pods),
+        watched(cluster, JOBS.format(namespace), history.jobs),
     ):
         yield history
 
 
 @contextmanager
-def _watch(cluster: Kubernetes, path: str, into: list[Told]) -> Iterator[None]:
+def watched(cluster: Kubernetes, path: str, into: list[Told]) -> Iterator[None]:
+    """Append the changes of the objects at an API path to a list, until the block ends."""
     version = json.loads(cluster.kubectl("get", "--raw", path))["metadata"]["resourceVersion"]
     arguments = [
         cluster.kubectl_program,

@@ -192,6 +192,7 @@ def apply_slow_job(
     command: list[str] | None = None,
     hold: int = 0,
     limits: Manifest | None = None,
+    labels: Manifest | None = None,
 ) -> Job:
     """Apply a job whose rounds last as long on any machine, so that faults find it running.
 
@@ -243,11 +244,17 @@ def apply_slow_job(
         }
     workers = {"replicas": 3, **spec.get("workers", {}), "template": template}
     return apply_job(
-        cluster, namespace, name, {"rounds": SLOW_ROUNDS, **spec, "task": task, "workers": workers}
+        cluster,
+        namespace,
+        name,
+        {"rounds": SLOW_ROUNDS, **spec, "task": task, "workers": workers},
+        labels,
     )
 
 
-def apply_job(cluster: Kubernetes, namespace: str, name: str, spec: Manifest) -> Job:
+def apply_job(
+    cluster: Kubernetes, namespace: str, name: str, spec: Manifest, labels: Manifest | None = None
+) -> Job:
     """Apply a job that trains digits without PyTorch, with changes.
 
     It has a volume only if ``spec`` has ``coordinator.checkpoint``.
@@ -262,7 +269,7 @@ def apply_job(cluster: Kubernetes, namespace: str, name: str, spec: Manifest) ->
     manifest = {
         "apiVersion": "fedcore.dev/v1alpha1",
         "kind": "FederatedJob",
-        "metadata": {"name": name},
+        "metadata": {"name": name, "labels": labels or {}},
         "spec": whole,
     }
     cluster.apply(manifest, namespace=namespace)

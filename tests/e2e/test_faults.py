@@ -34,14 +34,14 @@ LOSSES = 5
 
 def give_more_memory_as_advised(job, fedjob):
     """Check that `why` rescues a job whose worker-1 runs out of memory from round 3 on."""
-    job.wait("the kill", lambda status: status.ended_attempts)
+    job.wait("the kill", lambda status: len(status.ended_attempts) == 2)
     text = fedjob("why", job.name)
     assert "worker-1 ran out of memory (OOMKilled" in text
     fedjob.ended(fedjob.program(advised(text, AdvisedCommand.STOP)))
     assert {pod["status"]["phase"] for pod in job.pods()} <= {"Failed", "Succeeded"}
     fedjob.ended(fedjob.program(advised(text, AdvisedCommand.RESUME_WITH_MEMORY)))
     assert job.wait_end() == "Completed"
-    assert job.status().workers.restarts == 1
+    assert job.status().workers.restarts == 2
 
     fedjob.ended(fedjob.program(advised(fedjob("why", job.name), AdvisedCommand.REPORT)))
     (run_dir,) = Path("runs").glob(f"*-{job.name}")
@@ -73,7 +73,7 @@ def test_each_end_of_a_worker_is_counted_as_what_it_is(
     with recorded(cluster, namespace) as history:
         job = doomed("ends", "1:3:oom,2:3:1", {"workers": {"replicas": 4}, "rounds": 10}, hold=3)
         fatal = doomed("fatal", "1:3:2", {"workers": {"replicas": 2}, "quorum": {"percent": 100}})
-        # It waits for its restart long enough to be stopped first.
+        # It waits for its second restart long enough to be stopped first.
         waiting = {"failurePolicy": {"restartBackoffSeconds": 600}, "workers": {"replicas": 2}}
         hungry = doomed("hungry", "1:3:hungry", {**EXACT, **ON_A_VOLUME, **waiting, "rounds": 4})
         job.wait_quorum()
@@ -120,7 +120,7 @@ def test_each_end_of_a_worker_is_counted_as_what_it_is(
             ),
         )
         record_figure(
-            f"worker {what}: its next attempt is ready after (backoff 1 s where restarted)",
+            f"worker {what}: its next attempt is ready after",
             history.ready(new) - ended,
             "s",
         )

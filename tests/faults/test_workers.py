@@ -91,15 +91,15 @@ def test_quorum_lost_when_nobody_comes_back_in_time(runs):
     fields = {
         "spec.failurePolicy.restartBackoffSeconds": 600,
         "spec.quorum.roundTimeoutSeconds": 2,
-        "spec.quorum.lossGracePeriodSeconds": 1,
+        "spec.quorum.lossGracePeriodSeconds": 3,  # so the deadline comes first
     }
-    done = runs.run(fields, *kills(2, 0, 1, 2), *hold(runs.folder, "drift_task:task", 2))
+    done = runs.run(fields, *kills(2, 0, 1, 2), *hold(runs.folder, "drift_task:Irreplaceable", 2))
     assert done.exit_code == 3, done.stderr
     assert (
         done.summary["reason"],
         done.summary["rounds_completed"],
         done.summary["worker_restarts"],
-    ) == ("QuorumLost", 1, 0)
+    ) == ("QuorumLost", 1, 3)
     assert done.rounds[0]["outcome"] in {"full", "quorum"}
     assert done.rounds[1]["outcome"] == "aborted"
     assert done.rounds[1]["deadlines_missed"] == "1"
@@ -117,7 +117,7 @@ def test_a_task_that_fails_on_all_workers_ends_the_job_by_its_line(runs):
     assert "ValueError at drift_task.py:" in done.summary["message"]
     assert "patient 7" in done.log("worker-0")
     assert "patient 7" not in json.dumps([done.summary, done.events]) + done.stdout + done.stderr
-    assert done.summary["worker_restarts"] == 0
+    assert all(event["attempt"] <= 2 for event in done.named("worker_registered"))
 
 
 def test_a_worker_without_samples_costs_only_its_slot(runs):

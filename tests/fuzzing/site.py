@@ -66,7 +66,7 @@ class Site:
 
     def _main(self):
         task.site.set(self)
-        signals = SignalHandler(drain_seconds=0)
+        signals = SignalHandler(stop_seconds=0)
         signals.stopping.wait = lambda timeout: False
         try:
             loop = WorkerLoop(

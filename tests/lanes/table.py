@@ -118,6 +118,9 @@ SHARDS = [
         "cluster/ e2e/test_registry.py e2e/test_release.py",
         "release/ images/",
     ),
+    Group("cluster-kueue", "long-e2e", "e2e/test_kueue.py", _KUBERNETES),
+    Group("cluster-spot", "long-e2e", "e2e/test_spot_nodes.py", f"{_KUBERNETES} fedcore/worker/"),
+    Group("cluster-contract", "e2e long-e2e", "e2e/test_contract.py", _KUBERNETES),
     Group("cluster-jobs", "e2e long-e2e", "e2e/", _KUBERNETES),
     # In environments of their own.
     Group("examples-flower", "examples", "integrations/flower/", "examples/flower/"),

@@ -3,8 +3,10 @@
     python -m tests.operator.histories 17        one history, with its steps
     python -m tests.operator.histories 0 2000    a range of seeds
 
-Pods fail, nodes are lost, people edit the job and its children, and the operator may be killed
-after any write. Some invariants must hold after every step. In the end the cluster is left alone,
+Pods fail, nodes break or are lost, Kueue admits and preempts, people edit the job and its children,
+and the operator may be killed after any write.
+
+Some invariants must hold after every step. In the end the cluster is left alone,
 and must converge to the children that the last accepted spec calls for.
 
 The expectations do not come from the operator's code. A history knows which of its edits must be
@@ -30,8 +32,10 @@ if __name__ == "__main__":
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.times import parse_time
 from fedcore_operator.api.conditions import condition, is_finished, is_true
+from fedcore_operator.api.kueue import QUEUE_LABEL
 from fedcore_operator.api.names import INDEX_LABEL, JOB_INPUT_ANNOTATION, SIGNATURE_ANNOTATION
 from support.cluster_model import Cluster, ConflictError, KilledError, Operator, secret_of
+from support.kueue_model import FLAVORS
 from support.operator_objects import GANG_SETTINGS, SETTINGS
 
 STEPS = 20
@@ -106,6 +110,8 @@ class RecordingCluster(Cluster):
         assert (
             _version(new)[0] == self.accepted["workers"]["template"]["spec"]["nodeSelector"]["pool"]
         )
+        failed_nodes = {entry.node for entry in self.status.node_failures}
+        assert self._choose_node(new) not in failed_nodes or failed_nodes == set(self.nodes)
         assert "fedcore-data-0" not in str(new["spec"]["volumes"])
         for pod in self.pods.values():
             deadline = pod["metadata"].get("deletionTimestamp")
@@ -124,6 +130,11 @@ class History:
         self.results = set()
         self.cluster = RecordingCluster(self._draw_spec())
         self.cluster.settings = self._choose(SETTINGS, SETTINGS, GANG_SETTINGS)
+        self.has_queue = self._chance(0.35)
+        if self.has_queue:
+            self.cluster.job["metadata"]["labels"] = {QUEUE_LABEL: "team"}
+            self.spec["coordinator"]["checkpoint"] = {}
+            self.spec["cleanPodPolicy"] = self._choose("Running", "All")
         self.operator = Operator(self.cluster)
 
     def play(self):
@@ -131,6 +142,7 @@ class History:
         if self._chance(0.85):
             for _ in range(2):  # the coordinator of a queued job comes second
                 self.settle()
+                self.admit()
                 self.cluster.start_all()
             if self.spec["workers"]["sites"] and self._chance(0.3):
                 self._report(EndReason.COMPLETED, undelivered=["bank"])
@@ -286,6 +298,19 @@ class History:
             self.cluster.truth.disruptions += 1
             self.cluster.lose_node(pod)
 
+    def crash_on_bad_node(self):
+        for pod in self._live_pods():
+            if pod["spec"].get("nodeName") == "node-2":
+                self.cluster.truth.failures += 1
+                self.cluster.truth.disruptions += 1
+                self.cluster.exit_pod(pod, 1)
+
+    def admit(self):
+        self.cluster.kueue.admit(self._choose(*FLAVORS))
+
+    def preempt(self):
+        self.cluster.kueue.evict(self._choose("Preempted", "Preempted", "PodsReadyTimeout"))
+
     def complete_deletion(self):
         if pod := self._pick("Pending", "Running", "Failed", "Succeeded", deleted=True):
             self.cluster.remove_pod(pod)
@@ -307,7 +332,7 @@ class History:
 
     def alter_child(self):
         key = self._pick_child()
-        if key is None:
+        if key is None or key[0] == "Workload":
             return
         child = self.cluster.objects[key]
         match key[0]:
@@ -516,6 +541,10 @@ class History:
         if cluster.should_be_suspended:
             assert self._live_pods() == [], "a suspended job has no pods"
             return
+        if self.has_queue and status.phase == "Queued":
+            assert self._live_pods() == [], "a job that waits for Kueue has no pods"
+            return
+        assert bool(cluster.kueue.admitted) is self.has_queue
         assert status.quorum.required == self._quorum()
         for pod in self._live_pods():
             assert cluster.is_current(pod), "pods of earlier attempts are deleted"
@@ -546,7 +575,11 @@ class History:
 
     def _check_objects(self, status):
         cluster = self.cluster
-        children = {key: child for key, child in cluster.objects.items() if "Claim" not in key[0]}
+        children = {
+            key: child
+            for key, child in cluster.objects.items()
+            if key[0] not in {"PersistentVolumeClaim", "Workload"}
+        }
         is_running = not is_finished(status) and not cluster.should_be_suspended
         expected = Counter()
         if status.start_time is not None:
@@ -609,6 +642,8 @@ class History:
             before = (copy.deepcopy(cluster.pods), cluster.status.phase)
             self.operator.settle()
             cluster.complete_deletions()
+            self.operator.settle()
+            self.admit()
             cluster.start_all()
             self.operator.settle()
             if cluster.has_expired:
@@ -621,6 +656,8 @@ class History:
         self._check_settled()
 
         status = cluster.status
+        needs_quota = self.has_queue and status.phase in {"Starting", "Running", "Degraded"}
+        assert len(cluster.kueue.workloads) == needs_quota, "no quota stays taken"
         if is_finished(status):
             self._check_cleanup(status)
             return "ended"
@@ -696,6 +733,9 @@ WEIGHTS = {
     History.lose_node: 2,
     History.complete_deletion: 2,
     History.complete_deletions: 2,
+    History.crash_on_bad_node: 2,
+    History.admit: 6,
+    History.preempt: 3,
     History.move_site: 1,
     History.change_quota: 1,
     History.delete_child: 2,

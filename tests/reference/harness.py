@@ -223,7 +223,7 @@ class WorkerProcess:
 
     def _main(self):
         task.process.set(self)
-        signals = SignalHandler(drain_seconds=0)
+        signals = self.signals = SignalHandler(stop_seconds=0)
         signals.stopping.wait = self._pause
         try:
             with suppress(Killed):
@@ -419,6 +419,9 @@ class Heartbeat:
 
     def close(self):
         pass
+
+    def hurry_work(self):
+        self.current.is_hurried = True
 
     stop_work = close
 

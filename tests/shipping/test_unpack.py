@@ -21,6 +21,7 @@ from fedcore_operator.resources.pods import coordinator_pod, resolve_images
 from support.messenger import Transcript
 from support.operator_objects import SETTINGS, make_job
 from support.private_index import CANARY, CREDENTIALS, PrivateHandler
+from support.tls import certificate_files
 from support.wheels import wheel
 
 pytestmark = pytest.mark.slow
@@ -78,9 +79,9 @@ def start(tmp_path):
         keys = {
             one["name"]: one["valueFrom"]["secretKeyRef"]["key"]
             for one in container["env"]
-            if "valueFrom" in one
+            if "secretKeyRef" in one.get("valueFrom", ())
         }
-        environment |= {name: secret[key] for name, key in keys.items() if secret}
+        environment |= {name: secret[key] for name, key in keys.items() if key in (secret or ())}
         done = subprocess.run(
             [sys.executable, "-m", "fedcore.cli.main", *words],
             env=environment,
@@ -184,3 +185,19 @@ def test_a_failed_installation_is_retried_and_says_why(start, index):
         1,
         "pip cannot install the requirements: the package index does not answer",
     )
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("index")
+def test_an_index_may_have_a_private_authority(start, tmp_path):
+    files = certificate_files(tmp_path / "tls")
+    handler = partial(SimpleHTTPRequestHandler, directory=tmp_path)
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        server.socket = files.serving.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        url = f"https://localhost:{server.server_port}/simple"
+        _, _, end = start("ours", url)
+        code, seen, _ = start("ours", url, secret={"ca.crt": files.ca.read_text()})
+        server.shutdown()
+    assert "add its CA as ca.crt" in end["message"]
+    assert (code, seen["ours"]) == (0, "1.0")

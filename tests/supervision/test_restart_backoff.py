@@ -26,18 +26,22 @@ POLICY = RestartPolicy(max_restarts=3, backoff_seconds=10)
             Record(),
             Cause.FAILED,
             5,
-            Record(2, 1, 0, 1, 1010),
-            id="a first failure waits the plain backoff",
+            Record(2, 1, 0, 1, 1000),
+            id="a first failure does not wait",
         ),
         pytest.param(
             Record(2, 1, 0, 1),
             Cause.FAILED,
             5,
-            Record(3, 2, 0, 2, 1020),
-            id="a second in a row waits twice as long",
+            Record(3, 2, 0, 2, 1010),
+            id="a second in a row waits the plain backoff",
         ),
         pytest.param(
-            Record(3, 2, 0, 2), Cause.FAILED, 5, Record(4, 3, 0, 3, 1040), id="a third four times"
+            Record(3, 2, 0, 2),
+            Cause.FAILED,
+            5,
+            Record(4, 3, 0, 3, 1020),
+            id="a third twice as long",
         ),
         pytest.param(
             Record(4, 3, 0, 3),
@@ -57,14 +61,14 @@ POLICY = RestartPolicy(max_restarts=3, backoff_seconds=10)
             Record(3, 2, 0, 2),
             Cause.FAILED,
             600,
-            Record(4, 3, 0, 1, 1010),
+            Record(4, 3, 0, 1, 1000),
             id="an attempt of ten minutes resets the streak",
         ),
         pytest.param(
             Record(3, 2, 0, 2),
             Cause.FAILED,
             599.9,
-            Record(4, 3, 0, 3, 1040),
+            Record(4, 3, 0, 3, 1020),
             id="a shorter one does not",
         ),
         pytest.param(
@@ -85,7 +89,7 @@ POLICY = RestartPolicy(max_restarts=3, backoff_seconds=10)
             Record(4, 0, 3, 3),
             Cause.DISRUPTED,
             5,
-            Record(5, 0, 4, 4, 1080),
+            Record(5, 0, 4, 4, 1040),
             id="the fourth in a row waits",
         ),
         pytest.param(
@@ -120,7 +124,7 @@ POLICY = RestartPolicy(max_restarts=3, backoff_seconds=10)
             Record(2, 1, 0, 1),
             Cause.FAILED,
             None,
-            Record(3, 2, 0, 2, 1020),
+            Record(3, 2, 0, 2, 1010),
             id="an attempt never seen running lasted no time",
         ),
     ],
@@ -142,7 +146,7 @@ def test_after_end_revives_when_the_budget_is_raised():
     spent = after_end(Record(2, 1, 0, 1), Cause.FAILED, 0, 1, RestartPolicy(1, 10))
     assert isinstance(spent, GaveUp)
     assert after_end(spent.record, spent.cause, 0, 1, RestartPolicy(2, 10)) == Record(
-        3, 2, 0, 2, 21
+        3, 2, 0, 2, 11
     )
 
 
@@ -171,7 +175,7 @@ def test_after_end_over_any_history(ends, max_restarts, backoff):
         record, now = after, after.not_before
 
 
-@given(st.integers(1, 10**9), st.integers(1, 3600))
+@given(st.integers(2, 10**9), st.integers(1, 3600))
 def test_backoff_never_falls_with_the_streak(streak, backoff):
     policy = RestartPolicy(3, backoff)
     assert (

@@ -81,15 +81,16 @@ def test_the_coordinator_starts_first():
     ]
 
 
-def test_a_killed_worker_starts_again_after_its_backoff():
-    made = supervisor()
+def test_a_killed_worker_starts_again_at_once_and_then_after_its_backoff():
+    made = supervisor(workers=2)
+    assert StartProcess("worker-1", 2) in made.handle(Exited("worker-1", 137), 1)
     assert made.handle(Exited("worker-1", 137), 5) == [
-        WorkerExited(worker="worker-1", attempt=1, exit_code=137, restart=1, of=1, in_s=10.0),
+        WorkerExited(worker="worker-1", attempt=2, exit_code=137, restart=2, of=2, in_s=10.0),
     ]
     assert made.next_deadline() == 15
     assert made.handle(TimePassed(), 14.9) == []
-    assert made.handle(TimePassed(), 15) == [StartProcess("worker-1", 2)]
-    assert made.worker_restarts == 1
+    assert made.handle(TimePassed(), 15) == [StartProcess("worker-1", 3)]
+    assert made.worker_restarts == 2
 
 
 def test_a_worker_over_budget_is_gone_and_the_coordinator_told():
@@ -117,7 +118,7 @@ def test_a_killed_coordinator_starts_again_and_its_workers_stay():
     made = supervisor()
     actions = made.handle(Exited("coordinator", 137), 5)
     assert of(SendSignal, actions) == []
-    assert made.handle(TimePassed(), 15) == [StartProcess("coordinator", 2)]
+    assert of(StartProcess, actions) == [StartProcess("coordinator", 2)]
     assert made.coordinator_restarts == 1
 
 

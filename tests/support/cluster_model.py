@@ -22,6 +22,7 @@ from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.controller import actions
 from fedcore_operator.controller.admission import needs_dry_run
 from fedcore_operator.controller.api_responses import ApiStatus, dry_run_result
+from fedcore_operator.controller.kueue.admission import objects_to_read
 from fedcore_operator.controller.observation import (
     CreateFailure,
     JobPods,
@@ -33,6 +34,7 @@ from fedcore_operator.controller.reconcile import reconcile
 from fedcore_operator.controller.signatures import parse_signed_pod
 from fedcore_operator.resources.pods import dry_run_manifests
 from fedcore_operator.resources.secrets import pod_secret
+from support.kueue_model import Kueue
 from support.operator_objects import SETTINGS, make_progress
 from support.status_invariants import check_status
 
@@ -69,6 +71,8 @@ class Cluster:
         self.settings = SETTINGS
         self.truth = GroundTruth()
         self.quota_exceeded = False
+        self.kueue = Kueue(self)
+        self.nodes = ["node-1", "node-2", "node-3"]
         self.absent_sites = frozenset()
         self.has_expired = False
         """Whether the operator has deleted the job. The model keeps it."""
@@ -155,6 +159,7 @@ class Cluster:
         assert group or not is_queued(self.status), (
             "a queued job has no pods that could get a node on their own"
         )
+        self.kueue.check_new_pod(manifest)
         if name in self.pods:
             return ApiStatus(409)
         if self.quota_exceeded:
@@ -236,9 +241,25 @@ class Cluster:
         """Start a pod, unless it has to wait for its Secret."""
         if secret_of(pod) not in self.secrets:
             return
+        pod["spec"]["nodeName"] = self._choose_node(pod)
         pod["status"] |= {"phase": "Running", "podIP": "10.0.0.1"}
         self._set_container(pod, {"running": {"startedAt": format_time(self.now)}})
         self.truth.running.add(pod["metadata"]["uid"])
+
+    def _choose_node(self, pod):
+        """Return the node that a pod prefers, and among equals the emptiest."""
+        affinity = pod["spec"].get("affinity", {}).get("nodeAffinity", {})
+        terms = affinity.get("preferredDuringSchedulingIgnoredDuringExecution", [])
+        running = [other for other in self.pods.values() if other["status"]["phase"] == "Running"]
+
+        def score(node):
+            weight = 0
+            for term in terms:
+                if all(node not in rule["values"] for rule in term["preference"]["matchFields"]):
+                    weight += term["weight"]
+            return weight, -sum(other["spec"].get("nodeName") == node for other in running)
+
+        return max(self.nodes, key=score)
 
     def make_ready(self, pod):
         pod["status"]["containerStatuses"][0]["ready"] = True
@@ -440,6 +461,12 @@ class Operator:
             for (kind, name), manifest in cluster.objects.items()
             if kind != "PersistentVolumeClaim"
         ]
+        accepted = self._resolve(last_accepted(job))
+        references = set()
+        for version in (job, accepted):
+            if isinstance(version, Job):
+                references |= objects_to_read(version, objects, cluster.settings)
+        known = cluster.kueue.objects
         return Observation(
             JobPods.of(filter(None, pods)),
             self.poll,
@@ -448,7 +475,9 @@ class Operator:
             cluster.absent_sites,
             objects=tuple(objects),
             pods_with_secret=frozenset(self.pods_with_secret),
-            last_accepted=self._resolve(last_accepted(job)),
+            last_accepted=accepted,
+            cluster_objects={key: known[key] for key in references & known.keys()},
+            read_errors=dict.fromkeys(references - known.keys(), "not found"),
         )
 
     def settle(self):
@@ -472,6 +501,12 @@ class Operator:
             case actions.Apply(manifest):
                 self._write(manifest)
                 yield
+            case actions.UpdateStatus(manifest):
+                name = manifest["metadata"]["name"]
+                if "admission" not in manifest["status"]:
+                    cluster.kueue.check_release(name)
+                cluster.objects["Workload", name]["status"] = copy.deepcopy(manifest["status"])
+                yield
             case actions.UpdateJobInput(observed, text):
                 pod = cluster.pods.get(observed.name)
                 if pod is not None and pod["metadata"]["uid"] == observed.uid:
@@ -489,6 +524,8 @@ class Operator:
                 if had_pods:
                     yield
             case actions.Delete(kind, name):
+                if kind == "Workload":
+                    cluster.kueue.check_release(name)
                 del cluster.objects[kind, name]
                 yield
             case actions.CreatePod():

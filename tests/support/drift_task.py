@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 
 import numpy as np
@@ -44,6 +45,28 @@ class Drift:
 
 def task(context):
     return Drift(context)
+
+
+class Remembering(Drift):
+    """Adds all global models that it has trained on, which it keeps in its client state."""
+
+    def __init__(self, context):
+        super().__init__(context)
+        self.context = context
+
+    def train(self, weights, work):
+        state = self.context.state
+        state["seen"] = state.get("seen", 0) + weights["w"]
+        return super().train({"w": state["seen"] / np.float32(work.round)}, work)
+
+
+class Irreplaceable(Drift):
+    """Crashes at every start but the first, so that a killed worker waits for its backoff."""
+
+    def __init__(self, context):
+        if os.environ["FEDCORE_ATTEMPT"] != "1":
+            os._exit(1)
+        super().__init__(context)
 
 
 class Crashing(Drift):

@@ -13,7 +13,7 @@ from pathlib import Path
 class Held:
     """The task of the parameter ``held``.
 
-    From round ``heldFrom`` on, it waits for a file ``released`` beside this one.
+    From round ``heldFrom`` on, it waits for a file ``released`` beside this one, or in /tmp.
     """
 
     def __init__(self, context):
@@ -26,6 +26,7 @@ class Held:
 
     def train(self, weights, work):
         trained = self._inner.train(weights, work)
-        while work.round >= self._first and not Path(__file__).with_name("released").exists():
+        files = (Path(__file__).with_name("released"), Path("/tmp/released"))
+        while work.round >= self._first and not any(file.exists() for file in files):
             time.sleep(0.1)
         return trained

@@ -81,6 +81,7 @@ def make_job(changes=None, status=None, **fields):
         "deleting": False,
         "labels": {},
         "queue": None,
+        "other_kueue_keys": (),
     }
     return Job(
         **{**defaults, **fields},

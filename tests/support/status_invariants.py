@@ -68,9 +68,10 @@ def a_quorum_is_not_claimed_with_too_few_workers(status):
 
 def a_queued_job_has_no_coordinator(status):
     is_queued = is_true(status, "Queued")
-    return is_queued == (status.phase == "Queued") and not (
-        is_queued and (status.coordinator.started or status.gang_scheduler is None)
-    )
+    has_queue = status.gang_scheduler or status.workload
+    if is_queued and (status.coordinator.started or not has_queue):
+        return False
+    return (is_queued or is_true(status, "Gated")) == (status.phase == "Queued")
 
 
 def a_job_that_has_succeeded_waits_for_nobody(status):
@@ -111,11 +112,15 @@ def only_a_job_that_has_run_is_degraded(before, after):
 
 
 def a_job_that_has_run_does_not_start_again(before, after):
+    if after.workload is not None and after.phase == "Queued":
+        return after.attempt_base > before.attempt_base or before.phase not in TRAINING
     return before.phase not in TRAINING or after.phase not in {"Pending", "Queued", "Starting"}
 
 
 def no_deadline_passes_in_the_queue(before, after):
     deadlines = {EndReason.STARTUP_DEADLINE_EXCEEDED, EndReason.DEADLINE_EXCEEDED}
+    if not is_true(before, "Queued"):  # behind scheduling gates, other pods may be active
+        deadlines.remove(EndReason.DEADLINE_EXCEEDED)
     return before.phase != "Queued" or after.ending is None or after.ending.reason not in deadlines
 
 

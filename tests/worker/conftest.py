@@ -369,7 +369,7 @@ def start(tmp_path):
         options = WorkerOptions(
             coordinator=url, entrypoint=f"toy_task:{task}", job_dir=HERE, **values
         )
-        signals = SignalHandler(options.drain_seconds)
+        signals = SignalHandler(options.stop_seconds, options.drain_seconds)
         worker = WorkerLoop(
             options,
             signals,
@@ -385,7 +385,7 @@ def start(tmp_path):
             assert statuses, "the worker has not ended"
             return statuses[0]
 
-        run = SimpleNamespace(end=end, stop=lambda: signals.stop("SIGTERM"))
+        run = SimpleNamespace(end=end, stop=signals.stop, signals=signals)
         started.append(run)
         return run
 

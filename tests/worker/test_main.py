@@ -52,9 +52,9 @@ def test_signal_ends_the_training(server, spawn, tmp_path, task, number):
     assert json.loads((tmp_path / "end.json").read_text())["reason"] == "left"
 
 
-def test_task_that_ignores_superseded_is_killed_after_the_drain_time(server, spawn, tmp_path):
+def test_task_that_ignores_superseded_is_killed_when_its_time_is_up(server, spawn, tmp_path):
     server.add_tasks(server.train(1))
-    process = spawn("Unresponsive", FEDCORE_DRAIN_SECONDS="0.2")
+    process = spawn("Unresponsive", FEDCORE_STOP_SECONDS="0.2")
     server.wait_for(lambda: server.params_of("fedcore.heartbeat"))
     process.send_signal(signal.SIGTERM)
     code, log = wait_for_exit(process)
@@ -70,7 +70,7 @@ def test_second_signal_ends_the_process_at_once(server, spawn):
         lambda: any(params[2] == 0.5 for params in server.params_of("fedcore.heartbeat"))
     )
     process.send_signal(signal.SIGTERM)
-    assert "drain signal=SIGTERM" in "".join(iter_until(process.stderr, "drain signal=SIGTERM"))
+    assert "leaving signal=SIGTERM" in "".join(iter_until(process.stderr, "leaving signal=SIGTERM"))
     process.send_signal(signal.SIGTERM)
     code, log = wait_for_exit(process)
     assert code == 143, log

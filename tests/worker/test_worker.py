@@ -13,6 +13,8 @@ import pytest
 import safetensors.numpy
 
 from fedcore.client.exit_status import ExitReason
+from fedcore.client.transport.http import HttpClient
+from fedcore.client.transport.observer import Observer
 from fedcore.protocol.messages import UpdateReport
 from support.checksum import sum64
 
@@ -482,3 +484,20 @@ def test_unknown_parameter_ends_the_worker_as_invalid(server, start):
         status.message,
     )
     assert "did you mean" not in status.message
+
+
+def test_an_address_that_does_not_answer_is_looked_up_again_within_the_request(server, monkeypatch):
+    connect = socket.create_connection
+    limits = []
+
+    def connect_after_silence(address, seconds, *rest):
+        limits.append(seconds)
+        if len(limits) == 1:
+            raise TimeoutError
+        return connect(address, seconds, *rest)
+
+    monkeypatch.setattr(socket, "create_connection", connect_after_silence)
+    client = HttpClient(server.url, None, Observer())
+    assert client.call("fedcore.register", ({},))["session"]
+    client.disconnect()
+    assert limits[0] < 1

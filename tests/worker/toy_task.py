@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import threading
+from pathlib import Path
 
 import numpy as np
 
@@ -113,6 +115,17 @@ class Interrupted(Toy):
             signal.signal(number, interrupt)
         work.report(0.5)
         threading.Event().wait()
+
+
+class StopsEarly(Toy):
+    """Returns without training if it gets SIGTERM, as a task that saves a checkpoint may."""
+
+    def train(self, weights, work):
+        seen = []
+        signal.signal(signal.SIGTERM, lambda *_: seen.append(True))
+        work.report(0.5)
+        Path(os.environ["GO_ON_PIPE"]).read_bytes()
+        return Trained(weights, 10, 9.0) if seen else super().train(weights, work)
 
 
 class Crashing(Toy):

@@ -57,7 +57,7 @@ spec:
     matchLabels: {{- include "site.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "site.selector" . | nindent 8 }}
+      labels: {{- merge (include "site.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -91,6 +91,13 @@ spec:
           command: [fedcore, site, run]
           env:                     # variables instead of options, so that `kubectl exec deploy/NAME -- fedcore site jobs` needs none
             - {name: HOME, value: /tmp}
+            {{- if not (hasKey .Values.env "USER") }}
+            - {name: USER, value: fedcore}
+            {{- end }}
+            {{- if not (hasKey .Values.env "OMP_NUM_THREADS") }}
+            {{- $bound := ternary "requests" "limits" (empty (dig "limits" "cpu" "" .Values.resources)) }}
+            - {name: OMP_NUM_THREADS, valueFrom: {resourceFieldRef: {resource: {{ $bound }}.cpu}}}
+            {{- end }}
             - {name: FEDCORE_SITE_KEY, value: /etc/fedcore/key}
             - {name: FEDCORE_POLICY, value: /etc/fedcore/site/site.yaml}
             - {name: FEDCORE_STATE_DIR, value: /var/lib/fedcore/site}

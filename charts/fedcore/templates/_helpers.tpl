@@ -99,6 +99,8 @@ Argument: a list of the path of the role's values, the name of its container, an
 - {apiGroups: [""], resources: [secrets], verbs: [create]}
 - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [get, list, watch, create, update, delete]}
 - {apiGroups: [scheduling.x-k8s.io], resources: [podgroups], verbs: [get, list, create, update, delete]}
+- {apiGroups: [kueue.x-k8s.io], resources: [workloads], verbs: [get, list, watch, create, delete]}
+- {apiGroups: [kueue.x-k8s.io], resources: [workloads/status], verbs: [update]}
 - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [get, list, watch, create, update, delete]}
 - {apiGroups: [events.k8s.io], resources: [events], verbs: [list, create]}
 {{- end }}

@@ -59,6 +59,26 @@ metadata:
   labels: {{- include "fedcore.labels" . | nindent 4 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-own}
 subjects: {{ toJson $subjects }}
+{{- if or (eq .Values.rbac.kueue "always") (and (eq .Values.rbac.kueue "auto") (not .Values.namespaces)) }}
+---
+# What a job in a queue needs outside of its namespace.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: {{ .Release.Namespace }}-{{ $name }}-kueue
+  labels: {{- include "fedcore.labels" . | nindent 4 }}
+rules:
+  - {apiGroups: [kueue.x-k8s.io], resources: [resourceflavors, workloadpriorityclasses], verbs: [get]}
+  - {apiGroups: [scheduling.k8s.io], resources: [priorityclasses], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: {{ .Release.Namespace }}-{{ $name }}-kueue
+  labels: {{- include "fedcore.labels" . | nindent 4 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {{ .Release.Namespace }}-{{ $name }}-kueue}
+subjects: {{ toJson $subjects }}
+{{- end }}
 {{- if .Values.rbac.aggregate }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -11,6 +11,8 @@ profiles:
       nodeSelector: {karpenter.sh/capacity-type: on-demand}
     workers:
       nodeSelector: {karpenter.sh/capacity-type: spot}
+      template:
+        spec: {terminationGracePeriodSeconds: 110}     # within the two minutes of a spot warning
   gpu-spot:                                # one GPU for each worker
     namespaces: [training]
     coordinator:

@@ -36,13 +36,19 @@ _THREAD_VARIABLES = (
 )
 
 
+def thread_count(environment: Mapping[str, str]) -> str:
+    """Return the number of threads that ``OMP_NUM_THREADS`` asks for; by default, one."""
+    outermost = environment.get("OMP_NUM_THREADS", "").partition(",")[0]
+    return outermost if outermost.isdecimal() and int(outermost) > 0 else "1"
+
+
 def limit_threads(environment: MutableMapping[str, str]) -> None:
-    """Limit numerical libraries to one thread, unless the environment says otherwise.
+    """Limit numerical libraries to the `thread_count`, unless they have settings of their own.
 
     Workers share the machine's cores. The libraries read these variables when they are imported.
     """
     for variable in _THREAD_VARIABLES:
-        environment.setdefault(variable, "1")
+        environment.setdefault(variable, thread_count(environment))
 
 
 @contextmanager

@@ -32,7 +32,7 @@ from fedcore.protocol.events import (
     WorkerRegistered,
 )
 from fedcore.protocol.reasons import Outcome, Result
-from fedcore.runs.participation import Participation
+from fedcore.runs.state import RunState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -87,7 +87,8 @@ class MetricsState:
     final_bytes: tuple[int, int] | None = None
     """Bytes sent and received according to the last event of the run."""
     workers: dict[str, WorkerHistory] = field(default_factory=dict)
-    participation: Participation = field(default_factory=Participation)
+    run: RunState = field(default_factory=RunState)
+    """The state of the run without its evaluations, which would fill the memory."""
     _opened_here: bool = False
     """Whether this process has opened the last round."""
     _longest_train_s: float | None = None
@@ -95,7 +96,8 @@ class MetricsState:
 
     def feed(self, event: Event) -> Iterable[Increment]:
         """Update the state with an event, and return its increments."""
-        self.participation.feed(event)
+        if not isinstance(event, VersionEvaluated):
+            self.run.feed(event)
         match event:
             case RoundOpened():
                 return self._on_round_opened(event)

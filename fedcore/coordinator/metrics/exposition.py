@@ -128,7 +128,9 @@ class MetricsPage:
             spec.metrics.per_worker, readings, history.closed_rounds
         )
         yield from worker_series(readings, selected)
-        yield from participation_series(history.participation, spec.metrics.per_worker, selected)
+        yield from participation_series(
+            history.run.participation, spec.metrics.per_worker, selected
+        )
 
 
 def _encoder(accept: str) -> tuple[Callable[[Collector], bytes], str]:

@@ -104,7 +104,7 @@ def job_series(engine: Engine, history: MetricsState, *, resumes: int) -> Iterat
     yield from _main_metric(history)
     yield m.RESTARTS, (), resumes
     yield from _privacy(engine)
-    goodput = history.participation.goodput
+    goodput = history.run.participation.goodput
     if goodput is not None:
         yield m.GOODPUT, (), goodput
     if history.model_bytes is not None:

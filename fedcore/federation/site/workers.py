@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from fedcore.supervision.supervisor import Event
 
 _KILL_SECONDS = 25.0
-"""How long workers have to stop before they are killed. It exceeds their drain time, but not the 30
+"""How long workers have to stop before they are killed. It exceeds their own limit, but not the 30
 s that Kubernetes and systemd grant."""
 _RESTARTS = RestartPolicy(
     max_restarts=sys.maxsize, backoff_seconds=5, max_backoff_seconds=60, stable_seconds=60

@@ -15,14 +15,16 @@ from fedcore.jobs.kubernetes.fetch import find_retained_run
 from fedcore.jobs.kubernetes.kubectl import Kubectl
 from fedcore.jobs.kubernetes.logs import read_logs
 from fedcore.jobs.kubernetes.resume import resume, suspend
-from fedcore.jobs.kubernetes.run_copy import copy_run
+from fedcore.jobs.kubernetes.run_copy import copy_run, fetch_events, running_coordinator
 from fedcore.jobs.kubernetes.sites import NamespaceSites, admitted_sites, read_site_statuses
 from fedcore.jobs.kubernetes.snapshot import spec_in_effect, take_snapshot
 from fedcore.jobs.kubernetes.status_events import events_between
 from fedcore.jobs.kubernetes.status_summary import summarize_status
 from fedcore.jobs.kubernetes.submit import prepare, prepare_change, stored_draft, submit
 from fedcore.jobs.kubernetes.watcher import JobSource, is_at_rest, list_objects
+from fedcore.protocol.run_files import EVENTS
 from fedcore.reporting.write_report import read_summary
+from fedcore.runs.event_reader import read_events
 from fedcore.spec.loading import InvalidJobError, check_draft
 
 if TYPE_CHECKING:
@@ -197,6 +199,14 @@ class KubernetesJob:
     def logs(self, selection: LogSelection) -> Iterator[str]:
         """Yield lines of the pods' logs, each with the name of its pod in front."""
         return read_logs(self._source, selection)
+
+    def event_log(self) -> Iterator[Event]:
+        """Yield the recorded events. While the job runs, this copies no model."""
+        snapshot = self._retained or self._source.read()
+        pod = running_coordinator(snapshot)
+        if pod is None:
+            return read_events(self.files() / EVENTS)
+        return fetch_events(self._source, pod)
 
     def files(self, run_dir: Path | None = None) -> Path:
         """Copy the run directory to this machine, by default to ./runs, and return the copy."""

@@ -24,6 +24,7 @@ from fedcore.reporting.views.explanations import (
     Explanation,
     Remark,
     active_limit,
+    describe_resumption,
     reasoned,
     upper_first,
 )
@@ -75,6 +76,7 @@ def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Re
         *_missing_workers(snapshot),
         _restarts(status),
         _deadline(status, now),
+        *snapshot.absences,
         snapshot.state_loss,
         *_results(snapshot, now, command),
     ]
@@ -290,14 +292,8 @@ def _continuation(snapshot: Snapshot, command: CommandMaker) -> Iterator[Remark]
     if resumption is None or not (is_at_rest or needs_stop):
         return
 
-    if resumption.reason == "Impossible":
-        yield Remark(f"It cannot be resumed: {resumption.message}")
-    elif resumption.reason == "NeedsMoreRounds":
-        rounds = str(2 * snapshot.rounds)
-        yield Remark(upper_first(AdvisedCommand.RESUME_WITH_ROUNDS.advice(command, rounds)))
-    elif resumption.reason != "Possible":
-        # The operator has worded the advice. If it has none, the empty remark is not shown.
-        yield Remark(upper_first(resumption.message))
+    if resumption.reason != "Possible":
+        yield describe_resumption(resumption, snapshot.rounds, command)
     else:
         steps = [AdvisedCommand.STOP.advice(command)] if needs_stop else []
         if changes:

@@ -21,10 +21,12 @@ from typing import IO, TYPE_CHECKING, Any
 from fedcore.jobs.errors import UNREACHABLE, JobError
 from fedcore.jobs.kubernetes.errors import ApiError
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
-from fedcore.spec.retained_claim import READER_ANNOTATION, READER_FIELDS, UID_LABEL
+from fedcore.protocol.run_files import VERSIONS
+from fedcore.spec import API_VERSION, KIND
+from fedcore.spec.retained_claim import READER_ANNOTATION, UID_LABEL
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterator, Sequence
     from pathlib import Path
 
     from fedcore.jobs.kubernetes.kubectl import Kubectl
@@ -32,8 +34,9 @@ if TYPE_CHECKING:
     from fedcore.jobs.kubernetes.watcher import JobSource
 
 READER_CONTAINER = "reader"
+NEWEST_CHECKPOINT = (f"{VERSIONS}/newest.json", f"{VERSIONS}/newest.safetensors")
+"""Names for the files of whichever checkpoint is the newest when they are sent."""
 _STATE = "/var/lib/fedcore"
-_USER = 65532
 _JOB_LABEL = "fedcore.dev/job"
 _READER_SECONDS = 1200
 """The pod exits after this long, in case the command that started it was killed."""
@@ -43,16 +46,17 @@ _PLAIN_NAME = re.compile(r"\w[\w.-]*", re.ASCII)
 # The program that runs in the pod. It follows links, because the best model may be a hard link to
 # the last one, and it takes the size from the open file, because the file may be replaced.
 _SEND = """\
-import os, sys, tarfile
+import glob, os, sys, tarfile
 root = os.environ["FEDCORE_RUN_DIR"] + "/"
 names = sys.argv[1:]
 for folder in sys.argv[1:]:
     if os.path.isdir(root + folder):
         names += [folder + "/" + name for name in sorted(os.listdir(root + folder))]
+newest = max(glob.glob("versions/*.json", root_dir=root), default="").removesuffix(".json")
 with tarfile.open(fileobj=sys.stdout.buffer, mode="w|gz", dereference=True) as tar:
     for name in names:
         try:
-            file = open(root + name, "rb")
+            file = open(root + name.replace("versions/newest", newest), "rb")
         except (FileNotFoundError, IsADirectoryError):
             continue
         with file:
@@ -83,73 +87,51 @@ def find_retained_run(source: JobSource) -> Snapshot | None:
         is_readable = reader is not None and "deletionTimestamp" not in metadata
         if not is_readable or source.name not in {job_name, metadata["name"]}:
             continue
-        images = {"coordinator": json.loads(reader)["image"], "worker": ""}
         job = {
             "metadata": {**metadata, "name": job_name, "uid": metadata["labels"][UID_LABEL]},
             "spec": {"suspend": True},
-            "status": {"phase": "Suspended", "checkpointClaim": metadata["name"], "images": images},
+            "status": {"phase": "Suspended", "checkpointClaim": metadata["name"], "reader": reader},
         }
         runs.append(take_snapshot(job))
     return max(runs, key=lambda run: run.created, default=None)
 
 
-def reader_manifest(
-    snapshot: Snapshot, name: str, image: str, coordinator_spec: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Return the manifest of a pod that mounts the run directory read-only.
-
-    Parameters
-    ----------
-    name : str
-        Name of the pod.
-    image : str
-        Image with Python. The coordinator's is already on a node.
-    coordinator_spec : Mapping
-        Spec of the coordinator's pod.
-    """
+def reader_manifest(snapshot: Snapshot, name: str) -> dict[str, Any]:
+    """Return the manifest of a pod with this name that mounts the run directory read-only."""
+    assert snapshot.status.reader is not None
+    inherited = json.loads(snapshot.status.reader)
     security = {
         "allowPrivilegeEscalation": False,
         "capabilities": {"drop": ["ALL"]},
         "readOnlyRootFilesystem": True,
     }
-    identity = {
-        "runAsNonRoot": True,
-        "runAsUser": _USER,
-        "runAsGroup": _USER,
-        "fsGroup": _USER,
-        "seccompProfile": {"type": "RuntimeDefault"},
-    }
     container = {
+        **inherited["container"],
         "name": READER_CONTAINER,
-        "image": image,
         "command": ["python", "-c", f"import time; time.sleep({_READER_SECONDS})"],
         "env": [{"name": "FEDCORE_RUN_DIR", "value": run_dir_of(snapshot)}],
-        "resources": {"requests": {"cpu": "10m", "memory": "32Mi"}, "limits": {"memory": "256Mi"}},
         "securityContext": security,
         "volumeMounts": [{"name": "run", "mountPath": _STATE, "readOnly": True}],
     }
     # Unless the claim is read-only too, the kubelet gives all its files to `fsGroup`.
     claim = {"claimName": snapshot.claim, "readOnly": True}
     spec = {
+        **inherited["pod"],
         "restartPolicy": "Never",
         "activeDeadlineSeconds": _READER_SECONDS,
         "terminationGracePeriodSeconds": 1,
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
-        "securityContext": identity,
         "containers": [container],
         "volumes": [{"name": "run", "persistentVolumeClaim": claim}],
     }
-    spec |= {key: coordinator_spec[key] for key in READER_FIELDS if key in coordinator_spec}
-    # Without the job's labels, because its Service, its policies and the operator must not select
-    # this pod.
-    labels = {"app.kubernetes.io/name": "fedcore-report"}
-    return {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {"name": name, "namespace": snapshot.namespace, "labels": labels},
-        "spec": spec,
-    }
+    labels = inherited["labels"] | {"app.kubernetes.io/name": "fedcore-report"}
+    metadata = {"name": name, "namespace": snapshot.namespace, "labels": labels}
+    # Kueue leaves a pod alone if it knows its owner.
+    if snapshot.status.queue is not None:
+        owner = {"apiVersion": API_VERSION, "kind": KIND, "name": snapshot.name}
+        metadata["ownerReferences"] = [owner | {"uid": snapshot.uid, "controller": True}]
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
 
 @contextmanager
@@ -161,34 +143,17 @@ def reader_pod(source: JobSource, snapshot: Snapshot) -> Iterator[str]:
     JobError
         The pod is refused, or does not start.
     """
-    if snapshot.status.images is None:
+    if snapshot.status.reader is None:
         raise JobError(f"job {snapshot.name} has never started")
     kubectl = source.kubectl
     name = f"{snapshot.name}-report-{secrets.token_hex(3)}"
-    image = snapshot.status.images.coordinator
-    manifest = reader_manifest(snapshot, name, image, _coordinator_spec(source, snapshot))
+    manifest = reader_manifest(snapshot, name)
     kubectl.run("create", "--filename=-", stdin=json.dumps(manifest))
     try:
         _wait_until_ready(source, name, snapshot.claim)
         yield name
     finally:
         kubectl.run("delete", f"pod/{name}", "--wait=false", "--ignore-not-found")
-
-
-def _coordinator_spec(source: JobSource, snapshot: Snapshot) -> Mapping[str, Any]:
-    """Return the spec of the coordinator's pod, or what its claim records of it.
-
-    The job's template is the last resort, because it lacks what its profile adds.
-    """
-    http = source.kubectl.http
-    pod_name = snapshot.status.coordinator.pod_name
-    with suppress(ApiError):
-        if pod_name:
-            return dict(http.get(f"{source.core_path}/pods/{pod_name}")["spec"])
-    with suppress(ApiError, KeyError):
-        claim = http.get(f"{source.core_path}/persistentvolumeclaims/{snapshot.claim}")
-        return dict(json.loads(claim["metadata"]["annotations"][READER_ANNOTATION])["pod"])
-    return snapshot.coordinator_pod
 
 
 def _wait_until_ready(source: JobSource, pod: str, claim: str) -> None:
@@ -251,6 +216,6 @@ def _unpack(stream: IO[bytes], names: Sequence[str], folder: Path) -> None:
             if content is None:
                 continue
             target = folder / member.name
-            target.parent.mkdir(exist_ok=True)
+            target.parent.mkdir(parents=True, exist_ok=True)
             with target.open("wb") as file:
                 shutil.copyfileobj(content, file)

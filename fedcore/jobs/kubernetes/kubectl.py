@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 _SECONDS = 30
+_POD_NAMESPACE_FILE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 _GUARD = 'trap "" INT; "$@" & child=$!; exec >/dev/null; read -r _; kill "$child"'
 """Stops the child when standard input is closed, which happens when this process ends. Both ignore
 Ctrl-C, which this process handles."""
@@ -82,7 +83,7 @@ class Kubectl:
     @property
     def http(self) -> Http:
         """Client for reading from the API server."""
-        return Http(self._proxy.socket, self._resolved.context or "")
+        return Http(self._proxy.socket, self._resolved.context or "in-cluster")
 
     def close(self) -> None:
         """Stop the proxy, if it runs. The next read starts another."""
@@ -120,7 +121,7 @@ def _error_text(stderr: str) -> str:
 
 
 def _resolve(target: Target) -> Target:
-    """Fill in the context and the namespace from the kubeconfig."""
+    """Fill in the context and the namespace from the kubeconfig, or else from this pod."""
     if shutil.which("kubectl") is None:
         raise JobError("kubectl was not found on PATH")
     kubeconfig = target.kubeconfig
@@ -130,6 +131,10 @@ def _resolve(target: Target) -> Target:
         kubeconfig = kubeconfig.absolute()  # a notebook may change its directory
     view = _run(["kubectl", "config", "view", "--minify", "--output=json", *target.flags])
     if view.returncode != 0:
+        # Without a context, kubectl in a pod uses the pod's ServiceAccount.
+        is_in_pod = "KUBERNETES_SERVICE_HOST" in os.environ and _POD_NAMESPACE_FILE.is_file()
+        if is_in_pod and not target.flags and "current-context" in view.stderr:
+            return Target(target.namespace or _POD_NAMESPACE_FILE.read_text("utf-8").strip())
         raise JobError(_describe_missing_context(target, view.stderr))
     # With --minify, the selected context is the only one.
     entry: dict[str, Any] = json.loads(view.stdout)["contexts"][0]

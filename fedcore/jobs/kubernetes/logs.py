@@ -1,7 +1,8 @@
 """Read the logs of all containers of a job's pods, each line with the name of its pod.
 
 The operator keeps the pod of each current attempt and of the one before it, whose log shows why it
-ended.
+ended. A job that is stopped loses its pods, so ``stop`` keeps the end of their logs in a local
+file.
 """
 
 from __future__ import annotations
@@ -9,7 +10,10 @@ from __future__ import annotations
 import re
 import threading
 import time
+from collections import deque
 from contextlib import closing, suppress
+from itertools import groupby
+from pathlib import Path
 from queue import SimpleQueue
 from typing import TYPE_CHECKING
 
@@ -27,6 +31,9 @@ if TYPE_CHECKING:
     from fedcore.jobs.kubernetes.watcher import JobSource
 
 _MAX_FOLLOWED = 100
+_KEPT_LINES = 200
+_KEPT_PODS = 32
+_KEEP_SECONDS = 5.0
 _LOOK_SECONDS = 0.2
 _RETRY_SECONDS = 1.0
 _READ_SECONDS = 60.0
@@ -38,6 +45,11 @@ _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\S* ")
 def read_logs(source: JobSource, selection: LogSelection) -> Iterator[str]:
     """Yield the selected lines. Raise `JobError` if the job or the pods were not found."""
     snapshot = source.read()
+    kept_file = _kept_logs_file(snapshot, snapshot.status.coordinator.attempt - 1)
+    if snapshot.suspend and not selection.previous and kept_file.exists():
+        source.messenger.say(f"note: job {source.name} is stopped; these lines are in {kept_file}")
+        yield from _read_kept_logs(kept_file, snapshot, selection)
+        return
     if selection.follow:
         yield from _follow_logs(source, snapshot, selection)
         return
@@ -54,6 +66,52 @@ def read_logs(source: JobSource, selection: LogSelection) -> Iterator[str]:
         if not pod.started and not has_failed_to_initialize:
             why = source.command("why")
             source.messenger.say(f"{pod.name} has no log yet; `{why}` says what it waits for")
+
+
+def keep_logs(source: JobSource, snapshot: Snapshot) -> None:
+    """Save the end of the logs of the pods that are about to be stopped.
+
+    Neither an error nor a silent node may keep the job from stopping, so some may be missing.
+    """
+    lines_by_pod: dict[str, list[str]] = {}
+
+    def read(pod: PodSummary) -> None:
+        logs = [_ContainerLog(source, pod, container, _KEPT_LINES) for container in pod.containers]
+        with suppress(JobError):
+            lines_by_pod[pod.name] = [line for log in logs for line in log.read()]
+
+    pods = list(snapshot.current.values())[:_KEPT_PODS]
+    threads = [threading.Thread(target=read, args=[pod], daemon=True) for pod in pods]
+    deadline = time.monotonic() + _KEEP_SECONDS
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(deadline - time.monotonic(), 0))
+
+    text = "".join(f"{line}\n" for pod in pods for line in lines_by_pod.get(pod.name, ()))
+    if not text:
+        return
+    file = _kept_logs_file(snapshot, snapshot.status.coordinator.attempt)
+    try:
+        file.parent.mkdir(exist_ok=True)
+        file.touch(mode=0o600)  # a worker's log may quote its data
+        file.write_text(text, "utf-8")
+    except OSError as error:
+        source.messenger.say(f"warning: the logs cannot be kept in {file}: {error.strerror}")
+    else:
+        source.messenger.say(f"the end of the logs is kept in {file}")
+
+
+def _kept_logs_file(snapshot: Snapshot, coordinator_attempt: int) -> Path:
+    return Path("runs", f"{snapshot.name}-{snapshot.uid[:8]}-{coordinator_attempt}.log")
+
+
+def _read_kept_logs(file: Path, snapshot: Snapshot, selection: LogSelection) -> Iterator[str]:
+    processes = [f"worker-{index}-" for index in selection.indexes] or [selection.role or ""]
+    prefixes = tuple(f"[{snapshot.name}-{process}" for process in processes)
+    selected = [line for line in file.read_text("utf-8").splitlines() if line.startswith(prefixes)]
+    for _, lines in groupby(selected, key=lambda line: line.partition("]")[0]):
+        yield from deque(lines, maxlen=selection.tail)
 
 
 def select_pods(snapshot: Snapshot, selection: LogSelection) -> list[PodSummary]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.jobs.errors import UNREACHABLE, USAGE, JobError
 from fedcore.jobs.kubernetes.api_refusals import is_invalid
+from fedcore.jobs.kubernetes.logs import keep_logs
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
 from fedcore.jobs.kubernetes.submit import create, owned_by
 from fedcore.jobs.kubernetes.watcher import is_at_rest
@@ -31,12 +32,13 @@ def suspend(source: JobSource) -> None:
     JobError
         The job was not found, access is denied, or its pods do not stop.
     """
-    before = take_snapshot(source.get())
+    before = source.read()
     if before.end is not None:
         return
     resumption = before.status.resumption
     if resumption is not None and resumption.reason != "Possible" and not before.suspend:
         _confirm(source, resumption.message, "Stop it anyway?")
+    keep_logs(source, before)
     patch = '--patch={"spec": {"suspend": true}}'
     source.kubectl.run("patch", source.resource, "--type=merge", patch)
     if source.wait_until(_has_stopped, _STOP_SECONDS) is None:

@@ -55,8 +55,6 @@ class Snapshot:
     """Whether the job runs files that were shipped with it."""
     notebook_code: tuple[str, ...]
     """Which of ``task`` and ``strategy`` come from a notebook or script, and so from no folder."""
-    coordinator_pod: Mapping[str, Any]
-    """``spec.coordinator.template.spec``."""
     status: Status
     pods: tuple[PodSummary, ...]
     sites: Mapping[str, str] | None = None
@@ -92,10 +90,17 @@ class Snapshot:
         status = self.status
         if status.result is not None:
             return status.result.rounds
+        if status.summary is not None:
+            return status.summary.rounds
         completed = 0 if status.continuation is None else status.continuation.completed_rounds
         if status.progress is not None and status.progress.recent_rounds:
             return max(completed, status.progress.recent_rounds[-1].round)
         return completed
+
+    @property
+    def absences(self) -> tuple[str, ...]:
+        """The coordinator's sentences about workers whose data the model lacks."""
+        return () if self.status.summary is None else self.status.summary.absences
 
     @property
     def state_loss(self) -> str:
@@ -158,7 +163,6 @@ def take_snapshot(job: Mapping[str, Any], pods: Iterable[Mapping[str, Any]] = ()
         url=status.checkpoint_url or str(checkpoint.get("url") or ""),
         has_project="project" in spec,
         notebook_code=_find_notebook_code(spec),
-        coordinator_pod=(coordinator.get("template") or {}).get("spec") or {},
         status=status,
         pods=summarize_pods(pods, metadata["uid"]),
         sites=Workers.model_construct(replicas=replicas, sites=sites).site_names or None,

@@ -130,7 +130,9 @@ def _exit_event(ended: EndedAttempt) -> Event:
 def _workers(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
     """Yield the workers whose pod has been created, or has become ready or unready."""
     old_pods = {} if before is None else before.current
-    restarted = {entry.index for entry in after.status.worker_indexes if entry.last_exit}
+    restarted = {
+        entry.index for entry in after.status.worker_indexes if entry.restarts or entry.disruptions
+    }
     for index, pod in after.current.items():
         if index is None or pod.over:
             continue

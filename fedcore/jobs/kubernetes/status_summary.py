@@ -21,6 +21,9 @@ def summarize_status(snapshot: Snapshot, now: datetime) -> RunSummary:
     status = snapshot.status
     began = status.start_time or snapshot.created
     ended = status.completion_time or now
+    suspended = snapshot.condition("Suspended")
+    if status.phase == "Suspended" and suspended is not None:
+        ended = max(began, suspended.last_transition_time)
     late = 0 if status.progress is None else status.progress.late
     summary = RunSummary(
         job=snapshot.name,
@@ -37,6 +40,8 @@ def summarize_status(snapshot: Snapshot, now: datetime) -> RunSummary:
         coordinator_restarts=status.coordinator.restarts,
     )
     _add_phase(summary, snapshot)
+    if snapshot.absences:
+        summary.message = "; ".join(filter(None, [summary.message, *snapshot.absences]))
     _add_metrics(summary, snapshot)
     return summary
 
@@ -56,6 +61,9 @@ def _add_phase(summary: RunSummary, snapshot: Snapshot) -> None:
         summary.reason = str(EndReason.INTERRUPTED)
         summary.message = "the job is suspended"
         summary.exit_code = INTERRUPTED
+    elif snapshot.status.phase == "Queued":
+        summary.phase = snapshot.status.phase
+        summary.reason = snapshot.status.reason
     else:
         summary.phase = str(Phase.RUNNING)
         if snapshot.status.phase != "Running":

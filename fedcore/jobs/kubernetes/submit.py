@@ -125,7 +125,9 @@ def prepare_change(
     _check_assignments(assignments)
     for field, _ in assignments:
         if not field.startswith("spec."):
-            raise JobError(f"{field}: only fields below spec can be changed")
+            raise JobError(
+                f"{field}: only fields below spec can be changed; for labels, use kubectl label"
+            )
     draft = stored_draft(job)
     apply(draft, assignments)
     try:

@@ -168,8 +168,7 @@ class LocalJob(DirectoryJob):
     def _is_active(self) -> bool:
         return find_process(self._run_dir) is not None
 
-    def can_resume(self) -> bool:
-        """Return whether the run was started here, unlike a copy from elsewhere."""
+    def _is_original(self) -> bool:
         return read_launch(self._run_dir) is not None
 
 

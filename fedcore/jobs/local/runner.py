@@ -142,7 +142,7 @@ class Plan:
         return RunCredentials(self.directory.private)
 
 
-_DRAIN_SECONDS = 5
+_STOP_SECONDS = 5
 _STRATEGY = "strategy"
 
 
@@ -298,7 +298,7 @@ class _Runner:
             descriptors["FEDCORE_EVENTS_FD"] = self._open_event_pipe()
         else:
             arguments = plan.worker_arguments(name, start.attempt)
-            variables["FEDCORE_DRAIN_SECONDS"] = str(_DRAIN_SECONDS)
+            variables["FEDCORE_STOP_SECONDS"] = str(_STOP_SECONDS)
             variables["FEDCORE_LOCAL_WORKER"] = "1"  # it shares the GPUs with the other workers
             variables[NOTES_VARIABLE] = str(logs.absolute() / f"{name}{NOTES_SUFFIX}")
             if name in self._slowdowns:

@@ -27,14 +27,14 @@ from fedcore.jobs.python_api.submission import (
 from fedcore.jobs.python_api.task_module import MODULE, STRATEGY_MODULE, task_module
 from fedcore.protocol.events import VersionEvaluated
 from fedcore.protocol.reasons import Phase
-from fedcore.protocol.run_files import BEST_MODEL, EVENTS, MODEL, RESULTS
+from fedcore.protocol.run_files import BEST_MODEL, MODEL, RESULTS
 from fedcore.reporting.views.choose_view import ViewOptions
 from fedcore.reporting.views.explanations import paragraphs
 from fedcore.reporting.views.final_message import headline
 from fedcore.reporting.views.terminal import align
 from fedcore.runs.csv_tables import Tables, metric_columns, with_all_columns
 from fedcore.runs.directory import RunDirectoryError
-from fedcore.runs.event_reader import read_events
+from fedcore.runs.model_files import publish_models_so_far
 from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
 from fedcore.spec.loading import InvalidJobError
 
@@ -268,7 +268,7 @@ class Run:
     def run_dir(self) -> Path:
         """The run directory (docs/reference/run-directory.md).
 
-        That of a job on a cluster is copied to ``runs/``, also for `rounds` and `weights`.
+        That of a job on a cluster is copied to ``runs/``, also for `weights`.
         """
         return self._job.files()
 
@@ -400,12 +400,13 @@ class Run:
         return self._job.summary().to_json()
 
     @property
+    @_as_run_error()
     def rounds(self) -> Rounds:
         """The rounds so far, each a dictionary with the columns of rounds.csv."""
         tables = Tables()
         rows = []
         rounds = Rounds()
-        for event in read_events(self.run_dir / EVENTS):
+        for event in self._job.event_log():
             rows += tables.feed(event)
             if isinstance(event, VersionEvaluated):
                 rounds.main_metric = event.main_metric
@@ -418,7 +419,7 @@ class Run:
         """The latest global model, as numpy arrays by name with the task's shapes and dtypes.
         bfloat16 tensors are returned as float32.
         """
-        return _read_weights(self.run_dir / MODEL)
+        return _read_weights(self._model_file(MODEL))
 
     @property
     def best_weights(self) -> Weights:
@@ -430,15 +431,20 @@ class Run:
         Raises
         ------
         RunError
-            The run has not ended, or no evaluation had the main metric.
+            No evaluation has had the main metric.
         """
-        file = self.run_dir / BEST_MODEL
+        file = self._model_file(BEST_MODEL)
         if not file.exists():
             raise RunError(
-                f"{file.parent} has no {BEST_MODEL}; it is written at the end of a run whose "
-                "task reports evaluation.metric"
+                f"{file.parent} has no {BEST_MODEL}; it is written once the task has reported "
+                "evaluation.metric"
             )
         return _read_weights(file)
+
+    def _model_file(self, name: str) -> Path:
+        run_dir = self.run_dir
+        publish_models_so_far(run_dir)
+        return run_dir / name
 
     def load_into(self, module: Module, *, partial: bool = False, best: bool = False) -> Module:
         """Copy the global model into a PyTorch module.

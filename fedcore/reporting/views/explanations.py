@@ -16,6 +16,8 @@ from fedcore.reporting.views.durations import span
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from fedcore.spec.status import Resumption
+
 
 @dataclass(frozen=True, slots=True)
 class Remark:
@@ -117,6 +119,10 @@ ENDS = {
         "the job ran longer than activeDeadlineSeconds",
         "increase activeDeadlineSeconds, reduce rounds, or give the workers more CPU",
     ),
+    "UnsupportedAdmission": Explanation(
+        "its queue uses a feature of Kueue that FedCore does not support",
+        "name another queue in the job's label",
+    ),
     "StartupDeadlineExceeded": Explanation(
         "too few workers were ready within startupDeadlineSeconds",
         "fix what kept the job from starting, or increase startupDeadlineSeconds if nodes start "
@@ -195,6 +201,24 @@ JOB_PROBLEMS = {
         "the operator is set up for a gang scheduler that is not installed",
         "ask whoever installed the operator; it retries automatically",
     ),
+    "NoKueue": Explanation(
+        "it names a queue, but Kueue is not installed",
+        "the operator retries automatically once Kueue is there",
+    ),
+    "WaitingForKueue": Explanation(
+        "it waits for Kueue to admit it, and has no time limit meanwhile",
+        "wait for other jobs to end; if it needs more than the queue's whole quota, lower "
+        "workers.replicas or the pods' requests",
+    ),
+    "Inadmissible": Explanation(
+        "Kueue cannot admit it, however much quota becomes free",
+        "correct the job's queue or priority with kubectl label --overwrite, or ask the queue's "
+        "administrator; if its Workload is deactivated, set spec.active there to true",
+    ),
+    "ClientStateAtRisk": Explanation(
+        "its workers keep their client state in their pods",
+        "to keep the state, start a new job with workers.stateClaimTemplate",
+    ),
     "ChangeRefused": Explanation(
         "its latest change is not accepted, so it keeps the previous settings",
         "undo or correct the change, and apply the job again",
@@ -211,6 +235,11 @@ JOB_PROBLEMS = {
     "NoRoomForQuorum": Explanation(
         "it cannot train, because there is no room for a quorum",
         "with the chart's jobs.gangScheduler, jobs wait without holding any resources",
+    ),
+    "FailuresOnNode": Explanation(
+        "one node may be broken",
+        "if the logs blame the machine, have that node cordoned; new pods already avoid it while "
+        "another one fits them",
     ),
     "RestartedFromRoundOne": Explanation(
         "the coordinator started again at round 1, because it has no volume",
@@ -245,7 +274,7 @@ PROCESS_PROBLEMS = {
     "PodCreateFailed": Explanation(
         "cannot be created, because the API server rejects a pod or an object that it needs",
         "check the quotas and policies of the namespace; if one requires a label, set it on the "
-        "job, and for pods in their template; the operator retries every 30 s",
+        "job; the operator retries every 30 s",
     ),
     "JobForbidden": Explanation("cannot be replaced while the job is forbidden"),
     "CreateContainerConfigError": Explanation(
@@ -436,4 +465,18 @@ def reasoned(head: str, explanation: Explanation, reason: str, message: str) -> 
 
 def active_limit(seconds: float) -> str:
     """Describe how much longer the job may run."""
-    return f"It may run for another {span(max(seconds, 0))} (activeDeadlineSeconds)"
+    return f"It may run for at most another {span(max(seconds, 0))} (activeDeadlineSeconds)"
+
+
+def describe_resumption(resumption: Resumption, rounds: int, command: CommandMaker) -> Remark:
+    """Say whether and how a job with so many rounds can be continued."""
+    match resumption.reason:
+        case "Possible":
+            return Remark("", (AdvisedCommand.RESUME.advice(command),))
+        case "Impossible":
+            return Remark(f"It cannot be resumed: {resumption.message}")
+        case "NeedsMoreRounds":
+            advice = AdvisedCommand.RESUME_WITH_ROUNDS.advice(command, str(2 * rounds))
+            return Remark(upper_first(advice))
+        case _:
+            return Remark(upper_first(resumption.message))  # an empty remark is not shown

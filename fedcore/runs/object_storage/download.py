@@ -16,13 +16,16 @@ from fedcore.protocol.run_files import (
     JOB,
     MODEL,
     RESULTS,
-    RETAINED,
     SUMMARY,
     VERSIONS,
 )
 from fedcore.runs.csv_files import rebuild_tables
 from fedcore.runs.event_reader import read_events
-from fedcore.runs.model_files import checkpoint_name, publish_best_version, publish_newest_version
+from fedcore.runs.model_files import (
+    best_checkpoint_paths,
+    publish_best_version,
+    publish_newest_version,
+)
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.errors import BucketError
 from fedcore.runs.object_storage.manifest import (
@@ -205,12 +208,9 @@ def _download_models(bucket: Bucket, manifest: Manifest, folder: Path) -> list[s
     json_name = newest_checkpoint_state(manifest)
     weights_name = json_name.replace(".json", ".safetensors")
     names = {json_name, weights_name} & manifest.files.keys()
-    if summary.best is not None:
-        best = checkpoint_name(summary.best.round)
-        for name in (f"{VERSIONS}/{best}", f"{VERSIONS}/{RETAINED}/{best}"):
-            if name in manifest.files:
-                names.add(name)
-                break
+    stored_best = [name for name in best_checkpoint_paths(summary) if name in manifest.files]
+    if names.isdisjoint(stored_best):
+        names.update(stored_best[:1])
 
     # Download the checkpoints to a temporary run directory and generate the model files there. Only
     # the model files are moved to the copy.

@@ -11,4 +11,5 @@ class FailurePolicy(Model):
     """How failed processes are restarted."""
 
     restart_backoff_seconds: int = Field(10, ge=1, le=3600)
-    """Delay before the first restart. It doubles with each further failure, up to 300 s."""
+    """Delay after the second failure in a row; the first restart is immediate. It doubles with each
+    further failure, up to 300 s. Evictions count in such a row, but the first three don't wait."""

@@ -73,6 +73,7 @@ class DataEntry(Model):
                 "(has(self.claimName) || has(self.volume)) == has(self.mountPath)",
                 "set mountPath if, and only if, you set claimName or volume",
             ),
+            rule("!has(self.subPath) || has(self.mountPath)", "subPath needs a volume to mount"),
         )
     )
 
@@ -94,6 +95,9 @@ class DataEntry(Model):
         | None
     ) = None
     """Absolute path at which the volume is mounted in the worker."""
+    sub_path: Annotated[str, Field(min_length=1, max_length=512)] | None = None
+    """Folder or file of the volume to mount instead of its root. ``{index}`` is replaced by the
+    worker's index, so that workers can share a volume and see only their own part of it."""
     read_only: bool = True
     """Mount the volume read-only."""
     node_selector: dict[LabelKey, Annotated[str, Field(max_length=63)]] = Field({}, max_length=32)
@@ -111,6 +115,8 @@ class DataEntry(Model):
         has_mount_path = self.mount_path is not None
         if has_source != has_mount_path:
             raise ValueError("set mountPath if, and only if, you set claimName or volume")
+        if self.sub_path is not None and not has_mount_path:
+            raise ValueError("subPath needs a volume to mount")
         return self
 
 

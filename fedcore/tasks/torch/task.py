@@ -1,8 +1,8 @@
 """A complete task from a PyTorch module, an optimizer, a loss and data.
 
 On a CPU, training with the same weights, seed, data and number of threads gives the same bytes.
-``FEDCORE_TORCH_THREADS`` sets the number of threads. The default is 1, because several workers may
-share a machine.
+``FEDCORE_TORCH_THREADS`` sets the number of threads. The default is ``OMP_NUM_THREADS``, or else 1,
+because several workers may share a machine.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import ConcatDataset, DataLoader
 
+from fedcore._util.process.launcher import thread_count
 from fedcore._util.process.log import log_event
 from fedcore._util.process.notes import leave_note
 from fedcore.tasks.batches import Batches
@@ -184,7 +185,8 @@ class TorchTask:
         loader_workers: int = 0,
     ) -> None:
         """Store the arguments. The module and the data are created when they are first needed."""
-        torch.set_num_threads(_parse_thread_count(os.environ.get("FEDCORE_TORCH_THREADS", "1")))
+        threads = os.environ.get("FEDCORE_TORCH_THREADS", thread_count(os.environ))
+        torch.set_num_threads(_parse_thread_count(threads))
         context = current_context()
         self._context = context
         """None outside of a worker, as in a test."""

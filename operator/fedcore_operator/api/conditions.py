@@ -26,7 +26,9 @@ class ConditionType(StrEnum):
     failure."""
     SUSPENDED = "Suspended"
     QUEUED = "Queued"
-    """Only in a job that has a gang scheduler."""
+    """Only in a job that has a queue or a gang scheduler."""
+    GATED = "Gated"
+    """Only in a job whose pods have had scheduling gates."""
     COORDINATOR_READY = "CoordinatorReady"
     QUORUM_MET = "QuorumMet"
     COMPLETE = "Complete"
@@ -48,10 +50,15 @@ class Reason(StrEnum):
     NAME_CONFLICT = "NameConflict"
     NO_STORAGE_CLASS = "NoStorageClass"
     NO_GANG_SCHEDULER = "NoGangScheduler"
+    NO_KUEUE = "NoKueue"
     CANNOT_CONTINUE = "CannotContinue"
     SUSPENDED = "Suspended"
     RESUMED = "Resumed"
     QUEUED = "Queued"
+    WAITING_FOR_KUEUE = "WaitingForKueue"
+    INADMISSIBLE = "Inadmissible"
+    CLIENT_STATE_AT_RISK = "ClientStateAtRisk"
+    SCHEDULING_GATED = "SchedulingGated"
     ADMITTED = "Admitted"
     READY = "Ready"
     STARTING = "Starting"
@@ -70,6 +77,7 @@ class Reason(StrEnum):
     NO_SCHEDULER = "NoScheduler"
     NO_ROOM_FOR_QUORUM = "NoRoomForQuorum"
     GAVE_UP = "GaveUp"
+    FAILURES_ON_NODE = "FailuresOnNode"
     RESTARTED_FROM_ROUND_ONE = "RestartedFromRoundOne"
 
 
@@ -113,8 +121,13 @@ def is_forbidden(status: Status) -> bool:
 
 
 def is_queued(status: Status) -> bool:
-    """Return whether the job waits for its gang scheduler to find room for a quorum."""
+    """Return whether the job waits for Kueue, or for its gang scheduler."""
     return is_true(status, ConditionType.QUEUED)
+
+
+def waits_for_kueue(status: Status) -> bool:
+    """Return whether the job must have no pods until Kueue admits it."""
+    return status.workload is not None and is_queued(status)
 
 
 def has_trained(status: Status) -> bool:

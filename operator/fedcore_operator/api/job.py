@@ -16,15 +16,14 @@ from pydantic import ValidationError
 from fedcore._util.text import validation_message
 from fedcore.spec import Spec, Status
 from fedcore.spec.federated_site import SiteSpec, admitted
+from fedcore.spec.status import Queue
 from fedcore.spec.times import parse_time
 from fedcore_operator.api.conditions import ConditionType, is_finished, is_true
+from fedcore_operator.api.kueue import KUEUE_GROUP, PRIORITY_LABEL, QUEUE_LABEL
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
-
-QUEUE_LABEL = "kueue.x-k8s.io/queue-name"
-"""Asks Kueue to queue an object. FedCore does not support this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +42,9 @@ class StoredJob:
     labels: Mapping[str, str]
     """Labels without a prefix, such as ``team``. Prefixed labels belong to the tool that created
     the job."""
-    queue: str | None
-    """Kueue queue that the job asks for. Such a job is refused."""
+    queue: Queue | None
+    other_kueue_keys: tuple[str, ...]
+    """Labels and annotations for Kueue that would have no effect."""
     status: Status
     raw_spec: Mapping[str, Any]
     """The spec as the API server stores it."""
@@ -75,6 +75,12 @@ def parse_job(raw: Mapping[str, Any]) -> Job | RejectedJob:
     """Parse a job from the API server's object. A status that cannot be parsed counts as empty."""
     metadata = raw["metadata"]
     labels = metadata.get("labels") or {}
+    queue = None
+    keys = {*labels}
+    if labels.get(QUEUE_LABEL):
+        queue = Queue(name=labels[QUEUE_LABEL], priority_class=labels.get(PRIORITY_LABEL, ""))
+        keys -= {QUEUE_LABEL, PRIORITY_LABEL}
+    keys.update(metadata.get("annotations") or ())
     stored = StoredJob(
         name=metadata["name"],
         namespace=metadata["namespace"],
@@ -84,7 +90,8 @@ def parse_job(raw: Mapping[str, Any]) -> Job | RejectedJob:
         created_at=parse_time(metadata["creationTimestamp"]),
         deleting="deletionTimestamp" in metadata,
         labels={name: value for name, value in labels.items() if "/" not in name},
-        queue=labels.get(QUEUE_LABEL),
+        queue=queue,
+        other_kueue_keys=tuple(sorted(key for key in keys if f"{KUEUE_GROUP}/" in key)),
         status=_parse_status(raw.get("status")),
         raw_spec=raw.get("spec") or {},
     )
@@ -113,7 +120,7 @@ def last_accepted(job: StoredJob) -> Job | None:
             site["suspended"] = True
 
     # A newer operator may refuse what an earlier one has accepted.
-    accepted = _parse_spec(replace(job, raw_spec=spec))
+    accepted = _parse_spec(replace(job, raw_spec=spec, queue=job.status.queue, other_kueue_keys=()))
     return accepted if isinstance(accepted, Job) else None
 
 

@@ -96,6 +96,11 @@ def pod_group_name(job: StoredJob, attempt_base: int) -> str:
     return f"{run_name(job)}-{attempt_base}"
 
 
+def workload_name(job: StoredJob, attempt_base: int) -> str:
+    """Return the name of a new Workload. An earlier one may still hold the quota of old pods."""
+    return f"{run_name(job)}-{attempt_base}"
+
+
 def coordinator_address(job: StoredJob) -> str:
     """Return the host and port at which workers reach the coordinator."""
     return f"{job.name}.{job.namespace}.svc:{RPC_PORT}"

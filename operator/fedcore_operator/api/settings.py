@@ -115,8 +115,8 @@ class OperatorSettings(_Settings):
     """URL of the package index for the requirements of projects. Empty: the image must satisfy
     them."""
     project_index_secret: str = ""
-    """Name of the Secret with ``username`` and ``password`` for this index, in the jobs'
-    namespaces. Empty: it needs none."""
+    """Name of the Secret with ``username``, ``password`` and ``ca.crt`` for this index, in the
+    jobs' namespaces. Empty: it needs none."""
     project_index_egress: PolicyEntries = Field("[]", validate_default=True)
     """JSON list of egress rules that lead to this index."""
     job_log_format: Literal["text", "json"] = "text"

@@ -24,6 +24,7 @@ from kubernetes.aio.config.config_exception import ConfigException
 
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.federated_site import SITE_KIND
+from fedcore_operator.api.kueue import KUEUE_API_VERSION
 from fedcore_operator.api.names import FIELD_MANAGER, GROUP, JOB_LABEL, PLURAL, SITES, VERSION
 from fedcore_operator.controller.api_responses import ApiStatus
 from fedcore_operator.errors import NoClusterError
@@ -59,6 +60,10 @@ RESOURCES = {
     "PersistentVolumeClaim": ("/api/v1", "persistentvolumeclaims"),
     "PodDisruptionBudget": ("/apis/policy/v1", "poddisruptionbudgets"),
     "PodGroup": ("/apis/scheduling.x-k8s.io/v1alpha1", "podgroups"),
+    "Workload": (f"/apis/{KUEUE_API_VERSION}", "workloads"),
+    "ResourceFlavor": (f"/apis/{KUEUE_API_VERSION}", "resourceflavors"),
+    "WorkloadPriorityClass": (f"/apis/{KUEUE_API_VERSION}", "workloadpriorityclasses"),
+    "PriorityClass": ("/apis/scheduling.k8s.io/v1", "priorityclasses"),
     "NetworkPolicy": ("/apis/networking.k8s.io/v1", "networkpolicies"),
     "Event": ("/apis/events.k8s.io/v1", "events"),
     "Lease": ("/apis/coordination.k8s.io/v1", "leases"),
@@ -146,10 +151,15 @@ class KubernetesApi:
         return await self._request("list", _path(kind, namespace), query)
 
     async def list_all(
-        self, kind: str, namespace: str | None, limit: int | None = None, continue_token: str = ""
+        self,
+        kind: str,
+        namespace: str | None,
+        limit: int | None = None,
+        continue_token: str = "",
+        label: str = "",
     ) -> ApiResponse:
         """Read the objects of a kind in a namespace, or in all; with a ``limit``, one page."""
-        query = {}
+        query = {"labelSelector": label} if label else {}
         if limit is not None:
             query["limit"] = str(limit)
         if continue_token:
@@ -157,12 +167,14 @@ class KubernetesApi:
         return await self._request("list", _path(kind, namespace), query)
 
     async def watch(
-        self, kind: str, namespace: str | None, version: str
+        self, kind: str, namespace: str | None, version: str, label: str = ""
     ) -> AsyncIterator[dict[str, Any]]:
         """Yield the changes since a list with this ``resourceVersion``, for a few minutes or until
         that version has expired.
         """
         query = {"watch": "1", "resourceVersion": version, "timeoutSeconds": str(_WATCH_SECONDS)}
+        if label:
+            query["labelSelector"] = label
         limit = aiohttp.ClientTimeout(total=_WATCH_SECONDS + 30, sock_connect=10)
         try:
             response = await self._open(
@@ -186,6 +198,10 @@ class KubernetesApi:
         """Read the object with the kind and name of a manifest."""
         return await self._request("get", _object_path(manifest))
 
+    async def get_cluster_object(self, kind: str, name: str) -> ApiResponse:
+        """Read an object that belongs to no namespace."""
+        return await self._request("get", _path(kind, None, name))
+
     async def create(self, manifest: Manifest, *, dry_run: bool = False) -> ApiResponse:
         """Create an object, or only find out whether the API server would."""
         query = {"fieldManager": FIELD_MANAGER, "fieldValidation": "Strict"}
@@ -197,6 +213,10 @@ class KubernetesApi:
     async def update(self, manifest: Manifest) -> ApiResponse:
         """Replace an object; 409 if its ``resourceVersion`` is not the current one."""
         return await self._request("update", _object_path(manifest), body=manifest)
+
+    async def update_status(self, manifest: Manifest) -> ApiResponse:
+        """Replace the status of an object, as `update` does with the rest of it."""
+        return await self._request("update", _object_path(manifest) + "/status", body=manifest)
 
     async def delete(self, kind: str, namespace: str, name: str, uid: str) -> ApiResponse:
         """Delete an object if it has this uid.
@@ -309,7 +329,7 @@ def _path(kind: str, namespace: str | None, name: str | None = None) -> str:
         path += f"/namespaces/{quote(namespace)}"
     path += f"/{plural}"
     if name:
-        path += f"/{quote(name)}"
+        path += f"/{quote(name, safe='')}"
     return path
 
 

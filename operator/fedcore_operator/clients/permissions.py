@@ -50,6 +50,8 @@ JOB_PERMISSIONS = (
     Permission("", "secrets", ("create",)),
     Permission("policy", "poddisruptionbudgets", _MANAGE),
     Permission("scheduling.x-k8s.io", "podgroups", ("get", "list", "create", "update", "delete")),
+    Permission("kueue.x-k8s.io", "workloads", ("get", "list", "watch", "create", "delete")),
+    Permission("kueue.x-k8s.io", "workloads/status", ("update",)),
     Permission("networking.k8s.io", "networkpolicies", _MANAGE),
     Permission("events.k8s.io", "events", ("list", "create")),
 )

@@ -13,17 +13,20 @@ from typing import TYPE_CHECKING, TypeAlias
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.controller.admission import pod_refusal
+from fedcore_operator.controller.bad_nodes import avoid_bad_nodes
 from fedcore_operator.controller.children import desired_children
 from fedcore_operator.controller.cleanup import is_due_for_cleanup
 from fedcore_operator.controller.delivery import delivery_pod, is_volume_in_use
 from fedcore_operator.controller.exit_causes import has_ended
+from fedcore_operator.controller.kueue.quota import plan_workloads
 from fedcore_operator.controller.restarts import CREATE_RETRY, worker_entries
-from fedcore_operator.controller.suspend import is_active
+from fedcore_operator.controller.suspend import is_active, is_from_earlier_start
 from fedcore_operator.resources.checkpoint_volume import checkpoint_claim
 from fedcore_operator.resources.metadata import is_up_to_date, kind_and_name
 from fedcore_operator.resources.pod_group import add_gang_scheduler
 from fedcore_operator.resources.pods import coordinator_pod, resolve_images, worker_pod
 from fedcore_operator.resources.worker_state import state_claim
+from fedcore_operator.resources.workload import add_admission
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -45,6 +48,15 @@ with a thousand workers must not hold up small ones."""
 @dataclass(frozen=True, slots=True)
 class Apply:
     """Create an object other than a pod, or correct it."""
+
+    manifest: Manifest
+    corrects: bool = True
+    """False for a Workload, whose spec Kueue and its administrators may change."""
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateStatus:
+    """Replace the status of a Workload, unless that has changed since it was read."""
 
     manifest: Manifest
 
@@ -89,7 +101,7 @@ class CreateSecret:
     pod: JobPod
 
 
-Action: TypeAlias = Apply | Delete | UpdateJobInput | CreatePod | CreateSecret
+Action: TypeAlias = Apply | UpdateStatus | Delete | UpdateJobInput | CreatePod | CreateSecret
 
 
 def plan_actions(
@@ -112,6 +124,7 @@ def plan_actions(
         if pod.deletion_deadline is None
     ]
     actions += _update_job_input(status, children, observed)
+    actions += _correct_workloads(status, job, observed, settings, now)
     actions += _correct_objects(children, observed, now, keep_policies=is_forbidden)
     actions += islice(_missing_secrets(job, observed, actions, now), MAX_NEW_PODS)
     if not is_forbidden:
@@ -160,16 +173,38 @@ def _update_job_input(
         yield UpdateJobInput(pod, children.job_input)
 
 
+def _correct_workloads(
+    status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime
+) -> Iterator[Action]:
+    changes = plan_workloads(status, job, observed, settings, now)
+    for live in changes.surplus:
+        yield Delete(live["kind"], live["metadata"]["name"], live["metadata"]["uid"])
+    if changes.with_new_status is not None:
+        yield UpdateStatus(changes.with_new_status)
+    if changes.missing is not None and not _was_object_just_refused(observed, now):
+        yield Apply(changes.missing, corrects=False)
+
+
+def _was_object_just_refused(observed: Observation, now: datetime) -> bool:
+    """Return whether an object that all pods need was refused within `CREATE_RETRY`."""
+    return any(
+        failure.attempt is None and now < failure.at + CREATE_RETRY
+        for failure in observed.create_failures
+    )
+
+
 def _correct_objects(
     children: Children, observed: Observation, now: datetime, *, keep_policies: bool
 ) -> Iterator[Apply | Delete]:
-    """Yield the actions for all children but pods.
+    """Yield the actions for all children but pods and Workloads.
 
     With ``keep_policies``, network policies are left as they are: those of a forbidden job cannot
     be derived from its profile, and its pods must not lose them.
     """
     desired = {kind_and_name(manifest): manifest for manifest in children.objects}
-    existing = {kind_and_name(live): live for live in observed.objects}
+    existing = {
+        kind_and_name(live): live for live in observed.objects if live["kind"] != "Workload"
+    }
 
     def is_managed(manifest: Manifest) -> bool:
         return not (keep_policies and manifest["kind"] == "NetworkPolicy")
@@ -180,9 +215,8 @@ def _correct_objects(
             yield Delete(live["kind"], metadata["name"], metadata["uid"])
 
     # If one of these objects has just been refused, all of them wait, and so do the pods.
-    for failure in observed.create_failures:
-        if failure.attempt is None and now < failure.at + CREATE_RETRY:
-            return
+    if _was_object_just_refused(observed, now):
+        return
     for key, manifest in desired.items():
         is_correct = key in existing and is_up_to_date(existing[key], manifest)
         if not is_correct and is_managed(manifest):
@@ -217,9 +251,8 @@ def _missing_pods(
     # Pods from before a suspension or an end may have another spec, and pods of another authority
     # have other keys. New pods must not meet them.
     for pod in observed.pods.all:
-        first_attempt = status.coordinator.attempt if pod.index is None else status.attempt_base
-        is_from_earlier_start = pod.attempt < first_attempt
-        if (is_from_earlier_start or pod.has_old_authority) and not has_ended(pod, now):
+        is_outdated = is_from_earlier_start(pod, status) or pod.has_old_authority
+        if is_outdated and not has_ended(pod, now):
             return
 
     for desired in children.pods:
@@ -239,10 +272,14 @@ def _create_pod(
     if pod.index is not None:
         manifest = worker_pod(job, settings, images, pod.index, pod.attempt)
         manifest = add_gang_scheduler(manifest, job, status, pod.index)
+        manifest = add_admission(manifest, status, pod.index)
         claim = state_claim(job, pod.index)
     else:
         manifest = coordinator_pod(job, settings, images, pod.attempt, input_json)
+        manifest = add_admission(manifest, status, None)
         claim = checkpoint_claim(job, settings, manifest)
+    is_replacement = pod.index is None or pod.attempt > status.attempt_base
+    manifest = avoid_bad_nodes(manifest, status, is_replacement=is_replacement)
     if is_finished(status):
         manifest = delivery_pod(manifest)
         claim = None  # a new volume would have no model to deliver

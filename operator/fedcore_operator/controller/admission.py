@@ -27,11 +27,13 @@ from fedcore_operator.api.conditions import (
     is_true,
     remove_conditions,
     set_condition,
+    waits_for_kueue,
 )
 from fedcore_operator.api.job import RejectedJob
 from fedcore_operator.api.profiles import profile_name
 from fedcore_operator.controller.continuation import START_OVER, asks_to_continue, obstacle
 from fedcore_operator.controller.job_policy import forbidden_fields
+from fedcore_operator.controller.kueue.refusals import queue_problems
 from fedcore_operator.controller.observation import DryRunResult
 from fedcore_operator.resources.template_merge import template_problems
 
@@ -101,7 +103,18 @@ def _refusal(job: Job, settings: OperatorSettings) -> DryRunResult | None:
     """Return why a valid spec is refused without asking the API server; None if it is not."""
     if is_finished(job.status) and obstacle(job):
         return DryRunResult(Reason.CANNOT_CONTINUE, obstacle(job))
-    return _forbidden_change(job) or pod_refusal(job, settings)
+    return _forbidden_change(job) or pod_refusal(job, settings) or _queue_refusal(job, settings)
+
+
+def _queue_refusal(job: Job, settings: OperatorSettings) -> DryRunResult | None:
+    """Refuse what FedCore does not support of Kueue, and another queue for pods that run."""
+    problems = list(queue_problems(job, settings))
+    status = job.status
+    is_stopped = job.spec.suspend or is_finished(status) or is_true(status, ConditionType.SUSPENDED)
+    has_pods = status.start_time is not None and not is_stopped and not waits_for_kueue(status)
+    if has_pods and job.queue != status.queue:
+        problems.append("metadata.labels: to change the queue or the priority, stop the job first")
+    return DryRunResult(Reason.INVALID_JOB, "; ".join(problems)) if problems else None
 
 
 def _may_go_on(accepted: Job | None, settings: OperatorSettings) -> bool:
@@ -154,6 +167,9 @@ def _has_untried_pods(job: Job) -> bool:
     status = job.status
     if is_finished(status):
         return asks_to_continue(job)
+    # A change of labels is no new generation.
+    if job.queue != status.queue:
+        return True
     if is_accepted(status, job):
         return False
     if status.start_time is None or status.accepted_spec is None:
@@ -218,7 +234,7 @@ def set_accepted(
         return status
     if takes_effect(verdict):
         record = json.dumps(job.raw_spec, separators=(",", ":"), sort_keys=True)
-        status = status.model_copy(update={"accepted_spec": record})
+        status = status.model_copy(update={"accepted_spec": record, "queue": job.queue})
 
     # A name that is taken holds up pods, but is no fault of an edit, which takes effect anyway.
     taken = _taken_names(job, observed)

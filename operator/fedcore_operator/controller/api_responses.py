@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from fedcore_operator.api.conditions import Reason
+from fedcore_operator.api.kueue import KUEUE_API_VERSION, QUEUE_LABEL
 from fedcore_operator.controller.observation import DryRunResult
 
 
@@ -20,8 +21,8 @@ class ApiStatus:
     """Reasons in ``details.causes``."""
 
 
-def dry_run_result(status: ApiStatus) -> DryRunResult | None:
-    """Interpret the outcome of a pod's dry run.
+def dry_run_result(status: ApiStatus, kind: str = "Pod") -> DryRunResult | None:
+    """Interpret the outcome of the dry run of a pod, or of another kind of object.
 
     Return None if it is inconclusive and must be repeated.
     """
@@ -34,6 +35,11 @@ def dry_run_result(status: ApiStatus) -> DryRunResult | None:
             return DryRunResult(Reason.VALID_NOT_DRY_RUN, status.message)
         case _ if _is_forbidden(status):
             return DryRunResult(Reason.POD_FORBIDDEN, status.message)
+        case _ if _is_unknown_kind(status) and kind == "Workload":
+            remedy = f"install Kueue, or remove the label {QUEUE_LABEL} to run without a queue"
+            return DryRunResult(
+                Reason.NO_KUEUE, f"the cluster has no {KUEUE_API_VERSION}; {remedy}"
+            )
         case _ if _is_unknown_kind(status):  # all other kinds are built into Kubernetes
             remedy = "install scheduler-plugins, or unset the chart's jobs.gangScheduler"
             return DryRunResult(

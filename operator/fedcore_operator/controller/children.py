@@ -4,7 +4,8 @@
 job         Service and policies budget and group pods that run
 =========== ==================== ================ =============================================
 not started no                   no               none
-queued      yes                  only the group   the workers that train
+in Kueue    yes                  no               none
+in a gang   yes                  only the group   the workers that train, without nodes
 active      yes                  yes              the coordinator and all workers
 suspended   yes                  no               none
 ended       yes                  no               a coordinator, while it delivers the model
@@ -13,6 +14,7 @@ ended       yes                  no               a coordinator, while it delive
 The Service and the network policies stay, because pods may run on for a while. Claims and Secrets
 are not listed: a claim is created with the first pod that mounts it and holds data, so the operator
 never deletes one, and a Secret belongs to its pod and is deleted with it.
+`fedcore_operator.controller.kueue.quota` has the rules for Workloads.
 
 `fedcore_operator.controller.actions` compares these children with those that exist.
 """
@@ -22,9 +24,10 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from fedcore_operator.api.conditions import is_finished, is_queued
+from fedcore_operator.api.conditions import is_finished, is_queued, waits_for_kueue
 from fedcore_operator.controller.delivery import delivery_input
 from fedcore_operator.controller.restarts import current_workers, given_up_workers
+from fedcore_operator.controller.scheduling_gates import without_limits_on_waiting
 from fedcore_operator.controller.suspend import is_active
 from fedcore_operator.resources.disruption_budget import worker_budget
 from fedcore_operator.resources.job_input import job_input
@@ -79,7 +82,7 @@ def desired_children(
             return Children(objects)
         input_json = delivery_input(job, delivery.serving, delivery.start_time)
         return Children(objects, [DesiredPod(None, status.coordinator.attempt)], input_json)
-    if not is_active(status, job):
+    if not is_active(status, job) or waits_for_kueue(status):
         return Children(objects)
 
     if status.gang_scheduler is not None:
@@ -93,7 +96,7 @@ def desired_children(
         objects.append(worker_budget(job))
 
     given_up = [entry.index for entry in given_up_workers(status, job)]
-    input_json = job_input(job, given_up, status.ending)
+    input_json = job_input(without_limits_on_waiting(job, status), given_up, status.ending)
     return Children(objects, _training_pods(status, job, observed), input_json)
 
 

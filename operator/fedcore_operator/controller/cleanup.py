@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
+from fedcore_operator.controller.exit_causes import LOST_AFTER
+
 if TYPE_CHECKING:
     from datetime import datetime
 
@@ -48,4 +50,8 @@ def next_cleanup(status: Status, job: Job, observed: Observation, now: datetime)
     times = [expiry(status, job)]
     if any(pod.deletion_deadline is None for pod in observed.pods.all):
         times.append((status.completion_time or now) + _POD_GRACE)
+    # A pod on a lost node must not hold the job's quota for ever.
+    if status.workload is not None:
+        deadlines = filter(None, (pod.deletion_deadline for pod in observed.pods.all))
+        times += [deadline + LOST_AFTER for deadline in deadlines]
     return min((time for time in times if time is not None and time > now), default=None)

@@ -79,7 +79,9 @@ def _finish(status: Status, job: Job, result: CoordinatorResult, now: datetime) 
         workers_with_state=result.workers_with_state,
         workers_lost_state=result.workers_lost_state,
     )
-    status = status.model_copy(update={"result": result_status, "quorum_first_met_time": met_at})
+    status = status.model_copy(
+        update={"result": result_status, "summary": result.summary, "quorum_first_met_time": met_at}
+    )
 
     # The result is newer than the last poll, so it corrects the progress.
     total = job.spec.rounds
@@ -132,6 +134,7 @@ def _end(
     quorum_state: State = "True" if had_quorum else "False"
     if is_queued(status):
         status = remove_conditions(status, ConditionType.QUEUED)
+    status = remove_conditions(status, ConditionType.GATED)
     with_condition = partial(set_condition, generation=job.generation, now=now)
     ended = (Reason.FINISHED, "the job has ended")
     status = with_condition(status, kind, "True", reason, message)

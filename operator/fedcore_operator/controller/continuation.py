@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.protocol.reasons import EARLY_STOPS, PREFIX_IN_USE, EndReason
+from fedcore.protocol.reasons import PREFIX_IN_USE, EndReason
 from fedcore.spec.status import Resumption
 from fedcore_operator.api.conditions import (
     ConditionType,
@@ -23,6 +23,7 @@ from fedcore_operator.api.job import Job
 from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints
 
 if TYPE_CHECKING:
+    from fedcore.spec import Status
     from fedcore_operator.api.job import StoredJob
 
 START_OVER = "to start over, delete the job and apply it again"
@@ -45,11 +46,12 @@ def _has_more_rounds(job: Job) -> bool:
     if not is_true(status, ConditionType.COMPLETE):
         return False
 
-    # A run that stops early, or whose strategy may stop it, can have fewer rounds than it planned.
+    # A run that has stopped early, or that its strategy has completed, can have fewer rounds than
+    # it planned.
     planned_rounds = status.progress.total_rounds
     # Any other run has completed all that it knew of. The spec may have been raised just before the
     # end, too late for the coordinator.
-    if status.result.reason == EndReason.COMPLETED and job.spec.strategy is None:
+    if _reported(status).reason == "NeedsMoreRounds":
         planned_rounds = status.result.rounds
     # The same rounds are asked for only once, even if the coordinator has not taken them.
     if status.continuation is not None:
@@ -80,24 +82,24 @@ def resumption(job: Job) -> Resumption:
     lasting_obstacle = _lasting_obstacle(job) or _storage_obstacle(job)
     if lasting_obstacle:
         return Resumption(reason="Impossible", message=lasting_obstacle)
-    if _has_client_state(job) and not keeps_client_state(job):
+    if would_lose_client_state(job):
         return Resumption(
             reason="NotAdvised",
             message="its workers keep their client state in their pods, so continuing the job "
             "would reset that state and change the result; to keep the state, start a new job "
             "with workers.stateClaimTemplate",
         )
-    reason = end_reason(job.status)
-    if reason in EARLY_STOPS:
-        field = EARLY_STOPS[reason][0]
-        message = f"to train further, change evaluation.{field} and resume the job"
-        return Resumption(reason="NeedsChange", message=message)
-    if reason != EndReason.COMPLETED:
-        return Resumption(reason="Possible")
-    # An evaluation has no rounds, and a built-in analysis chooses its own.
-    if job.spec.rounds == 0 or job.spec.task.analysis is not None:
-        return Resumption(reason="NotAdvised")
-    return Resumption(reason="NeedsMoreRounds", message=_NEEDS_MORE_ROUNDS)
+    return _reported(job.status)
+
+
+def _reported(status: Status) -> Resumption:
+    """Return what the coordinator has said about continuing its run."""
+    if status.summary is not None and status.summary.resumption is not None:
+        return status.summary.resumption
+    # Without its word, let the user try. The next coordinator refuses a run that cannot go on.
+    if end_reason(status) == EndReason.COMPLETED:
+        return Resumption(reason="NeedsMoreRounds")
+    return Resumption(reason="Possible")
 
 
 def _storage_obstacle(job: Job) -> str:
@@ -123,18 +125,15 @@ def _lasting_obstacle(job: Job) -> str:
             "its location in the bucket is in use; delete the job and apply it with another prefix "
             "in spec.coordinator.checkpoint.url"
         )
-    if is_true(job.status, ConditionType.COMPLETE) and job.spec.privacy is not None:
-        return (
-            "its privacy budget was planned for the rounds that it has run; more training needs a "
-            "new job with a new budget"
-        )
-    return ""
+    reported = _reported(job.status)
+    return reported.message if reported.reason == "Impossible" else ""
 
 
-def _has_client_state(job: Job) -> bool:
-    """Return whether the coordinator has reported a worker that has saved a client state."""
+def would_lose_client_state(job: Job) -> bool:
+    """Return whether a worker is known to have a client state that would go with its pod."""
     reports = (job.status.result, job.status.progress)
-    return any(report is not None and report.workers_with_state for report in reports)
+    has_state = any(report is not None and report.workers_with_state for report in reports)
+    return has_state and not keeps_client_state(job)
 
 
 def keeps_client_state(job: Job) -> bool:

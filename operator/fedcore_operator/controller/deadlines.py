@@ -14,7 +14,7 @@ from fedcore._util.text import count, first_names
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.status import MESSAGE_CHARS, Deadline, Ending
 from fedcore.supervision.restart_backoff import NON_RETRYABLE_EXIT_CODE
-from fedcore_operator.api.conditions import ConditionType, Reason, is_queued, reason_of
+from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_queued, reason_of
 from fedcore_operator.controller.completion import fail
 from fedcore_operator.controller.exit_causes import has_ended
 from fedcore_operator.controller.progress import run_has_ended
@@ -135,8 +135,12 @@ def _passed_deadline(status: Status, job: Job, now: datetime) -> tuple[EndReason
 def _startup_deadline(status: Status, job: Job) -> Deadline | None:
     if status.quorum_first_met_time is not None or is_queued(status):
         return None
+    since = status.start_time
+    gated = condition(status, ConditionType.GATED)
+    if since is not None and gated is not None:
+        since = None if gated.status == "True" else max(since, gated.last_transition_time)
     reason = EndReason.STARTUP_DEADLINE_EXCEEDED
-    return _deadline(reason, status.start_time, job.spec.startup_deadline_seconds)
+    return _deadline(reason, since, job.spec.startup_deadline_seconds)
 
 
 def _active_deadline(status: Status, job: Job) -> Deadline | None:

@@ -28,7 +28,8 @@ from fedcore_operator.api.conditions import (
 )
 from fedcore_operator.api.job import Job
 from fedcore_operator.controller.admission import pod_refusal
-from fedcore_operator.controller.continuation import resumption
+from fedcore_operator.controller.bad_nodes import suspect_node
+from fedcore_operator.controller.continuation import resumption, would_lose_client_state
 from fedcore_operator.controller.deadlines import next_deadline
 from fedcore_operator.controller.pending_pods import (
     coordinator_problem,
@@ -67,11 +68,16 @@ def diagnose(
     past: list[JobProblem] = []
     if had_ended and is_finished(status):
         # The pods may be gone by now, so only the status still knows what was wrong with them.
-        past += [problem for problem in status.problems if problem.role is not None]
+        past += [
+            problem
+            for problem in status.problems
+            if problem.role is not None or problem.reason == Reason.FAILURES_ON_NODE
+        ]
     elif not is_true(status, ConditionType.COMPLETE):
         if is_active(status, job):
             blockers += _blockers(job, observed, now)
         past += _past_problems(job, settings)
+        past += suspect_node(status, observed)
 
     # Nothing is restarted once a job is asked to end.
     is_over = status.ending is not None or is_finished(status)
@@ -103,7 +109,10 @@ def _main_reason(status: Status, blockers: list[JobProblem]) -> tuple[str, str]:
     """Return why a job has ended or what holds it up most, with details; empty if all is well."""
     end = end_condition(status) or status.ending
     if end is not None:
-        return end.reason, end.message
+        sentences = [end.message]
+        if status.summary is not None and is_true(status, ConditionType.COMPLETE):
+            sentences += status.summary.absences
+        return end.reason, "; ".join(sentences)
     if blockers:
         return blockers[0].reason, blockers[0].detail
     # Without a known cause, name the first thing that is not as in a job that trains.
@@ -181,6 +190,9 @@ def _queue(job: Job, observed: Observation, now: datetime) -> Iterator[JobProble
     """Yield what a queued job waits for."""
     queued = condition(job.status, ConditionType.QUEUED)
     assert queued is not None
+    if job.status.workload is not None:
+        yield JobProblem(reason=queued.reason, message=queued.message)
+        return
     # A scheduler either gives a pod a node, or notes on it why it cannot.
     pods = [pod for _, pod in current_workers(job.status, job, observed) if pod is not None]
     are_ignored = pods and not any(pod.scheduled or pod.pending for pod in pods)
@@ -236,6 +248,10 @@ def _past_problems(job: Job, settings: OperatorSettings) -> Iterator[JobProblem]
             time=last_exit.time,
             fix=fix,
         )
+
+    if job.queue is not None and would_lose_client_state(job) and not is_finished(status):
+        message = "each return to the queue resets the client state, which changes the result"
+        yield JobProblem(reason=Reason.CLIENT_STATE_AT_RISK, message=message)
 
     was_restarted = status.coordinator.restarts or status.coordinator.disruptions
     if was_restarted and not keeps_checkpoints(job) and not is_finished(status):

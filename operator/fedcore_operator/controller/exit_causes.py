@@ -11,7 +11,7 @@ itself, and its own deletions must not count as disruptions.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
@@ -49,7 +49,7 @@ _VERDICT_WAIT = timedelta(seconds=15)
 two, unless a sidecar keeps running."""
 _STOPPED_BY_SIGNAL = {0, 137, 143}
 """Exit codes after SIGTERM or SIGKILL. A worker handles the former, and leaves with 0."""
-_OUT_OF_MEMORY = "OOMKilled"
+OUT_OF_MEMORY = "OOMKilled"
 _STOPPED = "stopped"
 _NAME_IN_USE = "name_in_use"
 _RUN_DIRECTORY_LOCKED = "RunDirectoryLocked"
@@ -107,7 +107,12 @@ def _awaits_verdict(pod: JobPod, now: datetime) -> bool:
 
 
 def attempt_end(pod: JobPod, now: datetime) -> AttemptEnd:
-    """Return how an attempt ended, given that it has."""
+    """Return how and where an attempt ended, given that it has."""
+    end = _find_end(pod, now)
+    return replace(end, exit=end.exit.model_copy(update={"node": pod.node}))
+
+
+def _find_end(pod: JobPod, now: datetime) -> AttemptEnd:
     max_chars = COORDINATOR_EXIT_CHARS if pod.index is None else WORKER_EXIT_CHARS
     container = pod.exit
     limit = _exceeded_limit(pod)
@@ -133,7 +138,7 @@ def attempt_end(pod: JobPod, now: datetime) -> AttemptEnd:
         exit_code=container.code,
         message=message[:max_chars],
         time=container.at or now,
-        memory_limit=pod.memory_limit if reason == _OUT_OF_MEMORY else None,
+        memory_limit=pod.memory_limit if reason == OUT_OF_MEMORY else None,
     )
     return AttemptEnd(cause, last_exit, container.started_at)
 
@@ -207,8 +212,8 @@ def _cause(pod: JobPod, container: ContainerExit) -> Cause:
 
 def _reason(pod: JobPod, container: ContainerExit, cause: Cause) -> str:
     """Return the most telling of the reasons that the pod and its container give for an exit."""
-    if container.kubernetes_reason == _OUT_OF_MEMORY:
-        return _OUT_OF_MEMORY
+    if container.kubernetes_reason == OUT_OF_MEMORY:
+        return OUT_OF_MEMORY
     # The container of a disrupted pod knows only that it was stopped, and not why.
     if cause is Cause.DISRUPTED:
         disruption = pod.reason or pod.disruption

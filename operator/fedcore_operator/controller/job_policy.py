@@ -12,7 +12,6 @@ from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
 from fedcore.spec import parse_indexes
-from fedcore_operator.api.job import QUEUE_LABEL
 from fedcore_operator.api.names import Role
 from fedcore_operator.api.profiles import find_profile, matches_any, profile_name
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume
@@ -55,11 +54,6 @@ def forbidden_fields(job: Job, settings: OperatorSettings) -> list[str]:
         return [
             f"metadata.namespace: {job.namespace} is the operator's own, and pods there could "
             "mount the key of the operator's certificate authority; choose another namespace"
-        ]
-    if job.queue is not None:
-        return [
-            f"metadata.labels: FedCore does not support Kueue; remove {QUEUE_LABEL} to run the "
-            "job without a queue"
         ]
     profile = find_profile(job, settings.profiles)
     if profile is None:

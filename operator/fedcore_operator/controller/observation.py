@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
+
+from pydantic import ValidationError
 
 from fedcore._util.text import one_line
 from fedcore.protocol.reasons import EndReason
-from fedcore.spec.status import UNDELIVERED_SITES
+from fedcore.spec.status import UNDELIVERED_SITES, SummaryStatus
 from fedcore.spec.times import parse_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import Reason
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.progress_response import Progress
     from fedcore_operator.api.job import Job
     from fedcore_operator.resources.metadata import Manifest
+    from fedcore_operator.resources.workload import ClusterObject
 
 _MESSAGE_CHARS = 512
 _MAX_COUNT = 100_000
@@ -66,11 +69,15 @@ class Observation:
     absent_sites: frozenset[str] = frozenset()
     """Names of the namespace's FederatedSites that the hub has not seen in the last minutes."""
     objects: tuple[Manifest, ...] = ()
-    """The job's Service, network policies, disruption budget and PodGroups."""
+    """The job's Service, network policies, disruption budget, PodGroups and Workloads."""
     pods_with_secret: frozenset[str] = frozenset()
     """uids of the pods whose Secret this process has created, or found to exist."""
     last_accepted: Job | None = None
     """The job with its last accepted spec; see `fedcore_operator.api.job.last_accepted`."""
+    cluster_objects: Mapping[ClusterObject, Manifest] = field(default_factory=dict)
+    """The flavors and the priority class of a job that has a queue."""
+    read_errors: Mapping[ClusterObject, str] = field(default_factory=dict)
+    """Why some of those cannot be read."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +151,7 @@ class JobPod:
     created_at: datetime
     scheduled: bool = False
     """Whether the pod has been given a node."""
+    node: str | None = None
     terminated: bool = False
     """No container of the pod runs or will run again."""
     has_final_phase: bool = True
@@ -202,6 +210,8 @@ class ContainerExit:
     message: str = ""
     """Message in the termination message; for a coordinator without one the end of its log."""
     result: CoordinatorResult | None = None
+    summary: SummaryStatus | None = None
+    """The account of a coordinator that was interrupted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,6 +231,7 @@ class CoordinatorResult:
     """Sites that lack the final model."""
     workers_with_state: int = 0
     workers_lost_state: int = 0
+    summary: SummaryStatus | None = None
 
 
 def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
@@ -259,6 +270,7 @@ def parse_pod(raw: Mapping[str, Any], job_uid: str) -> JobPod | None:
         attempt=attempt,
         created_at=parse_time(metadata["creationTimestamp"]),
         scheduled=bool(containers) or scheduled.get("status") == "True",
+        node=(raw.get("spec") or {}).get("nodeName"),
         terminated=all_terminated or has_final_phase,
         has_final_phase=has_final_phase,
         terminated_at=max(filter(None, transitions), default=None),
@@ -373,6 +385,7 @@ def _parse_exit(terminated: Mapping[str, Any], role: Role) -> ContainerExit | No
         reason=_text(report, "reason")[:64],
         message=message,
         result=_parse_result(report),
+        summary=None if report.get("final") else parse_summary(report.get("summary")),
     )
 
 
@@ -413,7 +426,22 @@ def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
         undelivered=tuple(one_line(name)[:128] for name in sites if isinstance(name, str)),
         workers_with_state=_count(report, "workers_with_state"),
         workers_lost_state=_count(report, "workers_lost_state"),
+        summary=parse_summary(report.get("summary")),
     )
+
+
+def parse_summary(raw: Any) -> SummaryStatus | None:
+    """Parse and sanitize a coordinator's account of its run; None if it is missing or invalid."""
+    try:
+        summary = SummaryStatus.model_validate(raw)
+    except ValidationError:
+        return None
+    absences = tuple(one_line(sentence)[:_MESSAGE_CHARS] for sentence in summary.absences)
+    resumption = summary.resumption
+    if resumption is not None:
+        message = one_line(resumption.message)[:_MESSAGE_CHARS]
+        resumption = resumption.model_copy(update={"message": message})
+    return SummaryStatus(rounds=summary.rounds, absences=absences, resumption=resumption)
 
 
 def _typed(raw: Mapping[str, Any], name: str, kind: type) -> Any:

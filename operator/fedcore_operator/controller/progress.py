@@ -24,6 +24,7 @@ from fedcore.spec.status import (
     SiteMessage,
     SlowWorker,
 )
+from fedcore_operator.controller.observation import parse_summary
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -143,7 +144,19 @@ def set_final_progress(status: Status, observed: Observation, now: datetime) -> 
     old = status.progress
     if old is not None and old.observed_time is not None and poll.at < old.observed_time:
         return status
-    return status.model_copy(update={"progress": _progress_status(poll)})
+    summary = parse_summary(poll.progress.summary)
+    return status.model_copy(update={"progress": _progress_status(poll), "summary": summary})
+
+
+def set_last_summary(status: Status, observed: Observation) -> Status:
+    """Return the status of a job that was stopped, with its coordinator's last account.
+
+    The pod may be gone before the operator has seen its exit. The last poll then remains.
+    """
+    pod = observed.pods.get(None, status.coordinator.attempt - 1)
+    if pod is None or pod.exit is None or pod.exit.summary is None:
+        return status
+    return status.model_copy(update={"summary": pod.exit.summary})
 
 
 def _progress_status(poll: ProgressPoll) -> ProgressStatus:

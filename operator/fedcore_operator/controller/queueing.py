@@ -37,13 +37,13 @@ def enqueue(status: Status, job: Job, settings: OperatorSettings, now: datetime)
     status = dequeue(status).model_copy(update={"gang_scheduler": scheduler})
     if scheduler is None:
         return status
-    return _set_queued(status, job, Reason.QUEUED, "", now)
+    return set_queued(status, job, Reason.QUEUED, "", now)
 
 
 def dequeue(status: Status) -> Status:
     """Return the status of a job that has no place in a queue, because it should have no pods."""
     return remove_conditions(status, ConditionType.QUEUED).model_copy(
-        update={"gang_scheduler": None}
+        update={"gang_scheduler": None, "workload": None}
     )
 
 
@@ -69,7 +69,7 @@ def admit(status: Status, job: Job, observed: Observation, now: datetime) -> Sta
     if gang_size(job) and not any(has_node):
         return status
     message = f"{status.gang_scheduler} has found room for a quorum"
-    status = _set_queued(status, job, Reason.ADMITTED, message, now)
+    status = set_queued(status, job, Reason.ADMITTED, message, now)
     return status.model_copy(update={"start_time": now})
 
 
@@ -79,11 +79,12 @@ def describe_queue(status: Status, job: Job, _observed: Observation, now: dateti
         return status
     workers = count(gang_size(job), "worker")
     message = f"{status.gang_scheduler} has yet to find room for {workers} at once"
-    return _set_queued(status, job, Reason.QUEUED, message, now)
+    return set_queued(status, job, Reason.QUEUED, message, now)
 
 
-def _set_queued(status: Status, job: Job, reason: Reason, message: str, now: datetime) -> Status:
-    state: State = "True" if reason is Reason.QUEUED else "False"
+def set_queued(status: Status, job: Job, reason: Reason, message: str, now: datetime) -> Status:
+    """Return the status with the ``Queued`` condition."""
+    state: State = "False" if reason is Reason.ADMITTED else "True"
     return set_condition(
         status, ConditionType.QUEUED, state, reason, message, generation=job.generation, now=now
     )

@@ -12,6 +12,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Literal
 
 from fedcore.spec import KIND
+from fedcore.spec.retained_claim import describe_reader
 from fedcore_operator.api.conditions import (
     ConditionType,
     Reason,
@@ -21,6 +22,7 @@ from fedcore_operator.api.conditions import (
     is_queued,
     is_true,
     set_condition,
+    waits_for_kueue,
 )
 from fedcore_operator.api.job import RejectedJob
 from fedcore_operator.controller.actions import Delete, plan_actions
@@ -39,8 +41,9 @@ from fedcore_operator.controller.events import (
 )
 from fedcore_operator.controller.exit_causes import LOST_AFTER
 from fedcore_operator.controller.heartbeat import next_heartbeat, set_heartbeat, without_heartbeat
+from fedcore_operator.controller.kueue.admission import follow_workload
 from fedcore_operator.controller.pending_pods import set_coordinator_ready
-from fedcore_operator.controller.progress import set_progress
+from fedcore_operator.controller.progress import set_last_summary, set_progress
 from fedcore_operator.controller.queueing import admit, dequeue, describe_queue, enqueue
 from fedcore_operator.controller.quorum import count_workers, set_quorum
 from fedcore_operator.controller.restarts import (
@@ -49,6 +52,7 @@ from fedcore_operator.controller.restarts import (
     restart_workers,
 )
 from fedcore_operator.controller.scale_down import remove_workers
+from fedcore_operator.controller.scheduling_gates import set_gated
 from fedcore_operator.controller.suspend import (
     is_active,
     reopen,
@@ -56,7 +60,8 @@ from fedcore_operator.controller.suspend import (
     suspend_or_resume,
     why_inactive,
 )
-from fedcore_operator.resources.pods import resolve_images
+from fedcore_operator.resources.pods import coordinator_pod, resolve_images
+from fedcore_operator.resources.workload import add_admission
 
 if TYPE_CHECKING:
     from datetime import datetime
@@ -191,7 +196,17 @@ def _continue(
 def _prepare_pods(status: Status, job: Job, settings: OperatorSettings, now: datetime) -> Status:
     """Return the status with images and scheduler, for a job that starts, resumes or continues."""
     status = status.model_copy(update={"images": resolve_images(job, settings)})
-    return enqueue(status, job, settings, now)
+    status = enqueue(status, job, settings, now)
+    # In a queue, the nodes of the coordinator, and thus those of its volume, are not known yet.
+    return status if job.queue else _with_reader(status, job, settings)
+
+
+def _with_reader(status: Status, job: Job, settings: OperatorSettings) -> Status:
+    """Return the status with the settings of a pod that can read the coordinator's volume."""
+    assert status.images is not None
+    coordinator = coordinator_pod(job, settings, status.images, attempt=1, input_json="")
+    reader = describe_reader(add_admission(coordinator, status, None))
+    return status.model_copy(update={"reader": reader})
 
 
 def _next_status(
@@ -207,12 +222,20 @@ def _next_status(
     status = suspend_or_resume(status, job, observed, now)
     status = start(status, job, now)
     if not is_active(status, job):
-        return _inactive_status(status, job, observed, now)
+        return _without_pods(dequeue(status), job, observed, why_inactive(job), now)
     was_inactive = job.status.start_time is None or is_true(job.status, ConditionType.SUSPENDED)
     if was_inactive:
         status = _prepare_pods(status, job, settings, now)
 
-    # The admission comes before the restarts, since a worker that has ended had a node too.
+    status = follow_workload(status, job, observed, settings, now)
+    if is_finished(status):
+        return status
+    if waits_for_kueue(status):
+        return _without_pods(status, job, observed, "the job waits in its queue", now)
+    if waits_for_kueue(job.status):
+        status = _with_reader(status, job, settings)
+
+    # A gang's admission comes before the restarts, since a worker that has ended had a node too.
     status = admit(status, job, observed, now)
     status = restart_coordinator(status, job, observed, now)
     if is_finished(status):
@@ -225,6 +248,7 @@ def _next_status(
         count_workers,
         set_progress,
         set_quorum,
+        set_gated,
         request_end,
         fail_overdue_job,
     ):
@@ -235,16 +259,19 @@ def _next_status(
     return describe_queue(status, job, observed, now)
 
 
-def _inactive_status(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
-    """Return the status of a job that has no pods, because it is suspended or not accepted."""
-    status = count_workers(dequeue(status), job, observed, now)
+def _without_pods(
+    status: Status, job: Job, observed: Observation, why: str, now: datetime
+) -> Status:
+    """Return the status of a job that has no pods, as it is suspended, queued or not accepted."""
+    status = set_last_summary(status, observed)
+    status = count_workers(status, job, observed, now)
     status = set_coordinator_ready(status, job, observed, now)
     return set_condition(
         status,
         ConditionType.QUORUM_MET,
         "False",
         Reason.NOT_STARTED,
-        why_inactive(job),
+        why,
         generation=job.generation,
         now=now,
     )
@@ -265,7 +292,7 @@ def phase(
         return "Succeeded"
     if is_true(status, ConditionType.SUSPENDED):
         return "Suspended"
-    if is_queued(status):
+    if is_queued(status) or is_true(status, ConditionType.GATED):
         return "Queued"
     if is_true(status, ConditionType.QUORUM_MET):
         return "Running"
@@ -283,7 +310,7 @@ def requeue_at(
     has_stopped = job.spec.suspend and all(pod.terminated for pod in observed.pods.all)
     if has_stopped and not is_true(status, ConditionType.STALLED):
         return None
-    if not is_active(status, job):
+    if not is_active(status, job) or waits_for_kueue(status):
         return next_heartbeat(status) or now + _INACTIVE_INTERVAL
 
     interval = timedelta(seconds=settings.progress_poll_seconds)

@@ -18,13 +18,13 @@ from fedcore.protocol.reasons import EndReason
 from fedcore.spec import format_indexes, parse_indexes
 from fedcore.spec.status import (
     MAX_ENDED_ATTEMPTS,
+    MAX_WORKER_EXITS,
     CoordinatorStatus,
     EndedAttempt,
     LastExit,
     WorkerIndex,
 )
 from fedcore.supervision.restart_backoff import (
-    NON_RETRYABLE_EXIT_CODE,
     Cause,
     GaveUp,
     Record,
@@ -32,6 +32,7 @@ from fedcore.supervision.restart_backoff import (
     after_end,
 )
 from fedcore_operator.api import names
+from fedcore_operator.controller.bad_nodes import note_end
 from fedcore_operator.controller.completion import fail
 from fedcore_operator.controller.exit_causes import (
     AttemptEnd,
@@ -42,7 +43,7 @@ from fedcore_operator.controller.exit_causes import (
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
 
     from fedcore.spec import Status
     from fedcore_operator.api.job import Job
@@ -74,6 +75,7 @@ def restart_coordinator(status: Status, job: Job, observed: Observation, now: da
 
 
 def _next_coordinator(status: Status, job: Job, end: AttemptEnd, now: datetime) -> Status:
+    status = note_end(status, end)
     entry = status.coordinator.model_copy(update={"last_exit": end.exit, "ready": False})
     max_restarts = job.spec.coordinator.max_restarts
     policy = RestartPolicy(max_restarts, job.spec.failure_policy.restart_backoff_seconds)
@@ -112,13 +114,15 @@ def restart_workers(status: Status, job: Job, observed: Observation, now: dateti
 
         # A worker that was given up is judged again, because its budget may have been increased.
         if entry.gave_up:
-            end = _retryable_end(entry)
+            end = _retryable_end(entry, now)
         else:
             end = _worker_end(pod, coordinator, now, was_started=index in started)
         if end is None:
             continue
 
         # The attempt has ended: restart the worker, or give it up.
+        if not entry.gave_up:
+            status = note_end(status, end)
         successor = _next_attempt(entry, end, policy)
         if successor is not None:
             entries[index] = successor.model_copy(update={"gave_up": False})
@@ -126,9 +130,29 @@ def restart_workers(status: Status, job: Job, observed: Observation, now: dateti
         elif entry.gave_up:
             continue  # its restart budget has not been increased
         else:
-            entries[index] = entry.model_copy(update={"gave_up": True, "last_exit": end.exit})
+            entries[index] = _give_up(entry, end)
         status = _record(status, index, entry, successor, end, policy)
-    return with_workers(status, entries.values(), started)
+    return with_workers(status, _with_few_exits(entries.values()), started)
+
+
+def _give_up(entry: WorkerIndex, end: AttemptEnd) -> WorkerIndex:
+    is_fatal = end.cause is Cause.FATAL
+    return entry.model_copy(
+        update={"gave_up": True, "fatal": is_fatal, "last_exit": end.exit, "not_before": None}
+    )
+
+
+def _with_few_exits(entries: Collection[WorkerIndex]) -> Iterator[WorkerIndex]:
+    """Yield the entries, of which only a few keep their last exit, so that the status stays small.
+
+    Workers that were given up have precedence, and then the latest exits.
+    """
+    ranks = [
+        (entry.gave_up, entry.last_exit.time, entry.index) for entry in entries if entry.last_exit
+    ]
+    surplus = {index for _, _, index in sorted(ranks)[:-MAX_WORKER_EXITS]}
+    for entry in entries:
+        yield entry.model_copy(update={"last_exit": None}) if entry.index in surplus else entry
 
 
 def _worker_end(
@@ -149,11 +173,11 @@ def _worker_end(
     return None
 
 
-def _retryable_end(entry: WorkerIndex) -> AttemptEnd | None:
+def _retryable_end(entry: WorkerIndex, now: datetime) -> AttemptEnd | None:
     """Return the last end of a worker that was given up, unless its error would only repeat."""
-    if entry.last_exit is None or entry.last_exit.exit_code == NON_RETRYABLE_EXIT_CODE:
+    if entry.fatal:
         return None
-    return AttemptEnd(Cause.FAILED, entry.last_exit)
+    return AttemptEnd(Cause.FAILED, entry.last_exit or LastExit(reason="Error", time=now))
 
 
 def _next_attempt(entry: _Entry, end: AttemptEnd, policy: RestartPolicy) -> _Entry | None:

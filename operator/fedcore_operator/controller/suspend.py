@@ -21,12 +21,18 @@ if TYPE_CHECKING:
     from fedcore.spec import Status
     from fedcore_operator.api.conditions import State
     from fedcore_operator.api.job import Job
-    from fedcore_operator.controller.observation import Observation
+    from fedcore_operator.controller.observation import JobPod, Observation
 
 
 def is_active(status: Status, job: Job) -> bool:
     """Return whether the job should have pods: it has started and is not suspended."""
     return status.start_time is not None and not job.spec.suspend
+
+
+def is_from_earlier_start(pod: JobPod, status: Status) -> bool:
+    """Return whether a pod is from before `reset_attempts`, or is an earlier coordinator."""
+    first_attempt = status.coordinator.attempt if pod.index is None else status.attempt_base
+    return pod.attempt < first_attempt
 
 
 def why_inactive(job: Job) -> str:
@@ -63,7 +69,7 @@ def suspend_or_resume(status: Status, job: Job, observed: Observation, now: date
         reason = Reason.SUSPENDED
         message = "pods are deleted; state and counters are kept"
         if status.start_time is not None:
-            status = _reset_attempts(status, observed)
+            status = reset_attempts(status, observed)
     else:
         state = "False"
         reason = Reason.RESUMED
@@ -82,7 +88,7 @@ def reopen(status: Status, job: Job, observed: Observation, now: datetime) -> St
     Attempts keep increasing; deadlines and restart budgets start again.
     """
     status = remove_conditions(
-        _reset_attempts(status, observed), ConditionType.COMPLETE, ConditionType.FAILED
+        reset_attempts(status, observed), ConditionType.COMPLETE, ConditionType.FAILED
     )
     attempt = status.coordinator.attempt
     rounds = job.spec.rounds
@@ -100,6 +106,9 @@ def reopen(status: Status, job: Job, observed: Observation, now: datetime) -> St
     # A job that failed without a report from its coordinator has no result.
     if status.result is not None:
         completed = status.result.rounds
+    summary = status.summary
+    if summary is not None:
+        summary = summary.model_copy(update={"resumption": None})
     return status.model_copy(
         update={
             "continuation": Continuation(
@@ -108,6 +117,7 @@ def reopen(status: Status, job: Job, observed: Observation, now: datetime) -> St
             "start_time": now,
             "completion_time": None,
             "result": None,
+            "summary": summary,
             "delivery": None,
             "progress": progress,
             "checkpoint_claim": mounted_claim(job),
@@ -117,8 +127,9 @@ def reopen(status: Status, job: Job, observed: Observation, now: datetime) -> St
     )
 
 
-def _reset_attempts(status: Status, observed: Observation) -> Status:
+def reset_attempts(status: Status, observed: Observation) -> Status:
     """Return the status with every process at a fresh attempt, without backoff or quorum."""
+    status = remove_conditions(status, ConditionType.GATED)
     # A pod may exist that the status does not know of yet.
     worker_attempts = [status.attempt_base]
     worker_attempts += [entry.attempt for entry in status.worker_indexes]
@@ -137,7 +148,9 @@ def _reset_attempts(status: Status, observed: Observation) -> Status:
     )
     # A worker that was given up gets one more attempt, because its cause may be removed meanwhile.
     entries = tuple(
-        entry.model_copy(update={"attempt": base, "not_before": None, "gave_up": False})
+        entry.model_copy(
+            update={"attempt": base, "not_before": None, "gave_up": False, "fatal": False}
+        )
         for entry in status.worker_indexes
     )
     return status.model_copy(

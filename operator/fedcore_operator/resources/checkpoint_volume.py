@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
 from typing import TYPE_CHECKING, Any
 
-from fedcore.spec.retained_claim import READER_ANNOTATION, READER_FIELDS, UID_LABEL
+from fedcore.spec.retained_claim import READER_ANNOTATION, UID_LABEL, describe_reader
 from fedcore_operator.api.names import claim_name
 from fedcore_operator.api.profiles import profile_of
 from fedcore_operator.resources.template_merge import strategic_merge
@@ -57,14 +56,9 @@ def checkpoint_claim(
         return None
 
     # The claim records how to start a pod that reads it, because it outlives the job.
-    pod = coordinator["spec"]
-    reader = {
-        "image": pod["containers"][0]["image"],
-        "pod": {name: pod[name] for name in READER_FIELDS if name in pod},
-    }
     metadata = {
         "labels": {UID_LABEL: job.uid},
-        "annotations": {READER_ANNOTATION: json.dumps(reader)},
+        "annotations": {READER_ANNOTATION: describe_reader(coordinator)},
     }
     volume = profile_of(job, settings.profiles).checkpoint_volume
     spec: Manifest = {"resources": {"requests": {"storage": volume.size}}}

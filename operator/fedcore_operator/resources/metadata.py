@@ -22,19 +22,16 @@ _DEFAULT_FIELDS: tuple[tuple[str, Any], ...] = (("protocol", "TCP"), ("matchLabe
 def child_metadata(job: StoredJob, name: str, labels: Mapping[str, str] | None = None) -> Manifest:
     """Return the metadata of an object of the job.
 
-    Policies may require labels. Pods have those of their template, given by ``labels``; all other
-    objects get those of the job, which are kept off the pods so that a user's Service cannot select
-    them.
+    Policies may require labels, so every object gets those of the job, besides ``labels``.
 
     The owner reference lets Kubernetes delete the object with the job. There is no finalizer, so
     nothing can hang in Terminating.
     """
-    inherited = job.labels if labels is None else {}
     return {
         "name": name,
         "namespace": job.namespace,
         "labels": {
-            **inherited,
+            **job.labels,
             JOB_LABEL: job.name,
             "app.kubernetes.io/name": "fedcore",
             "app.kubernetes.io/instance": job.name,

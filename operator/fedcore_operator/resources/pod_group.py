@@ -35,6 +35,9 @@ def gang_size(job: Job) -> int:
 
 def choose_scheduler(job: Job, settings: OperatorSettings) -> str | None:
     """Return the gang scheduler for a job that starts now; None if it gets none."""
+    # Kueue admits all pods at once.
+    if job.queue is not None:
+        return None
     # A template may choose a scheduler or a group of its own.
     template = job.spec.workers.template or {}
     if "schedulerName" in template.get("spec", {}):

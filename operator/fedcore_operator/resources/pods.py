@@ -8,6 +8,7 @@ round while the others train on.
 from __future__ import annotations
 
 from copy import deepcopy
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.addresses import ALL_INTERFACES
@@ -50,6 +51,8 @@ is several rounds."""
 _DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
 """Annotation that names the container for `kubectl logs` and `kubectl exec`: webhooks may put
 others before ours."""
+_EXIT_SECONDS = 10
+"""End of the grace period that a draining worker keeps for leaving the job and exiting."""
 _STRATEGY = "strategy"
 _USER = 65532
 """User ID of our images. A number, because the kubelet cannot tell whether a user name is root."""
@@ -98,7 +101,7 @@ def coordinator_pod(
             {"name": "metrics", "containerPort": names.METRICS_PORT, "protocol": "TCP"},
         ],
         # Allow five minutes to start, because reading a large checkpoint is slow.
-        "startupProbe": _probe("/readyz", period=5, failures=60),
+        "startupProbe": _probe("/readyz", period=1, failures=300),
         "readinessProbe": _probe("/readyz", period=5, failures=3),
         "livenessProbe": _probe("/healthz", period=10, failures=3),
     }
@@ -179,7 +182,7 @@ def worker_pod(
         # trains may not answer in time, and the coordinator notices when its heartbeats stop.
         "readinessProbe": {
             "exec": {"command": ["cat", _READY_FILE]},
-            "periodSeconds": 15,
+            "periodSeconds": 5,
             "timeoutSeconds": 5,
             "failureThreshold": 1,
         },
@@ -215,7 +218,33 @@ def worker_pod(
     pod = strategic_merge(pod, job.spec.workers.template or {})
     pod = add_data(job, index, pod, str(Role.WORKER))
     pod = protect_read_only_volumes(pod)
-    return _add_limits(pod, profile, profile.workers)
+    pod = _add_limits(pod, profile, profile.workers)
+    _add_drain_time(pod["spec"])
+    _add_threads(pod["spec"]["containers"][0])
+    return pod
+
+
+def _add_drain_time(spec: Manifest) -> None:
+    """Tell a worker how long it may go on after the warning of an eviction."""
+    grace_seconds = spec["terminationGracePeriodSeconds"]
+    if isinstance(grace_seconds, int):  # anything else is for the API server to refuse
+        seconds = max(grace_seconds - _EXIT_SECONDS, 0)
+        _add_variable(spec["containers"][0], "FEDCORE_DRAIN_SECONDS", {"value": str(seconds)})
+
+
+def _add_threads(container: Manifest) -> None:
+    """Give the user's code a thread for each CPU of its limit, or else of its request."""
+    for bound in ("limits", "requests"):
+        if "cpu" in (container["resources"].get(bound) or {}):
+            source = {"resourceFieldRef": {"resource": f"{bound}.cpu"}}  # rounded up
+            _add_variable(container, "OMP_NUM_THREADS", {"valueFrom": source})
+            return
+
+
+def _add_variable(container: Manifest, name: str, source: Manifest) -> None:
+    """Add an environment variable, unless the job or its profile sets it."""
+    if all(variable.get("name") != name for variable in container["env"]):
+        container["env"].append({"name": name, **source})
 
 
 def _worker_env(job: Job, index: int) -> dict[str, str]:
@@ -273,6 +302,10 @@ def _new_pod(
     """Return a pod with one container and no volumes; ``index`` is None for the coordinator."""
     role = container["name"]
     labels = {names.ROLE_LABEL: role, names.ATTEMPT_LABEL: str(attempt)}
+    # With a label, a pod can match someone else's Service or network policy. So a job that may not
+    # set labels in its templates cannot do so through its own either.
+    if settings.templates != "any":
+        job = replace(job, labels={})
     metadata = child_metadata(job, names.pod_name(job, index, attempt), labels)
     metadata["annotations"] = {_DEFAULT_CONTAINER: role}
     spec = {
@@ -331,7 +364,10 @@ def _container(role: Role, image: str, profile: RoleProfile, env: dict[str, str]
 
 
 def _process_env(settings: OperatorSettings) -> dict[str, str]:
-    env = {"HOME": _TMP_DIR}  # the root is read-only, and libraries write below their home
+    env = {
+        "HOME": _TMP_DIR,  # the root is read-only, and libraries write below their home
+        "USER": "fedcore",  # for `getpass.getuser`, since our user ID is not in /etc/passwd
+    }
     if settings.job_log_format == "json":
         env["FEDCORE_LOG_FORMAT"] = "json"
     return env
@@ -417,6 +453,7 @@ def _add_limits(pod: Manifest, profile: Profile, role: RoleProfile) -> Manifest:
     for container in spec.get("initContainers", ()):
         if container.get("name") == _STRATEGY:
             _add_resources(container, role)
+            _add_threads(container)
     return pod
 
 

@@ -41,10 +41,14 @@ def preflight_job(profile: str, namespace: str, settings: OperatorSettings) -> M
         "workers": {"replicas": 1},
         "coordinator": {"checkpoint": checkpoint},
     }
+    # A policy that requires labels of pods may require them of the job and its claim too.
+    template = settings.profiles[profile].coordinator.template
+    labels = template.get("metadata", {}).get("labels", {})
+    labels = {name: value for name, value in labels.items() if "/" not in name}
     return {
         "apiVersion": API_VERSION,
         "kind": KIND,
-        "metadata": {"generateName": "helm-test-", "namespace": namespace},
+        "metadata": {"generateName": "helm-test-", "namespace": namespace, "labels": labels},
         "spec": spec,
     }
 

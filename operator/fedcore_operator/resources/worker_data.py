@@ -9,22 +9,31 @@ from fedcore_operator.resources.template_merge import strategic_merge
 from fedcore_operator.resources.volume_claims import claim_source
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from fedcore_operator.api.job import Job
     from fedcore_operator.resources.metadata import Manifest
 
 
 def add_data(job: Job, index: int, pod: Manifest, container: str) -> Manifest:
     """Return a worker's pod with the volumes, node selector and resources of its data entries."""
+    volumes_by_claim: dict[str, str] = {}
     for position, entry in _entries(job, index).items():
         spec: dict[str, Any] = {}
         worker: dict[str, Any] = {"name": container}
         source = _volume_source(entry, index)
         if source is not None:
+            # The kubelet cannot mount one claim as two volumes of a pod.
             name = f"fedcore-data-{position}"
+            if entry.claim_name is not None:
+                name = volumes_by_claim.setdefault(
+                    source["persistentVolumeClaim"]["claimName"], name
+                )
             spec["volumes"] = [{"name": name, **source}]
-            worker["volumeMounts"] = [
-                {"name": name, "mountPath": entry.mount_path, "readOnly": entry.read_only}
-            ]
+            mount = {"name": name, "mountPath": entry.mount_path, "readOnly": entry.read_only}
+            if entry.sub_path is not None:
+                mount["subPath"] = entry.sub_path.replace("{index}", str(index))
+            worker["volumeMounts"] = [mount]
         if entry.node_selector:
             spec["nodeSelector"] = dict(entry.node_selector)
         if entry.resources is not None:
@@ -54,11 +63,17 @@ def distinct_workers(job: Job) -> tuple[int, ...]:
     # dry run.
     if workers.template and not indexes:
         return (workers.replicas,)
-    lowest: dict[tuple[bool, ...], int] = {}
+    return tuple(group[0] for group in group_by_entries(job, indexes))
+
+
+def group_by_entries(job: Job, indexes: Iterable[int]) -> list[list[int]]:
+    """Return these workers in ascending order, grouped by the data entries that apply to them."""
+    ranges = [parse_indexes(entry.indexes) for entry in job.spec.workers.data]
+    groups: dict[tuple[bool, ...], list[int]] = {}
     for index in sorted(indexes):
         has_entry = tuple(index in covered for covered in ranges)
-        lowest.setdefault(has_entry, index)
-    return tuple(lowest.values())
+        groups.setdefault(has_entry, []).append(index)
+    return list(groups.values())
 
 
 def _entries(job: Job, index: int) -> dict[int, DataEntry]:

@@ -91,6 +91,11 @@ class JobCache:
         """Return the objects with a job's label."""
         return tuple(self._children.get(key, {}).values())
 
+    def children_of_kind(self, kind: str, namespace: str | None) -> list[RawObject]:
+        """Return the objects of a kind of all jobs in a namespace, or in all namespaces."""
+        keys = [key for key in self._jobs if namespace in {None, key.namespace}]
+        return [child for key in keys for child in self.children(key) if child["kind"] == kind]
+
     def pods(self, key: JobKey) -> tuple[RawObject, ...]:
         """Return the pods with a job's label."""
         return tuple(child for child in self.children(key) if child["kind"] == "Pod")
@@ -232,7 +237,8 @@ def _reduce_pod(raw: Mapping[str, Any]) -> RawObject:
     metadata["annotations"] = _pick(raw["metadata"].get("annotations") or {}, _POD_ANNOTATIONS)
     status = _pick(raw.get("status") or {}, _POD_STATUS)
     containers = raw.get("spec", {}).get("containers", [])
-    spec = {"containers": [_pick(container, ("name", "resources")) for container in containers]}
+    spec = _pick(raw.get("spec", {}), ["nodeName"])
+    spec["containers"] = [_pick(container, ("name", "resources")) for container in containers]
     return {"kind": "Pod", "metadata": metadata, "spec": spec, "status": status}
 
 

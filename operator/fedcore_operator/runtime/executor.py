@@ -23,6 +23,7 @@ from fedcore_operator.controller.actions import (
     CreateSecret,
     Delete,
     UpdateJobInput,
+    UpdateStatus,
 )
 from fedcore_operator.controller.admission import describe_conflict
 from fedcore_operator.controller.api_responses import CreateResult, create_result
@@ -192,8 +193,14 @@ class Executor:
 
     async def _execute(self, execution: Execution, action: Action) -> None:
         match action:
-            case Apply(manifest):
-                await self._apply(execution, manifest)
+            case Apply(manifest, corrects):
+                await self._apply(execution, manifest, corrects=corrects)
+            case UpdateStatus(manifest):
+                # After a conflict, the watch brings the change and causes another reconcile.
+                response = await self._send(self._kube.update_status(manifest))
+                _expect_success(response, 404, 409)
+                if response.ok:
+                    self._store(execution.job, response)
             case Delete():
                 await self._delete(execution.job, action)
             case UpdateJobInput(pod, text):
@@ -204,7 +211,7 @@ class Executor:
                 await self._creations.wait()
                 await self._create_secret(execution, pod, pod.uid)
 
-    async def _apply(self, execution: Execution, manifest: Manifest) -> None:
+    async def _apply(self, execution: Execution, manifest: Manifest, *, corrects: bool) -> None:
         # Read the object first. The cache may be behind, or the object may have lost the label by
         # which it is watched.
         job = execution.job
@@ -214,7 +221,8 @@ class Executor:
         else:
             result = _ownership(job, manifest["kind"], response)
 
-        if result is CreateResult.ALREADY_CREATED and not is_up_to_date(response.body, manifest):
+        exists = result is CreateResult.ALREADY_CREATED
+        if exists and corrects and not is_up_to_date(response.body, manifest):
             # Replace the whole spec: a patch would leave what others have added to it. Their labels
             # and annotations stay.
             metadata = dict(response.body["metadata"])

@@ -41,6 +41,7 @@ from fedcore_operator.runtime.executor import Executor
 from fedcore_operator.runtime.gateway import run_hub
 from fedcore_operator.runtime.health import Health
 from fedcore_operator.runtime.installation_check import CheckResult, check_installation
+from fedcore_operator.runtime.kueue import watch_workloads
 from fedcore_operator.runtime.leader_election import LeaderElector
 from fedcore_operator.runtime.logging import configure_logging
 from fedcore_operator.runtime.progress_poller import ProgressPoller
@@ -225,6 +226,8 @@ class _Operator:
             group.create_task(self._reconciler.run(_CONCURRENT_RECONCILES))
             group.create_task(self._first_pass())
             group.create_task(self._reload_credentials())
+            for namespace in self._settings.namespaces or (None,):
+                group.create_task(watch_workloads(self._kube, namespace, self._cache, self._queue))
 
     async def _reload_credentials(self) -> None:
         """Use the mounted credentials when they change, and update all jobs' certificates."""

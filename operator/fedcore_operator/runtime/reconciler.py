@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING, Literal
 from fedcore._util.process.log import log_event, log_failure
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import Job, last_accepted, parse_job, with_sites
+from fedcore_operator.api.names import workload_name
 from fedcore_operator.api.profiles import with_bucket
 from fedcore_operator.clients.event_recorder import EventRecorder
 from fedcore_operator.controller.admission import needs_dry_run, storage_problem
 from fedcore_operator.controller.api_responses import dry_run_result, error_class
 from fedcore_operator.controller.events import recent_events
+from fedcore_operator.controller.kueue.admission import find_request, objects_to_read
 from fedcore_operator.controller.observation import JobPods, Observation
 from fedcore_operator.controller.progress import belongs_to, poll_address
 from fedcore_operator.controller.reconcile import reconcile
@@ -30,6 +32,7 @@ from fedcore_operator.resources.metadata import controller_of, kind_and_name
 from fedcore_operator.resources.pods import dry_run_manifests
 from fedcore_operator.resources.secrets import pod_secret
 from fedcore_operator.runtime.executor import Execution, ExecutorState
+from fedcore_operator.runtime.kueue import ClusterObjectReader
 from fedcore_operator.runtime.pod_warnings import PodWarnings
 from fedcore_operator.runtime.site_cache import SiteCache
 
@@ -58,12 +61,16 @@ _MAX_CONCURRENT_READS = 2
 """Reads of all pods of a job: a thousand pods take 50 MB until the cache has reduced them."""
 
 
-def _child_kinds(settings: OperatorSettings) -> list[str]:
+def _child_kinds(job: StoredJob, settings: OperatorSettings) -> list[str]:
     """Return the kinds of a job's children that the operator reads."""
     kinds = ["Service", "NetworkPolicy", "PodDisruptionBudget", "Pod"]
-    # Other clusters may not know this kind.
+    # Other clusters may not know these kinds.
     if settings.gang_scheduler:
         kinds.insert(0, "PodGroup")
+    # A job can have left its queue only by being stopped or requeued, or after its end.
+    status = job.status
+    if status.queue or status.workload or status.attempt_base > 1:
+        kinds.insert(0, "Workload")
     return kinds
 
 
@@ -109,6 +116,7 @@ class Reconciler:
         self._counters = counters
         self._warnings = PodWarnings(kube, clock)
         self.sites = SiteCache(kube)
+        self._cluster_objects = ClusterObjectReader(kube, clock)
         self._memories: dict[JobKey, _JobMemory] = {}
         self._reads = asyncio.Semaphore(_MAX_CONCURRENT_READS)
 
@@ -257,9 +265,9 @@ class Reconciler:
 
         async with self._reads:
             children: list[RawObject] = []
-            for kind in _child_kinds(self._settings):
+            for kind in _child_kinds(parse_job(job.body), self._settings):
                 response = await self._kube.list_children(kind, key.namespace, key.name)
-                # 404: the gang scheduler is not installed, which the dry run reports.
+                # 404: Kueue or the gang scheduler is not installed, which the dry run reports.
                 if not response.ok and response.status.code != 404:
                     raise ApiRequestError(response.status.message, response.status.code)
                 # The items of a list do not say their kind.
@@ -294,6 +302,11 @@ class Reconciler:
         if isinstance(job, Job):
             job = await self._resolve(job, now)
         dry_run = await self._dry_run(job) if needs_dry_run(job, self._settings) else None
+        references = set()
+        for version in (job, accepted):
+            if isinstance(version, Job):
+                references |= objects_to_read(version, objects, self._settings)
+        cluster_objects, read_errors = await self._cluster_objects.read(references)
         job_pods = JobPods.of(await self._warnings.add(key, tuple(pods), now))
         return job, Observation(
             job_pods,
@@ -304,6 +317,8 @@ class Reconciler:
             objects=tuple(objects),
             pods_with_secret=frozenset(state.pods_with_secret),
             last_accepted=accepted,
+            cluster_objects=cluster_objects,
+            read_errors=read_errors,
         )
 
     async def _resolve(self, job: Job, now: datetime) -> Job:
@@ -318,10 +333,14 @@ class Reconciler:
         """Return the API server's first refusal of an object that the job needs, if any."""
         # The Secret's owner does not exist yet, so any uid will do.
         secret = pod_secret(job, None, job.status.coordinator.attempt, job.uid, {})
+        manifests = [secret, *dry_run_manifests(job, self._settings)]
+        if request := find_request(job, self._settings):
+            name = workload_name(job, job.status.attempt_base)
+            manifests.append(request.workload(job, name, priority=0))
         result = None
-        for manifest in (secret, *dry_run_manifests(job, self._settings)):
+        for manifest in manifests:
             response = await self._kube.create(manifest, dry_run=True)
-            result = dry_run_result(response.status)
+            result = dry_run_result(response.status, manifest["kind"])
             if result is None:
                 raise ApiRequestError(
                     f"the dry run of {kind_and_name(manifest)} failed: {response.status.message}",

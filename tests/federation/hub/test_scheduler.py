@@ -157,7 +157,9 @@ def test_sites_are_called_back_if_an_end_could_not_be_recorded(hub, exit_code, r
     """``python -m bench soak`` really fills the disk."""
     job = hub.submit("one")
     hub.poll(one="ready")
-    hub.runner._take_exit(hub.runner.jobs[job.id], Exited("coordinator", exit_code))
+    served = hub.runner.jobs[job.id]
+    served.crashes = 1  # its process still runs, so a backoff has to hold back the next one
+    hub.runner._take_exit(served, Exited("coordinator", exit_code))
     hub.runner.step()
     hub.restart()
     offer = hub.poll()["one"]

@@ -5,6 +5,7 @@ cluster.
 """
 
 import json
+import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -27,7 +28,7 @@ import time
 
 import numpy as np
 
-from fedcore.tasks import Trained
+from fedcore.tasks import Evaluated, Trained
 
 
 class Halving:
@@ -47,15 +48,28 @@ class Halving:
 
     def is_released(self):
         return "RELEASED" in os.environ or os.path.exists({released!r})
+
+
+class Faulty(Halving):
+    def train(self, weights, work):
+        if self.index == 1 or work.round == {held_round} + 2:
+            return Trained({{"w": weights["w"] * np.nan}}, 100)
+        return super().train(weights, work)
+
+    def eval_samples(self):
+        return 100 if self.index == 0 else 0
+
+    def evaluate(self, weights):
+        return Evaluated(100, {{"loss": abs(float(weights["w"][0]) - 1.5)}})
 """
 """A round that is left out or repeated changes the model, and all values are exact in float32."""
 
 
-def reference(rounds):
+def reference(rounds, workers=WORKERS):
     """Return the bytes of the model that a plain loop computes."""
     weights = np.array([1, -3], np.float32)
     for number in range(1, rounds + 1):
-        updates = [weights / 2 + number + index for index in range(WORKERS)]
+        updates = [weights / 2 + number + index for index in range(workers)]
         weights = np.mean(updates, axis=0)
     return weights.tobytes()
 
@@ -70,6 +84,7 @@ class Venue:
     """Further fields that a job needs there."""
     release: Callable[[], object] = Path("released").touch
     """Lets the stopped job pass `HELD_ROUND` once it is resumed."""
+    labels: dict = field(default_factory=dict)
 
 
 class RefusedError(Exception):
@@ -126,9 +141,12 @@ class CommandLine:
         return self._call("watch", self._name, code=0 if succeeds else 130)
 
     def model(self):
-        lines = self._call("report", self._name).splitlines()
-        (path,) = [line.split()[1] for line in lines if line.startswith("  Model ")]
-        return load_file(path)["w"]
+        return self.models()["Model"]
+
+    def models(self):
+        """Return the models that a report names."""
+        files = re.findall(r"  (Model|Best) +(\S+safetensors)", self._call("report", self._name))
+        return {name: load_file(path)["w"] for name, path in files}
 
 
 class PythonApi:
@@ -179,7 +197,7 @@ class PythonApi:
 USERS = [pytest.param(CommandLine, id="cli"), pytest.param(PythonApi, id="python")]
 
 
-def write_project(venue):
+def write_project(venue, **changes):
     """Write a project into the current directory, and return its folder."""
     spec = {
         "rounds": 1,
@@ -188,8 +206,10 @@ def write_project(venue):
         "workload": {"policy": "fixed"},
         "quorum": {"percent": 100},
         **venue.spec,
+        **changes,
     }
-    job = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "story"}, "spec": spec}
+    metadata = {"name": "story", "labels": venue.labels}
+    job = {"apiVersion": API_VERSION, "kind": KIND, "metadata": metadata, "spec": spec}
     released = str(Path("released").absolute())
     Path("project").mkdir()
     Path("project/job.yaml").write_text(json.dumps(job))
@@ -219,6 +239,7 @@ def tell_story(venue, user):
     assert f"Interrupted after {HELD_ROUND - 1} rounds" in message, message
     explanation = " ".join(user.why().split())
     assert "`fedcore resume " in explanation, explanation
+    assert "round_closed" in user.logs()
 
     venue.release()
     user.resume(rounds=HELD_ROUND + 1)
@@ -230,3 +251,34 @@ def tell_story(venue, user):
         user.resume()
     model = user.model()
     assert model.tobytes() == reference(HELD_ROUND + 1), model
+
+
+def tell_story_of_phases(venue):
+    """Check what a job gives while it runs, is stopped, has finished, and has failed.
+
+    The updates of its second worker are always rejected, and its first model is the best one.
+    """
+    user = CommandLine(venue)
+
+    def check(phase, rounds, advice):
+        eventually(lambda: user.state() == (phase, rounds), f"{phase} after {rounds} rounds")
+        models = {name: model.tobytes() for name, model in user.models().items()}
+        assert models == {"Model": reference(rounds, workers=1), "Best": reference(1, workers=1)}
+        text = " ".join(user.why().lower().split())
+        assert re.search(rf"\b(worker-1|b) took part in 0 of {rounds} rounds", text), text
+        assert (
+            re.findall("continue the job|increase its rounds|cannot be resumed", text) == advice
+        ), text
+
+    folder = write_project(venue, task={"entrypoint": "task:Faulty"}, quorum={"percent": 50})
+    user.submit(folder, rounds=HELD_ROUND)
+    try:
+        check("Running", HELD_ROUND - 1, [])
+    finally:
+        user.stop()
+    check(user.state()[0], HELD_ROUND - 1, ["continue the job"])
+    venue.release()
+    user.resume()
+    check("Succeeded", HELD_ROUND, ["increase its rounds"])
+    user.resume(rounds=HELD_ROUND + 2)
+    check("Failed", HELD_ROUND + 1, ["continue the job"])

@@ -7,7 +7,14 @@ import pytest
 
 from fedcore.federation.hub.jobs import list_jobs
 from support.federation import WarmFederation
-from tests.jobs.contract.story import USERS, CommandLine, PythonApi, Venue, tell_story
+from tests.jobs.contract.story import (
+    USERS,
+    CommandLine,
+    PythonApi,
+    Venue,
+    tell_story,
+    tell_story_of_phases,
+)
 
 pytestmark = pytest.mark.slow
 STUDY = {
@@ -57,3 +64,16 @@ def test_at_a_hub(user, federation, tmp_path, monkeypatch):
     monkeypatch.setenv("FEDCORE_HUB_DIR", str(federation.hub.path))
     venue = Venue("hub", spec=STUDY)
     tell_story(venue, user(venue))
+
+
+@pytest.mark.long
+def test_phases_on_this_machine(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    tell_story_of_phases(Venue("local"))
+
+
+@pytest.mark.long
+def test_phases_at_a_hub(federation, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("FEDCORE_HUB_DIR", str(federation.hub.path))
+    tell_story_of_phases(Venue("hub", spec=STUDY))

@@ -13,13 +13,13 @@ from obstore.store import MemoryStore
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.kubernetes.backend import KubernetesBackend
 from fedcore.jobs.kubernetes.errors import ApiError
-from fedcore.jobs.kubernetes.fetch import _coordinator_spec, fetch, reader_manifest, run_dir_of
+from fedcore.jobs.kubernetes.fetch import fetch, reader_manifest, run_dir_of
 from fedcore.jobs.kubernetes.kubectl import Kubectl, Target
 from fedcore.jobs.kubernetes.snapshot import take_snapshot
-from fedcore.jobs.kubernetes.watcher import JobSource
 from fedcore.reporting.write_report import read_summary
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.working_copy import WorkingCopy
+from fedcore.spec.retained_claim import describe_reader
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.api.names import run_name
 from fedcore_operator.resources.checkpoint_volume import mounted_claim
@@ -30,7 +30,7 @@ from support.fedjob_objects import UID, ago, ended, job, running, up
 from support.messenger import Transcript
 from support.operator_objects import make_job, make_settings
 
-IMAGES = {"images": {"coordinator": "registry/fedcore-coordinator:1", "worker": "w"}}
+READER = {"reader": describe_reader(dry_run_manifests(make_job(), make_settings())[0])}
 COMPLETE = ("Complete", "True", "Completed", "all 20 rounds are done")
 FAILED = ("Failed", "True", "CoordinatorFailed", "the coordinator failed 4 times")
 FAKE = """\
@@ -117,6 +117,7 @@ def write_run(folder, events):
     (folder / "job.yaml").write_text("metadata: {name: mnist}\n")
     (folder / "model.safetensors").write_bytes(b"weights")
     (folder / "best.safetensors").write_bytes(b"best")
+    (folder / "summary.json").write_text("{}")
 
 
 def asked(tmp_path):
@@ -135,7 +136,7 @@ def test_a_running_coordinator_is_asked_and_no_pod_is_made(tmp_path, kubectl, fi
     )
     assert (run_dir / "rounds.csv").exists()
     assert (run_dir / "best.safetensors").read_bytes() == b"best"
-    assert asked(tmp_path) == ["exec"]
+    assert asked(tmp_path) == ["exec", "exec"]
 
     # Later on the same run replaces what was fetched before; another one does not.
     first_round.add(
@@ -154,6 +155,15 @@ def test_a_running_coordinator_is_asked_and_no_pod_is_made(tmp_path, kubectl, fi
     assert [entry.name for entry in (tmp_path / "runs").iterdir()] == [run_dir.name], (
         "nothing half-fetched stays"
     )
+
+
+@pytest.mark.slow
+def test_the_event_log_of_a_running_job_is_read_without_its_models(tmp_path, kubectl, first_round):
+    write_run(tmp_path / "volume", first_round)
+    handle = find(Cluster(running(checkpointClaim="mnist-checkpoint"), [up()]), kubectl)
+    assert list(handle.event_log()) == list(first_round)
+    assert asked(tmp_path) == ["exec"]
+    assert not (tmp_path / "runs").exists()
 
 
 @pytest.mark.slow
@@ -186,18 +196,18 @@ def test_result_files_are_copied_and_replace_earlier_copies(tmp_path, kubectl, f
 def test_after_the_end_a_pod_reads_the_claim_once_and_is_taken_away(tmp_path, kubectl, first_round):
     write_run(tmp_path / "volume", first_round)
     cluster = Cluster(
-        running(FAILED, checkpointClaim="mnist-checkpoint", phase="Failed", **IMAGES), [ended()]
+        running(FAILED, checkpointClaim="mnist-checkpoint", phase="Failed", **READER), [ended()]
     )
     handle = find(cluster, kubectl)
     summary = read_summary(handle.files())
     assert (summary.reason, summary.rounds_completed) == ("CoordinatorFailed", 1)
     assert summary.message == "the coordinator failed 4 times"
     handle.files()
-    assert asked(tmp_path) == ["create", "wait", "exec", "delete"]
+    assert asked(tmp_path) == ["create", "wait", "exec", "exec", "delete"]
 
     cluster.job["metadata"]["generation"] += 1  # it was resumed, and has ended again
     handle.files()
-    assert asked(tmp_path).count("exec") == 2
+    assert asked(tmp_path).count("create") == 2
 
 
 @pytest.mark.slow
@@ -226,7 +236,7 @@ def test_a_deleted_job_is_copied_only_to_the_chosen_directory(tmp_path, kubectl,
     handle = find(Cluster({}, claims=[claim]), kubectl, "claim")
     handle.files(tmp_path / "here")
     assert handle.summary().rounds_completed == 1
-    assert asked(tmp_path).count("exec") == 1
+    assert asked(tmp_path).count("create") == 1
     assert not (tmp_path / "runs").exists()
 
 
@@ -251,7 +261,7 @@ def test_what_cannot_be_fetched_is_said_and_the_pod_is_taken_away_all_the_same(
 ):
     monkeypatch.setenv("REFUSE", "1")
     cluster = Cluster(
-        running(COMPLETE, checkpointClaim="mnist-checkpoint", **IMAGES), [ended(code=0)]
+        running(COMPLETE, checkpointClaim="mnist-checkpoint", **READER), [ended(code=0)]
     )
     with pytest.raises(
         JobError,
@@ -269,7 +279,7 @@ def test_what_cannot_be_fetched_is_said_and_the_pod_is_taken_away_all_the_same(
 
 
 def test_a_coordinator_that_restarts_is_waited_for_by_its_user(kubectl):
-    cluster = Cluster(running(checkpointClaim="mnist-checkpoint", **IMAGES), [ended()])
+    cluster = Cluster(running(checkpointClaim="mnist-checkpoint", **READER), [ended()])
     with pytest.raises(JobError, match="is not running; try again later") as caught:
         find(cluster, kubectl).files()
     assert caught.value.exit_code == 2
@@ -334,16 +344,17 @@ def test_the_run_of_another_job_is_not_copied(
 
 
 def test_the_pod_that_reads_goes_where_the_coordinator_could_and_changes_nothing():
-    snapshot = take_snapshot(running(COMPLETE, checkpointClaim="mine"))
-    like = {
-        "nodeSelector": {"a": "b"},
-        "tolerations": [{"key": "gpu"}],
-        "nodeName": "node-1",
-        "containers": ["others"],
-    }
-    manifest = reader_manifest(snapshot, "mnist-report-1", "image", like)
+    profile = {"nodeSelector": {"a": "b"}, "template": {"metadata": {"labels": {"cost": "7"}}}}
+    mine = make_job({"coordinator.template": {"spec": {"nodeName": "n"}}}, labels={"team": "x"})
+    coordinator = dry_run_manifests(mine, make_settings({"coordinator": profile}))[0]
+    reader = describe_reader(coordinator)
+    snapshot = take_snapshot(running(COMPLETE, checkpointClaim="mine", reader=reader))
+    manifest = reader_manifest(snapshot, "mnist-report-1")
     spec = manifest["spec"]
-    assert (spec["nodeSelector"], spec["tolerations"]) == ({"a": "b"}, [{"key": "gpu"}])
+    assert manifest["metadata"]["labels"].items() >= {"team": "x", "cost": "7"}.items()
+    assert spec["nodeSelector"] == {"a": "b"}
+    assert spec["tolerations"] == coordinator["spec"]["tolerations"]
+    assert spec["containers"][0]["resources"] == coordinator["spec"]["containers"][0]["resources"]
     assert "nodeName" not in spec
     assert spec["volumes"] == [
         {"name": "run", "persistentVolumeClaim": {"claimName": "mine", "readOnly": True}}
@@ -357,14 +368,19 @@ def test_the_pod_that_reads_goes_where_the_coordinator_could_and_changes_nothing
     assert spec["activeDeadlineSeconds"] > 0
 
 
-def test_the_pod_that_reads_follows_the_profile_after_the_coordinators_pod_is_gone(kubectl):
-    claim = dry_run_manifests(
-        make_job(), make_settings({"coordinator": {"nodeSelector": {"a": "b"}}})
-    )[-1]
-    cluster = Cluster(running(FAILED, checkpointClaim=claim["metadata"]["name"]), claims=[claim])
-    kubectl.http = cluster
-    source = JobSource(kubectl, "mnist", Transcript(), "fedcore")
-    assert _coordinator_spec(source, take_snapshot(cluster.job))["nodeSelector"] == {"a": "b"}
+@pytest.mark.slow
+@pytest.mark.parametrize("phase", ["Running", "Suspended", "Queued"])
+def test_a_run_without_an_end_gives_its_newest_checkpoint(tmp_path, kubectl, first_round, phase):
+    write_run(tmp_path / "volume", first_round)  # with the models of an earlier end
+    (tmp_path / "volume/summary.json").unlink()
+    for version in (0, 1):
+        write_checkpoint(tmp_path / "volume/versions", version, b"version %d" % version)
+    status = {"summary": {"rounds": 1}, "coordinator": {"podName": "mnist-coordinator-1"}}
+    spec = {"suspend": phase == "Suspended"}
+    raw = running(spec=spec, phase=phase, checkpointClaim="claim", **status, **READER)
+    run_dir = find(Cluster(raw, [up()] if phase == "Running" else []), kubectl).files()
+    models = {path.name: path.read_bytes() for path in run_dir.rglob("*.safetensors")}
+    assert models == {"model.safetensors": b"version 1"}
 
 
 def test_the_claim_of_a_template_has_the_operators_name_for_it():

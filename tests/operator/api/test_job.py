@@ -33,7 +33,7 @@ def test_a_valid_job():
         )
     )
     assert isinstance(job, Job)
-    assert (job.name, job.uid, job.generation, job.queue, job.deleting, job.created_at) == (
+    assert (job.name, job.uid, job.generation, job.queue.name, job.deleting, job.created_at) == (
         "mnist",
         UID,
         4,

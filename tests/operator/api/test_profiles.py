@@ -172,7 +172,7 @@ def test_a_restored_job_finds_its_run_and_the_state_of_its_workers():
         job = with_bucket(replace(make_job(changes), uid=uid), SETTINGS.profiles)
         assert forbidden_fields(job, SETTINGS) == []
         env = dry_run_manifests(job, SETTINGS)[1]["spec"]["containers"][0]["env"]
-        return {variable["name"]: variable["value"] for variable in env}["FEDCORE_STATE_DIR"]
+        return {variable["name"]: variable.get("value") for variable in env}["FEDCORE_STATE_DIR"]
 
     original = state_dir(UID)
     assert state_dir("restored", URL) == original

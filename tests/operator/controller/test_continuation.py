@@ -148,11 +148,6 @@ def test_a_job_that_stopped_early_continues_only_on_request():
             {"rounds": 6},
             "no checkpoint volume",
         ),
-        (
-            {"privacy": {"epsilon": 3}, "workers": {"replicas": 2, "stateClaimName": "state"}},
-            {"rounds": 6},
-            "privacy budget was planned",
-        ),
         ({}, {"resumeCount": 1}, "increase spec.rounds"),
     ],
 )

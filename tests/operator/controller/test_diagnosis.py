@@ -19,7 +19,6 @@ from support.fedjob_objects import why
 from support.operator_objects import SETTINGS, observe
 
 EPHEMERAL = {"coordinator": {"checkpoint": {"ephemeral": True}}}
-PRIVATE = {"privacy": {"epsilon": 3}}
 LIMITED = {"resources": {"limits": {"memory": "256Mi"}}}
 
 
@@ -183,6 +182,8 @@ def test_an_exit_without_a_time_is_explained():
 def test_a_job_that_has_failed_announces_no_restart():
     run = Run().train()
     run.cluster.exit_pod(run.pod("worker-0-1"), 1)
+    run.settle()
+    run.cluster.exit_pod(run.pod("worker-0-2"), 1)
     assert problems(run.settle()) == [("Restarting", "worker-0"), ("Error", "worker-0")]
     assert problems(run.end("CheckpointFailed")) == [("Error", "worker-0")]
 
@@ -285,18 +286,28 @@ def test_a_job_is_not_stopped_if_that_loses_something(spec, progress, words):
     assert "`" not in run.why()
 
 
-@pytest.mark.parametrize("end", ["Completed", "TargetReached", "QuorumLost"])
-@pytest.mark.parametrize("spec", [{}, EPHEMERAL, PRIVATE], ids=["plain", "ephemeral", "private"])
-def test_the_status_foretells_whether_a_continuation_is_accepted(spec, end):
-    if spec is PRIVATE:
-        spec = {**PRIVATE, "workers": {"stateClaimName": "state-{index}"}}
+@pytest.mark.parametrize(
+    ("end", "answer"),
+    [
+        ("Completed", "NeedsMoreRounds"),
+        ("Completed", "Impossible"),
+        ("Completed", "no valid answer"),
+        ("TargetReached", "NeedsChange"),
+        ("QuorumLost", "Possible"),
+    ],
+)
+@pytest.mark.parametrize("spec", [{}, EPHEMERAL], ids=["plain", "ephemeral"])
+def test_the_status_foretells_whether_a_continuation_is_accepted(spec, end, answer):
     run = Run(**spec).train()
-    foretold = run.end(end).resumption
+    summary = {"resumption": {"reason": answer, "message": "its own words"}}
+    foretold = run.end(end, summary=summary).resumption
+    assert (foretold.reason == "Impossible") is (spec is EPHEMERAL or answer == "Impossible")
     is_advised = "fedjob resume" in run.why()
     status = run.change(rounds=10, resumeCount=1)
     if foretold.reason == "Impossible":
         assert condition(status, "Accepted").message == foretold.message
         assert not is_advised
+        assert status.result.reason == end
     else:
         assert status.continuation is not None
         assert is_advised == (end != "TargetReached")
@@ -344,3 +355,21 @@ def test_the_status_has_no_empty_lists():
     written = Run().train().cluster.job["status"]
     assert written["conditions"]
     assert [name for name, value in written.items() if value == []] == []
+
+
+def test_a_success_names_who_never_took_part():
+    run = Run().train()
+    status = run.end("Completed", summary={"absences": ["worker-2 took part\nin 0 of 5 rounds"]})
+    assert status.message == "m; worker-2 took part in 0 of 5 rounds"
+    assert "worker-2 took part in 0 of 5 rounds" in run.why()
+
+
+def test_a_stopped_job_counts_the_rounds_since_the_last_poll():
+    run = Run().train(summary={"rounds": 1})
+    run.change(suspend=True)
+    report = {"schema": 1, "final": False, "summary": {"rounds": 3}}
+    run.cluster.exit_pod(run.pod("coordinator-1"), 143, json.dumps(report))
+    run.settle()
+    run.cluster.complete_deletions()
+    run.settle()
+    assert "suspended after 3 of 5 rounds" in run.why()

@@ -255,12 +255,6 @@ def test_what_every_pod_has_may_be_named():
     assert forbidden_fields(make_job(secret_variable("theirs")), settings) != []
 
 
-def test_a_job_that_asks_for_a_queue_is_refused():
-    decision = reconcile(make_job(queue="team"), observe(), SETTINGS, NOW)
-    assert "does not support Kueue" in condition(decision.status, "Accepted").message
-    assert decision.actions == ()
-
-
 def test_a_user_who_may_only_create_jobs_gets_no_further():
     """All at once, as the status shows it."""
     worker = {

@@ -23,11 +23,12 @@ SITES = {"security.secureAggregation.mode": "off"}
 class Queue:
     """A job of four workers with a quorum of three, after its first reconciles."""
 
-    def __init__(self, changes=None, settings=GANG_SETTINGS):
+    def __init__(self, changes=None, settings=GANG_SETTINGS, labels=None):
         self.cluster = Cluster(
             make_spec(changes).model_dump(mode="json", by_alias=True, exclude_unset=True)
         )
         self.cluster.settings = settings
+        self.cluster.job["metadata"]["labels"] = labels or {}
         self.operator = Operator(self.cluster)
         self.operator.settle()
 

@@ -12,7 +12,6 @@ from support.operator_objects import (
     NOW,
     ago,
     all_pods,
-    later,
     make_exit,
     make_job,
     make_pod,
@@ -116,9 +115,7 @@ def test_running_workers_have_no_entry():
 @pytest.mark.parametrize(
     ("pod", "expected"),
     [
-        pytest.param(
-            make_pod(2, exit=1), (2, 1, 0, later(5)), id="crashed: backoff of ten seconds"
-        ),
+        pytest.param(make_pod(2, exit=1), (2, 1, 0, ago(5)), id="first crash: no backoff"),
         pytest.param(make_pod(2, exit=make_exit(4)), (2, 0, 1, ago(5)), id="disrupted: no backoff"),
         pytest.param(None, (2, 0, 1, NOW), id="deleted"),
     ],

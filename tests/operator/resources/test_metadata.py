@@ -31,9 +31,9 @@ def test_every_object_is_deleted_with_its_job_and_has_its_labels(manifest):
     assert metadata["labels"]["team"] == "ml"
 
 
-def test_pods_have_no_labels_of_the_job():
+def test_pods_have_the_labels_of_the_job():
     for pod in dry_run_manifests(JOB, SETTINGS)[:2]:
-        assert "team" not in pod["metadata"]["labels"]
+        assert pod["metadata"]["labels"]["team"] == "ml"
 
 
 RULE = {"to": [{"podSelector": {"matchLabels": {}}}], "ports": [{"port": 1}]}
@@ -57,3 +57,8 @@ OPEN_PEER = {"podSelector": {}, "namespaceSelector": {}}
 def test_is_up_to_date(labels, spec, expected):
     manifest = {"metadata": {"labels": {"a": "1"}}, "spec": {"egress": [RULE], "ingress": []}}
     assert is_up_to_date({"metadata": {"labels": labels}, "spec": spec}, manifest) is expected
+
+
+def test_a_job_cannot_label_its_pods_if_templates_are_restricted():
+    for pod in dry_run_manifests(JOB, SETTINGS.model_copy(update={"templates": "placement"}))[:2]:
+        assert "team" not in pod["metadata"]["labels"]

@@ -59,7 +59,10 @@ def worker(changes=None, index=3, settings=SETTINGS, **fields):
 
 
 def env(pod):
-    return {one["name"]: one["value"] for one in pod["spec"]["containers"][0]["env"]}
+    return {
+        one["name"]: one.get("value") or one["valueFrom"]
+        for one in pod["spec"]["containers"][0]["env"]
+    }
 
 
 def probe(path, period, failures):
@@ -104,6 +107,7 @@ def test_coordinator_pod():
                     "command": ["fedcore", "coordinator"],
                     "env": [
                         {"name": "HOME", "value": "/tmp"},
+                        {"name": "USER", "value": "fedcore"},
                         {"name": "FEDCORE_JOB", "value": "mnist"},
                         {"name": "FEDCORE_ROLE", "value": "coordinator"},
                         {"name": "FEDCORE_ATTEMPT", "value": "2"},
@@ -127,7 +131,7 @@ def test_coordinator_pod():
                         {"name": "rpc", "containerPort": 8470, "protocol": "TCP"},
                         {"name": "metrics", "containerPort": 9464, "protocol": "TCP"},
                     ],
-                    "startupProbe": probe("/readyz", 5, 60),
+                    "startupProbe": probe("/readyz", 1, 300),
                     "readinessProbe": probe("/readyz", 5, 3),
                     "livenessProbe": probe("/healthz", 10, 3),
                     "volumeMounts": [
@@ -189,6 +193,9 @@ def test_worker_pod():
     container = pod["spec"]["containers"][0]
     assert env(pod) == {
         "HOME": "/tmp",
+        "USER": "fedcore",
+        "OMP_NUM_THREADS": {"resourceFieldRef": {"resource": "requests.cpu"}},
+        "FEDCORE_DRAIN_SECONDS": "20",
         "FEDCORE_JOB": "mnist",
         "FEDCORE_ROLE": "worker",
         "FEDCORE_ATTEMPT": "2",
@@ -305,7 +312,7 @@ def test_pod_template():
     ]
     assert [one["name"] for one in spec["containers"]] == ["worker", "sidecar"]
     assert spec["containers"][0]["resources"]["limits"] == {"nvidia.com/gpu": 1}
-    assert spec["containers"][0]["env"][-1] == {"name": "A", "value": "1"}
+    assert {"name": "A", "value": "1"} in spec["containers"][0]["env"]
     assert worker({"workers.template": template})["metadata"]["labels"]["team"] == "a"
 
 

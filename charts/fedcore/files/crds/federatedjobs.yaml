@@ -586,6 +586,11 @@ spec:
                           type: string
                           pattern: ^/
                           maxLength: 512
+                        subPath:
+                          description: Folder or file of the volume to mount instead of its root. ``{index}`` is replaced by the worker's index, so that workers can share a volume and see only their own part of it.
+                          type: string
+                          minLength: 1
+                          maxLength: 512
                         readOnly:
                           description: Mount the volume read-only.
                           type: boolean
@@ -608,6 +613,8 @@ spec:
                         rule: '!(has(self.claimName) && has(self.volume))'
                       - message: set mountPath if, and only if, you set claimName or volume
                         rule: (has(self.claimName) || has(self.volume)) == has(self.mountPath)
+                      - message: subPath needs a volume to mount
+                        rule: '!has(self.subPath) || has(self.mountPath)'
                     x-kubernetes-list-type: atomic
                   stateClaimTemplate:
                     description: 'PersistentVolumeClaim to create for each worker, for the state that its task keeps when the pod is replaced (Kubernetes only).
@@ -942,7 +949,7 @@ spec:
                   restartBackoffSeconds: 10
                 properties:
                   restartBackoffSeconds:
-                    description: Delay before the first restart. It doubles with each further failure, up to 300 s.
+                    description: Delay after the second failure in a row; the first restart is immediate. It doubles with each further failure, up to 300 s. Evictions count in such a row, but the first three don't wait.
                     type: integer
                     minimum: 1
                     maximum: 3600
@@ -968,7 +975,7 @@ spec:
                 minimum: 0
                 maximum: 604800
               activeDeadlineSeconds:
-                description: Time limit for the job. It is reset when a job is resumed or continued.
+                description: Limit on the time for which the job runs. That time adds up across stops and preemptions, and is reset when a job that has ended is continued.
                 type: integer
                 minimum: 1
                 maximum: 31536000
@@ -1254,7 +1261,7 @@ spec:
                 type: string
                 format: date-time
               startTime:
-                description: Time at which the job was started, or last resumed, continued or admitted by a gang scheduler.
+                description: Time at which the job was started, or last resumed, continued, queued or admitted.
                 type: string
                 format: date-time
               quorumFirstMetTime:
@@ -1286,10 +1293,58 @@ spec:
                 description: Location of the run in object storage, from the job or its profile. It is set when the job starts, unless the job has none.
                 type: string
                 maxLength: 400
+              reader:
+                description: Labels, placement and resources of the pod with which a client reads the claim, as JSON.
+                type: string
+                maxLength: 1048576
               gangScheduler:
                 description: Scheduler that places a quorum of the workers at once. It is chosen when the job starts, resumes or continues.
                 type: string
                 maxLength: 253
+              queue:
+                description: The job's labels for Kueue, as the operator last accepted them.
+                type: object
+                properties:
+                  name:
+                    description: Name of the LocalQueue.
+                    type: string
+                    maxLength: 128
+                  priorityClass:
+                    description: Name of the WorkloadPriorityClass.
+                    type: string
+                    maxLength: 128
+                required: [name]
+              workload:
+                description: The Workload with which the job asks Kueue for quota.
+                type: object
+                properties:
+                  name:
+                    description: Name of the Workload.
+                    type: string
+                    maxLength: 253
+                  digest:
+                    description: Digest of the queue and the pod sets. If it changes, the job needs a new Workload.
+                    type: string
+                    maxLength: 128
+                  podSets:
+                    description: The assignments of its last admission.
+                    type: array
+                    maxItems: 8
+                    items:
+                      description: Pods that Kueue has admitted with the same flavors.
+                      type: object
+                      properties:
+                        indexes:
+                          description: Indexes of the workers. Empty for the coordinator.
+                          type: string
+                          maxLength: 4096
+                        additions:
+                          description: What the flavors and admission checks add to these pods, as JSON.
+                          type: string
+                          maxLength: 1048576
+                      required: [additions]
+                    x-kubernetes-list-type: atomic
+                required: [name, digest]
               observedResumeCount:
                 description: The ``spec.resumeCount`` that has been acted on. A higher one continues the job.
                 type: integer
@@ -1384,6 +1439,10 @@ spec:
                         description: Memory limit of the container, if it ran out of memory and had one.
                         type: string
                         maxLength: 32
+                      node:
+                        description: Node of the pod, if it is known.
+                        type: string
+                        maxLength: 253
                     required: [reason, time]
               workers:
                 description: Totals over all workers.
@@ -1430,7 +1489,7 @@ spec:
                     type: string
                     maxLength: 4096
               workerIndexes:
-                description: Workers that have ended at least once, by index.
+                description: Workers that have ended at least once, by index. Values that are 0 or false are left out.
                 type: array
                 maxItems: 1000
                 items:
@@ -1463,10 +1522,13 @@ spec:
                       type: string
                       format: date-time
                     gaveUp:
-                      description: Whether the worker is no longer restarted. Raising ``workers.maxRestartsPerWorker`` restarts it.
+                      description: Whether the worker is no longer restarted. Raising ``workers.maxRestartsPerWorker`` restarts it, unless its error is ``fatal``.
+                      type: boolean
+                    fatal:
+                      description: Whether it was given up because its error would only repeat.
                       type: boolean
                     lastExit:
-                      description: How the previous attempt ended.
+                      description: How the previous attempt ended. It is kept for only ten workers.
                       type: object
                       properties:
                         reason:
@@ -1488,8 +1550,30 @@ spec:
                           description: Memory limit of the container, if it ran out of memory and had one.
                           type: string
                           maxLength: 32
+                        node:
+                          description: Node of the pod, if it is known.
+                          type: string
+                          maxLength: 253
                       required: [reason, time]
                   required: [index]
+                x-kubernetes-list-type: atomic
+              nodeFailures:
+                description: The last 16 nodes on which pods have failed, the latest last. New pods avoid them.
+                type: array
+                maxItems: 16
+                items:
+                  description: A node on which pods of the job have failed.
+                  type: object
+                  properties:
+                    node:
+                      description: Name of the node.
+                      type: string
+                      maxLength: 253
+                    count:
+                      description: Number of attempts that have failed there.
+                      type: integer
+                      minimum: 0
+                  required: [node, count]
                 x-kubernetes-list-type: atomic
               endedAttempts:
                 description: The last 25 attempts that have failed or were disrupted, the newest last.
@@ -1530,6 +1614,10 @@ spec:
                           description: Memory limit of the container, if it ran out of memory and had one.
                           type: string
                           maxLength: 32
+                        node:
+                          description: Node of the pod, if it is known.
+                          type: string
+                          maxLength: 253
                       required: [reason, time]
                     outcome:
                       description: Whether the process is restarted after a failure, is restarted after a disruption, or is not restarted.
@@ -1766,6 +1854,36 @@ spec:
                     description: Time of the report.
                     type: string
                     format: date-time
+              summary:
+                description: The coordinator's latest account of the run. Unset if none has reached the operator.
+                type: object
+                properties:
+                  rounds:
+                    description: Number of completed rounds.
+                    type: integer
+                    minimum: 0
+                    maximum: 1000000000
+                  absences:
+                    description: Sentences about the workers whose data is missing from the model, or underrepresented.
+                    type: array
+                    maxItems: 2
+                    items:
+                      type: string
+                      maxLength: 512
+                    x-kubernetes-list-type: atomic
+                  resumption:
+                    description: Whether the run can go on after its end, provided that its storage is intact.
+                    type: object
+                    properties:
+                      reason:
+                        description: The answer as one word. A continuation that is Impossible is refused.
+                        type: string
+                        enum: [Possible, NeedsMoreRounds, NeedsChange, NotAdvised, Impossible]
+                      message:
+                        description: Human-readable explanation.
+                        type: string
+                        maxLength: 1024
+                    required: [reason]
               ending:
                 description: The operator's request to the coordinator to end the job.
                 type: object
@@ -1897,7 +2015,7 @@ spec:
                     maxLength: 1024
                 required: [firstAttempt]
               conditions:
-                description: Accepted, Stalled (while the spec is refused), Suspended, Queued, CoordinatorReady, QuorumMet, Complete and Failed.
+                description: Accepted, Stalled (while the spec is refused), Suspended, Queued, Gated, CoordinatorReady, QuorumMet, Complete and Failed.
                 type: array
                 maxItems: 16
                 items:
@@ -1905,7 +2023,7 @@ spec:
                   type: object
                   properties:
                     type:
-                      description: Accepted, Stalled, Suspended, Queued, CoordinatorReady, QuorumMet, Complete or Failed.
+                      description: Accepted, Stalled, Suspended, Queued, Gated, CoordinatorReady, QuorumMet, Complete or Failed.
                       type: string
                       maxLength: 316
                     status:

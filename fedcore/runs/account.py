@@ -1,0 +1,45 @@
+"""The account of a run that every backend gives: who took part, and whether the run can go on."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedcore._util.text import count, first_names
+from fedcore.spec.status import MISSING_CHARS, SummaryStatus
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from fedcore.runs.summary import RunSummary
+    from fedcore.spec.status import Resumption
+
+_MIN_MISSED_ROUNDS = 2
+_MIN_MISSED_SHARE = 0.2
+"""A worker that has missed at least this many of its rounds, and this share of them, is named."""
+_MAX_NAMES = 5
+
+
+def describe_absences(summary: RunSummary) -> Iterator[str]:
+    """Yield a sentence on the workers that never took part, and one on those that often missed."""
+    if summary.workers_left_out and summary.rounds_completed:
+        workers = first_names(summary.workers_left_out, _MAX_NAMES)
+        rounds = count(summary.rounds_completed, "round")
+        whose = "its" if len(summary.workers_left_out) == 1 else "their"
+        yield f"{workers} took part in 0 of {rounds}: {whose} data is not in this model"
+
+    labels = []
+    for name, worker in summary.participation.items():
+        missed = worker.rounds_selected - worker.rounds_counted
+        is_much = missed >= max(_MIN_MISSED_ROUNDS, _MIN_MISSED_SHARE * worker.rounds_selected)
+        if is_much and name not in summary.workers_left_out:
+            labels.append(
+                f"{name} (counted in {worker.rounds_counted} of {worker.rounds_selected} rounds)"
+            )
+    if labels:
+        yield f"the model underrepresents the data of {first_names(labels, _MAX_NAMES)}"
+
+
+def for_status(summary: RunSummary, resumption: Resumption | None = None) -> SummaryStatus:
+    """Return the part of a summary that the operator copies into the status of a job."""
+    absences = tuple(sentence[:MISSING_CHARS] for sentence in describe_absences(summary))
+    return SummaryStatus(rounds=summary.rounds_completed, absences=absences, resumption=resumption)

@@ -1,0 +1,191 @@
+"""Jobs behind the real Kueue, which has room for one of them at a time."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from fedcore_operator.api.kueue import PRIORITY_LABEL, QUEUE_LABEL
+from support.programs import leave_out
+from support.waiting import eventually
+from tests.cluster.errors import Unavailable
+from tests.cluster.kueue import API_VERSION, running_kueue
+from tests.cluster.places import REPOSITORY
+from tests.e2e.fedjob import Fedjob
+from tests.e2e.history import recorded, watched
+from tests.e2e.jobs import apply_slow_job
+from tests.e2e.runs import CLAIM
+from tests.e2e.test_faults import EXACT, ON_A_VOLUME
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+NODE = "node-3"
+QUEUE = "default"
+"""With this name, Kueue also queues every single pod whose owner it does not know."""
+INTEGRATIONS = {
+    "frameworks": ["batch/job", "pod"],
+    "externalFrameworks": ["FederatedJob.v1alpha1.fedcore.dev"],
+}
+JOB = {
+    **EXACT,
+    **ON_A_VOLUME,
+    "rounds": 5,
+    "task": {"entrypoint": "drift_task:Remembering"},
+    "workers": {"replicas": 2, "stateClaimTemplate": CLAIM},
+}
+
+
+def kueue_object(kind, name, **spec):
+    return {"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name}, "spec": spec}
+
+
+def submit(cluster, namespace, name, changes=None, *, hold=0, priority=None):
+    labels = {QUEUE_LABEL: QUEUE} | ({PRIORITY_LABEL: priority} if priority else {})
+    return apply_slow_job(cluster, namespace, name, JOB | (changes or {}), hold=hold, labels=labels)
+
+
+@pytest.fixture(scope="module")
+def kueue(local_cluster, operator):
+    """A cluster whose operator has refused a job before Kueue was installed."""
+    cluster = local_cluster
+    with ExitStack() as stack:
+        with cluster.namespace() as namespace:
+            early = submit(cluster, namespace, "early")
+            status = early.wait("the refusal", lambda status: status.reason == "NoKueue")
+            assert "install Kueue, or remove the label" in status.message
+            assert early.pods() == []
+            settings = {"integrations": INTEGRATIONS, "waitForPodsReady": {"timeout": "30m"}}
+            try:
+                stack.enter_context(running_kueue(cluster, **settings))
+            except Unavailable as reason:
+                leave_out(str(reason))
+            early.wait("Kueue's answer", lambda status: "LocalQueue default" in status.message)
+
+        cluster.kubectl("create", "namespace", "training")
+        stack.callback(cluster.kubectl, "delete", "namespace", "training", "--wait=false")
+        cluster.kubectl("apply", "--filename", REPOSITORY / "examples/eks/kueue.yaml")
+        cluster.kubectl("wait", "--for=condition=Active", "clusterqueue/gpus")
+        # Pods reach this node only with both the label and the toleration of their flavor.
+        cluster.kubectl("taint", "node", NODE, "spot=yes:NoSchedule")
+        stack.callback(cluster.kubectl, "taint", "node", NODE, "spot-")
+        yield cluster
+
+
+def create_queue(cluster, namespace, **flavor):
+    """Create a queue with room for three pods. Its objects are named after the namespace."""
+    flavor["nodeLabels"] = {"kubernetes.io/hostname": NODE}
+    flavor["tolerations"] = [{"key": "spot", "value": "yes", "effect": "NoSchedule"}]
+    quotas = {"cpu": "10", "memory": "10Gi", "pods": "3"}
+    resources = [{"name": name, "nominalQuota": quota} for name, quota in quotas.items()]
+    flavors = [{"name": namespace, "resources": resources}]
+    cluster.apply(
+        kueue_object("ResourceFlavor", namespace, **flavor),
+        kueue_object(
+            "ClusterQueue",
+            namespace,
+            namespaceSelector={},
+            preemption={"withinClusterQueue": "LowerPriority"},
+            resourceGroups=[{"coveredResources": list(quotas), "flavors": flavors}],
+        ),
+        kueue_object("LocalQueue", QUEUE, clusterQueue=namespace),
+        namespace=namespace,
+    )
+
+
+def wait_until_all_quota_is_free(cluster, namespace):
+    eventually(lambda: not cluster.get("workloads", f"--namespace={namespace}")["items"])
+    eventually(lambda: not cluster.get("clusterqueue", namespace)["status"]["reservingWorkloads"])
+
+
+def check_that_pods_always_had_quota(pod_changes, workload_changes):
+    """Replay all changes in the order in which the API server has stored them."""
+    changes = [*pod_changes, *workload_changes]
+    changes.sort(key=lambda change: int(change.thing["metadata"]["resourceVersion"]))
+    jobs = {"Pod": {}, "Workload": {}}
+    for change in changes:
+        kind = change.thing["kind"]
+        status = change.thing.get("status", {})
+        job = change.labels.get("fedcore.dev/job")
+        if kind == "Pod":
+            assert QUEUE_LABEL not in change.labels
+            assert change.thing["spec"].get("nodeName", NODE) == NODE
+            states = [container["state"] for container in status.get("containerStatuses", ())]
+            has_exited = any("terminated" in state for state in states)
+            counts = job and not has_exited and status["phase"] in {"Pending", "Running"}
+        else:
+            counts = "admission" in status
+        jobs[kind].pop(change.name, None)
+        if counts and change.kind != "DELETED":
+            jobs[kind][change.name] = job
+        assert set(jobs["Pod"].values()) <= set(jobs["Workload"].values()), (change.name, jobs)
+        assert len(jobs["Workload"]) <= 1
+
+
+def test_jobs_run_in_turn_and_a_preempted_one_ends_with_the_same_model(
+    kueue, operator, namespace, tmp_path
+):
+    create_queue(kueue, namespace)
+    fedjob = Fedjob.installed(kueue, namespace, tmp_path)
+    path = f"/apis/{API_VERSION}/namespaces/{namespace}/workloads"
+    workloads = []
+    with recorded(kueue, namespace) as history, watched(kueue, path, workloads):
+        first = submit(kueue, namespace, "first", hold=3)
+        first.wait_round(3)
+        crashing = {"entrypoint": "drift_task:Crashing"}
+        workers = {"replicas": 2, "maxRestartsPerWorker": 0}
+        failing = submit(kueue, namespace, "failing", {"task": crashing, "workers": workers})
+        second = submit(kueue, namespace, "second")
+        second.wait("Kueue's answer", lambda status: "insufficient unused quota" in status.message)
+        assert "Queued" in second.kubectl("get", "fj", "second")
+        assert "Kueue" in fedjob("why", "second")
+
+        # The operator dies while the pods of the preempted job are stopping.
+        urgent = submit(kueue, namespace, "urgent", hold=2, priority="urgent")
+        first.wait("the preemption", lambda status: status.phase == "Queued")
+        operator.kill()
+        urgent.wait_round(2)
+        assert first.pods() == []
+        fedjob("report", "first", f"--run-dir={tmp_path / 'copy'}")
+        assert (tmp_path / "copy/model.safetensors").exists()
+
+        urgent.release()
+        ends = [job.wait_end() for job in (urgent, first, failing, second)]
+        wait_until_all_quota_is_free(kueue, namespace)
+
+    assert ends[:2] + ends[3:] == ["Completed"] * 3
+    assert failing.status().phase == "Failed"
+    status = first.status()
+    assert status.completion_time <= second.status().start_time, "it has kept its place"
+    assert status.result.sha256 == second.status().result.sha256
+    assert (status.result.workers_with_state, status.result.workers_lost_state) == (2, 0)
+    assert (status.restarts, status.workers.disruptions) == (0, 0)
+    check_that_pods_always_had_quota(history.pods, workloads)
+
+
+def test_a_job_follows_a_deactivation_a_new_size_and_a_stop(kueue, namespace):
+    create_queue(kueue, namespace)
+    job = submit(kueue, namespace, "job", {"rounds": 10_000, "workers": {"replicas": 1}})
+    name = job.wait_round(2).workload.name
+    job.wait_event("ClientStateAtRisk")
+    job.kubectl("wait", "--for=condition=PodsReady", f"workload/{name}")
+
+    job.kubectl("patch", "workload", name, "--type=merge", '--patch={"spec": {"active": false}}')
+    eventually(lambda: "admission" not in job.get("workload", name)["status"])
+    assert "deactivated" in job.status().message
+    job.kubectl("patch", "workload", name, "--type=merge", '--patch={"spec": {"active": true}}')
+    job.wait_quorum()
+
+    job.kubectl("scale", "fj/job", "--replicas=3")
+    job.wait("Kueue's answer", lambda status: "maximum capacity" in status.message)
+    job.kubectl("scale", "fj/job", "--replicas=2")
+    assert job.wait("both workers", lambda status: status.workers.ready == 2).restarts == 0
+    job.patch({"suspend": True})
+    wait_until_all_quota_is_free(kueue, namespace)
+
+
+def test_a_topology_assignment_is_refused(kueue, namespace):
+    kueue.apply(kueue_object("Topology", "hosts", levels=[{"nodeLabel": "kubernetes.io/hostname"}]))
+    create_queue(kueue, namespace, topologyName="hosts")
+    job = submit(kueue, namespace, "job")
+    assert job.wait_end() == "UnsupportedAdmission"
+    assert job.pods() == []
+    wait_until_all_quota_is_free(kueue, namespace)
