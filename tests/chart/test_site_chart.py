@@ -51,7 +51,7 @@ def test_a_policy_is_enough(install):
     assert objects["NetworkPolicy"]["spec"]["ingress"] == []
     (container,) = pod(objects)["containers"]
     assert container["image"] == f"fedcore-worker:{RELEASE}"
-    given = {one["name"]: one["value"] for one in container["env"]}
+    given = {one["name"]: one.get("value") for one in container["env"]}
     known = {parameter.envvar for parameter in get_command(app).commands["run"].params}
     assert {name for name in given if name.startswith("FEDCORE_")} <= known
     mounted = tuple(one["mountPath"] for one in container["volumeMounts"])
