@@ -124,7 +124,7 @@ class _Run:
         await nodes.wait("all pods", all_pods_run, CREATION_SECONDS)
         created = time.monotonic() - began
         _say(f"all pods run after {created:.0f} s")
-        await self._until("all jobs run", lambda phases: phases == {"Running": self._jobs})
+        await self._until_all_are("Running", operator)
         running = time.monotonic() - began
         calls = self._audit.since()
         refused = [
@@ -191,7 +191,7 @@ class _Run:
         for job in list(nodes.jobs):
             await nodes.end(job)
         told = time.monotonic() - began
-        await self._until("all jobs complete", lambda phases: phases == {"Succeeded": self._jobs})
+        await self._until_all_are("Succeeded", operator)
         seconds = time.monotonic() - began
         calls = self._audit.since()
         _say(f"all complete after {seconds:.0f} s")
@@ -202,10 +202,11 @@ class _Run:
         }
         return figures | {"complete": self._jobs, **_memory(operator)}
 
-    async def _until(self, what: str, reached: Any) -> None:
+    async def _until_all_are(self, wanted: str, operator: Operator) -> None:
         phases: dict[str, int] = {}
         async with asyncio.timeout(SECONDS):
-            while not reached(phases):
+            while phases != {wanted: self._jobs}:
+                operator.check_alive()
                 await asyncio.sleep(1)
                 column = "jsonpath={range .items[*]}{.status.phase}{'\\n'}{end}"
                 said = await _in_thread(
@@ -216,7 +217,7 @@ class _Run:
                     f"--output={column}",
                 )
                 phases = {phase: said.split().count(phase) for phase in set(said.split())}
-        _say(f"{what}: {phases}")
+                _say(f"phases: {phases}")
 
     def _job(self, name: str) -> dict[str, Any]:
         spec = {
