@@ -28,7 +28,7 @@ PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
-.PHONY: help run numpy bench test test-all lane-fast lane-installations lane-processes lane-cluster shards list-shards examples flower e2e cluster cluster-down programs images lint types imports format cli crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
+.PHONY: help run numpy bench test test-all lane-fast lane-installations lane-processes lane-cluster shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
 
 help: ## Show the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-19s %s\n", $$1, $$2 }'
@@ -118,6 +118,10 @@ test-all: ## Run every lane and shard, and the shorter cluster tests on three mo
 
 examples: ## Run the shards that need further packages: templates of `fedcore init`, trainers, R and Flower
 	@$(MAKE) $(IN_TURN) $$($(PYTHON) -m tests.lanes | sed -n 's/^examples-/shard-&/p')
+
+devices: $(VENV)/.dev ## Test tasks and scripts on this machine's GPU, or on a simulated one if it has none
+	@$(BIN)/python -c "from fedcore.tasks.torch.devices import accelerators; print('device:', *accelerators()[:1] or ['simulated'])"
+	$(PYTEST) --quiet tests/devices
 
 flower: $(FLOWER)/.done ## Run Flower apps with each supported version of flwr, and compare them with the simulation of the newest
 	for version in $(FLWR_VERSIONS); do \

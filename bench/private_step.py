@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from bench.figures import machine, spread, tell
-from fedcore.privacy.noise import add_noise
+from fedcore.privacy.noise import GaussianMechanism
 from fedcore.tasks import PrivateSteps, PrivateTorchTask, Work
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ def measure_private_step(
             count,
             _CLIP,
             noise,
-            add_noise,
+            GaussianMechanism(),
             source=np.random.default_rng(seed).bytes,
         )
 

@@ -17,7 +17,7 @@ from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_e
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.privacy.metrics import ROC_AUC, noisy_metrics
-from fedcore.privacy.noise import add_noise
+from fedcore.privacy.noise import GaussianMechanism
 from fedcore.tasks.private_steps import PrivateSteps
 
 if TYPE_CHECKING:
@@ -201,7 +201,7 @@ class PrivacyBudget:
             steps,
             self._plan.clip,
             self._noise,
-            add_noise,
+            GaussianMechanism(),
             self._patients,
         )
 

@@ -26,6 +26,7 @@ import itertools
 import math
 import os
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from fractions import Fraction
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -124,30 +125,77 @@ def add_noise(
         ``total`` is not float64, is not finite, or has more than ``size`` values.
     """
     size = total.size if size is None else size
+    noise = _draw_noise(total.size, _deviation(size, clip, noise_multiplier), source)
+    return _add_to_noise(total, noise, clip, size)
+
+
+class GaussianMechanism:
+    """`add_noise` for the steps of a training, which can draw the noise before the sum is known.
+
+    The noise does not depend on the sum, so its distribution is the same. It exists only in this
+    object's memory, and serves at most one sum.
+    """
+
+    def __init__(self, source: RandomBytes = secure_bytes) -> None:
+        self._source = source
+        self._prepared: dict[tuple[int, float, float], Future[NDArray[np.float64]]] = {}
+        """The noise of the latest `prepare`, by its arguments, until it is used."""
+
+    def prepare(self, size: int, clip: float, noise_multiplier: float) -> None:
+        """Start to draw the noise for a sum of ``size`` values, in another thread."""
+        deviation = _deviation(size, clip, noise_multiplier)
+        executor = ThreadPoolExecutor(1, "fedcore-noise")
+        noise = executor.submit(_draw_noise, size, deviation, self._source)
+        executor.shutdown(wait=False)
+        self._prepared = {(size, clip, noise_multiplier): noise}
+
+    def __call__(
+        self, total: NDArray[Any], clip: float, noise_multiplier: float
+    ) -> NDArray[np.float64]:
+        """Do what `add_noise` does to a float64 sum of any shape."""
+        noise = self._prepared.pop((total.size, clip, noise_multiplier), None)
+        if noise is None:
+            return add_noise(total, clip, noise_multiplier, source=self._source)
+        return _add_to_noise(total, noise.result(), clip, total.size)
+
+
+def _deviation(size: int, clip: float, noise_multiplier: float) -> float:
+    """Return the standard deviation of the noise, in lattice points."""
+    return noise_multiplier * sensitivity(clip, size) / lattice_spacing(clip, size)
+
+
+def _draw_noise(count: int, deviation: float, source: RandomBytes) -> NDArray[np.float64]:
+    """Return a vector of integers, as the float64 array that will hold the noisy sum."""
+    noise = np.zeros(count)
+    if deviation:
+        for start in range(0, count, _VALUES_AT_ONCE):
+            chunk = noise[start : start + _VALUES_AT_ONCE]
+            chunk[:] = rounded_gaussian(deviation, len(chunk), source)
+    return noise
+
+
+def _add_to_noise(
+    total: NDArray[Any], noise: NDArray[np.float64], clip: float, size: int
+) -> NDArray[np.float64]:
+    """Return the noisy sum, which overwrites the noise."""
     refusal = f"the sum must consist of at most {size} finite float64 values"
     if total.dtype != np.float64 or total.size > size:
         raise ValueError(refusal)
     spacing = lattice_spacing(clip, size)
-    deviation = noise_multiplier * sensitivity(clip, size) / spacing  # in lattice points
     values = total.reshape(-1)
-    result = np.empty(total.size)
     for start in range(0, total.size, _VALUES_AT_ONCE):
         chunk = slice(start, start + _VALUES_AT_ONCE)
-        points = result[chunk]
         # 1. Round to the lattice. The scaling is exact, because the spacing is a power of two.
-        np.multiply(values[chunk], 1 / spacing, out=points)
+        points = values[chunk] * (1 / spacing)
         if not np.isfinite(points).all():
             raise ValueError(refusal)
         np.rint(points, out=points)
         # 2. Add integer noise. The addition also removes negative zeros, whose sign would reveal
-        # that of the unrounded value, so it is needed even without noise.
-        if deviation:
-            points += rounded_gaussian(deviation, len(points), source)
-        else:
-            points += 0
+        # that of the unrounded value, so it is needed even if the noise is 0.
+        points += noise[chunk]
         # 3. Return to the original unit.
-        points *= spacing
-    return result.reshape(total.shape)
+        np.multiply(points, spacing, out=noise[chunk])
+    return noise.reshape(total.shape)
 
 
 def rounded_gaussian(

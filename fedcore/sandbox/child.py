@@ -27,7 +27,7 @@ from fedcore.integrations.scripts.opacus import PrivacySpent
 from fedcore.integrations.scripts.task import ScriptTask
 from fedcore.metrics.gain_interval import join_batches, keeping_samples
 from fedcore.metrics.registry import SampleTerms
-from fedcore.privacy.noise import add_noise
+from fedcore.privacy.noise import GaussianMechanism
 from fedcore.sandbox import channel
 from fedcore.sandbox.messages import (
     MAX_TEXT_CHARS,
@@ -191,7 +191,7 @@ class TaskServer:
         steps = None
         if private is not None:
             patients = arrays["private"].get("patients")
-            steps = PrivateSteps(**private, mechanism=add_noise, patients=patients)
+            steps = PrivateSteps(**private, mechanism=GaussianMechanism(), patients=patients)
         work = Work(
             **order,
             superseded=self._progress.superseded,

@@ -89,6 +89,16 @@ class Context:
         """
         return self.index >= self.replicas
 
+    @property
+    def device(self) -> str:
+        """The worker's PyTorch device: an accelerator such as ``"cuda:0"``, or else ``"cpu"``.
+
+        Workers on one machine are assigned to its accelerators round-robin. This imports PyTorch.
+        """
+        from fedcore.tasks.torch.devices import worker_device
+
+        return worker_device(self.index)
+
 
 _current: ContextVar[Context | None] = ContextVar("fedcore_context", default=None)
 

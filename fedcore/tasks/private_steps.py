@@ -240,6 +240,20 @@ class PrivateSteps:
         if self.first_error is None:
             self.first_error = error
 
+    def prepare_noise(self, values: int) -> None:
+        """Start to draw the noise of the next `noisy_mean` in another thread.
+
+        This is optional. It saves time if an accelerator computes the gradients meanwhile.
+
+        Parameters
+        ----------
+        values : int
+            Number of values in the sum, across all tensors.
+        """
+        if hasattr(self.mechanism, "prepare"):
+            # One more value counts the skipped records.
+            self.mechanism.prepare(values + 1, self.clip, self.noise_multiplier)
+
     def noisy_mean(self, total: NDArray[Any] | dict[str, NDArray[Any]]) -> Any:
         """Add noise to a batch's sum of clipped gradients, and divide by the expected batch size.
 

@@ -18,7 +18,6 @@ import sys
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cache
 from importlib.abc import MetaPathFinder
 from importlib.machinery import PathFinder
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
@@ -311,14 +310,11 @@ def _seed_torch(seed: int) -> None:
     torch = sys.modules.get("torch")
     if torch is None:
         return
-    if _has_gpu(torch):
+    # A Flower app may pin a version of PyTorch that is too old to tell.
+    may_have_accelerator = not hasattr(torch, "accelerator") or torch.accelerator.is_available()
+    if may_have_accelerator:
         torch.manual_seed(seed)
     else:
         # Here `torch.manual_seed` would take as long as a small batch, because it records a
         # traceback for the GPU's later start.
         torch.default_generator.manual_seed(seed)
-
-
-@cache
-def _has_gpu(torch: Any) -> bool:
-    return bool(torch.cuda.is_available() or torch.backends.mps.is_available())

@@ -6,7 +6,7 @@ A shard should take about ten minutes on two cores. build/lanes/ has the time of
 from tests.lanes.groups import TENTHS, Group
 
 _PRIVACY_AND_CONSENT = """
-    privacy/ fuzzing/ sandbox/ federation/
+    privacy/ fuzzing/ sandbox/ federation/ devices/
     aggregation/test_masked_mean.py engine/test_masked_sum.py client/test_seeds.py
     analyses/regression/test_attacks.py
     analyses/regression/test_blocks.py::test_a_space_in_blocks_declines
@@ -66,6 +66,7 @@ SHARDS = [
         privacy/ protocol/ simulation/ spec/ strategy/ tasks/ worker/""",
         _SCRIPTS,
     ),
+    Group("devices", "long", "devices/", _FRAMEWORKS),
     Group("faults", "slow long", "faults/ runs/ supervision/", f"{_TRAINING} {_PROCESSES}"),
     Group("jobs", "slow long", "jobs/ cli/ reporting/ shipping/ integrations/", _PROCESSES),
     Group("studies", "slow long", "analyses/ federation/ sandbox/"),

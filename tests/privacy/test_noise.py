@@ -1,11 +1,18 @@
 import math
+import threading
 
 import numpy as np
 import pytest
 from scipy import stats
 
 from fedcore.privacy import noise
-from fedcore.privacy.noise import add_noise, lattice_spacing, rounded_gaussian, sensitivity
+from fedcore.privacy.noise import (
+    GaussianMechanism,
+    add_noise,
+    lattice_spacing,
+    rounded_gaussian,
+    sensitivity,
+)
 
 
 def seeded(seed=0):
@@ -93,3 +100,24 @@ def test_the_default_source_does_not_repeat():
 def test_a_sum_that_the_sensitivity_does_not_cover_is_refused(total):
     with pytest.raises(ValueError, match="at most 2 finite float64 values"):
         add_noise(total, 1.0, 1.0, size=2)
+
+
+def test_noise_that_was_drawn_ahead_is_that_of_add_noise_and_serves_once():
+    total = np.linspace(-1, 1, 70_000)
+    mechanism = GaussianMechanism(seeded())
+    mechanism.prepare(total.size, 2.0, 1.5)
+    source = seeded()
+    for _ in range(2):
+        assert np.array_equal(mechanism(total, 2.0, 1.5), add_noise(total, 2.0, 1.5, source=source))
+
+
+@pytest.mark.parametrize("prepared", [(99, 1.0, 1.0), (100, 2.0, 1.0), (100, 1.0, 0.5)])
+def test_noise_that_was_drawn_for_another_sum_is_not_used(prepared):
+    def source(count):
+        # The other thread gets other bytes.
+        return np.random.default_rng(threading.get_ident()).bytes(count)
+
+    mechanism = GaussianMechanism(source)
+    mechanism.prepare(*prepared)
+    total = np.zeros(100)
+    assert np.array_equal(mechanism(total, 1.0, 1.0), add_noise(total, 1.0, 1.0, source=source))

@@ -31,6 +31,8 @@ def pytest_configure(config):
 def lasting_changes():
     """Return what scripts have changed in this process for good."""
     changes = {"imports Opacus"} if "opacus" in sys.modules else set()
+    if "support.simulated_device" in sys.modules:
+        changes.add("installs a simulated device")
     for name, installer in _HOOK_INSTALLERS.items():
         module = sys.modules.get(f"fedcore.integrations.scripts.{name}")
         if module and getattr(module, installer).cache_info().currsize:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import fields, is_dataclass
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -11,6 +12,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from fedcore.metrics.inputs import IGNORED_LABEL
+from fedcore.tasks.torch.devices import CPU, map_tensors, to_device
 
 
 class BatchOutput(NamedTuple):
@@ -23,13 +25,7 @@ class BatchOutput(NamedTuple):
 
 def copy_to_cpu(value: Any) -> Any:
     """Copy all tensors in a nested structure, because a model may reuse its output's memory."""
-    if isinstance(value, Tensor):
-        return value.detach().to("cpu", copy=True)
-    if isinstance(value, Mapping):
-        return _rebuild(value, {name: copy_to_cpu(part) for name, part in value.items()})
-    if isinstance(value, tuple | list):
-        return _rebuild(value, [copy_to_cpu(part) for part in value])
-    return value
+    return map_tensors(lambda tensor: tensor.detach().clone(), to_device(value, CPU))
 
 
 def _rebuild(like: Any, parts: Any) -> Any:
@@ -63,6 +59,10 @@ def _concatenate(batches: Sequence[Any], sizes: Sequence[int]) -> Any:
         for name in first:
             joined[name] = _concatenate([batch[name] for batch in batches], sizes)
         return _rebuild(first, joined)
+    if is_dataclass(first):
+        names = [field.name for field in fields(first) if field.init]
+        mappings = [{name: getattr(batch, name) for name in names} for batch in batches]
+        return _rebuild(first, _concatenate(mappings, sizes))
     if not isinstance(first, tuple | list):
         return list(batches)
 

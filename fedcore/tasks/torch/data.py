@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -99,18 +98,3 @@ def _has_columns(data: Any) -> bool:
     else:
         return False
     return len(items) > 0 and all(isinstance(item, (Tensor, np.ndarray)) for item in items)
-
-
-def to_device(value: Any, device: torch.device) -> Any:
-    """Return a batch, or a loss with its class weights, on a device."""
-    if hasattr(value, "to"):
-        return value.to(device)
-    if isinstance(value, partial):
-        arguments = to_device(value.args, device)
-        keywords = to_device(value.keywords, device)
-        return partial(value.func, *arguments, **keywords)
-    if isinstance(value, Mapping):
-        return {name: to_device(part, device) for name, part in value.items()}
-    if isinstance(value, (tuple, list)):
-        return [to_device(part, device) for part in value]
-    return value

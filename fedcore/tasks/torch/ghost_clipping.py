@@ -34,6 +34,7 @@ from torch.autograd import forward_ad
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from fedcore.tasks.torch.devices import float64_device
 from fedcore.tasks.torch.indexing import CHECKED_INDEXING
 
 if TYPE_CHECKING:
@@ -169,45 +170,39 @@ class SparseRows:
 
     def __init__(self, ids: Tensor, outputs: Tensor, rows: int) -> None:
         """Add up each record's output gradients by the row of the embedding that they belong to."""
-        records, _, width = outputs.shape
-        self._records = records
-        self._table_shape = (rows, width)
+        self._table_shape = (rows, outputs.shape[2])
         self._dtype = outputs.dtype
-        ids = _where_float64_works(ids)
-        outputs = _where_float64_works(outputs).double().flatten(0, 1)
+        ids = _where_float64_works(ids).contiguous()
+        outputs = _where_float64_works(outputs).double()
 
-        # A record may use a row at several positions. Give each pair of a record and a row one
-        # number, and add up the gradients with the same number.
-        record_numbers = torch.arange(records, device=ids.device)[:, None]
-        pair_numbers = (ids + rows * record_numbers).flatten()
-        pairs, pair_of_position = torch.unique(pair_numbers, return_inverse=True)
-        self._record_of_pair = pairs // rows
-        self._row_of_pair = pairs % rows
-        self._gradients = outputs.new_zeros(len(pairs), width)
-        self._gradients.index_add_(0, pair_of_position, outputs)
+        # A record may use a row at several positions. Add up their gradients at the row's first
+        # place among the sorted ids, and leave zeros at its other places. `torch.unique` would
+        # make the host wait for the size of its result.
+        self._sorted_ids, _ = ids.sort(dim=1)
+        first_places = torch.searchsorted(self._sorted_ids, ids)
+        self._gradients = outputs.new_zeros(outputs.shape)
+        self._gradients.scatter_add_(1, first_places[..., None].expand_as(outputs), outputs)
         self.stored_values = 2 * outputs.numel()  # a float64 takes the memory of two float32
 
     def dense(self) -> Tensor:
         """Return the gradients, of shape (n, rows * p) and with the parameter's dtype."""
         gradients = self._gradients.to(self._dtype)
-        tables = gradients.new_zeros((self._records, *self._table_shape))
-        tables.index_put_((self._record_of_pair, self._row_of_pair), gradients)
+        tables = gradients.new_zeros((len(gradients), *self._table_shape))
+        tables.scatter_add_(1, self._sorted_ids[..., None].expand_as(gradients), gradients)
         return tables.flatten(1)
 
     def squared_norms(self) -> tuple[Tensor, Tensor | float]:
         """Return the squared norms as float64 of shape (n,), and 0 because no terms cancel."""
-        squares = self._gradients.new_zeros(self._records)
-        squares.index_add_(0, self._record_of_pair, self._gradients.square().sum(1))
-        return squares, 0.0
+        return self._gradients.square().sum((1, 2)), 0.0
 
     def add_to(self, total: Tensor, factors: Tensor, included: Tensor | slice) -> None:
         """Add the gradients of the ``included`` records, times their factors, to ``total``.
 
         Both are float64: ``factors`` of shape (n,), and ``total`` of shape (rows * p,).
         """
-        pairs = included if isinstance(included, slice) else included[self._record_of_pair]
-        scaled = self._gradients[pairs] * factors[self._record_of_pair[pairs], None]
-        total.view(self._table_shape).index_add_(0, self._row_of_pair[pairs], scaled)
+        scaled = self._gradients[included] * factors[included, None, None]
+        rows = self._sorted_ids[included]
+        total.view(self._table_shape).index_add_(0, rows.flatten(), scaled.flatten(0, 1))
 
 
 Gradients = DenseGradients | OuterProducts | SparseRows
@@ -547,4 +542,4 @@ def _transform_level() -> int | None:
 
 def _where_float64_works(tensor: Tensor) -> Tensor:
     """Move a tensor to the CPU if its device has no float64."""
-    return tensor.cpu() if tensor.is_mps else tensor
+    return tensor if tensor.is_cpu else tensor.to(float64_device(tensor.device))

@@ -24,6 +24,7 @@ from fedcore.metrics.statistic import FAILED, Statistic, add_statistics
 from fedcore.spec.main_metric import MODES
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.tasks.torch.batch_outputs import BatchOutput, copy_to_cpu, join_batches
+from fedcore.tasks.torch.devices import CPU, to_device
 
 MetricsOption: TypeAlias = (
     "str | Sequence[str] | Mapping[str, Any] | Callable[[Any, Any], Mapping[str, Any]] | "
@@ -140,7 +141,7 @@ class BatchMetrics:
         if self._single_function is None:
             results = self._of_batch(BatchOutput(1, output, target))
         else:
-            results = self._single_function(output, target)
+            results = self._single_function(*to_device((output, target), CPU))
 
         values: dict[str, Any] = {}
         for name, result in results.items():
@@ -169,8 +170,9 @@ class BatchMetrics:
             if correct is not None:
                 statistics["accuracy"] = average("proportion", correct)
 
+        on_cpu = to_device((output, target), CPU) if self._additive else ()
         for name, function in self._additive.items():
-            statistics[name] = function(output, target)
+            statistics[name] = function(*on_cpu)
             if not isinstance(statistics[name], Statistic):
                 raise TaskSetupError(
                     f"metrics[{name!r}] is called for each batch, so it must return a statistic "

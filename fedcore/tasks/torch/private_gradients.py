@@ -30,6 +30,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.modules.instancenorm import _InstanceNorm
 
 from fedcore.tasks.errors import NotPrivateError
+from fedcore.tasks.torch.devices import float64_device, map_tensors
 from fedcore.tasks.torch.ghost_clipping import MAX_POSITIONS, DenseGradients, Gradients, LayerCalls
 
 if TYPE_CHECKING:
@@ -42,6 +43,11 @@ if TYPE_CHECKING:
 _VALUES_AT_ONCE = 2**24
 """Maximum number of gradient values and layer outputs of a microbatch: 64 MiB of float32."""
 _RECORDS_AT_ONCE = 1024
+_OUT_OF_MEMORY = (
+    "the device has too little memory for a single record. Failing would reveal that record, so "
+    "it is left out, and the model learns less from large records; free some memory, shorten the "
+    "records, or train fewer parameters"
+)
 
 
 class _MicrobatchGradients(NamedTuple):
@@ -153,9 +159,10 @@ class RecordGradients(nn.Module):
         be loaded.
         """
         parameters = list(self._trainable.values())
-        device = parameters[0].device
-        if device.type == "mps":  # Apple's GPUs have no float64
-            device = torch.device("cpu")
+        device = float64_device(parameters[0].device)
+        # The host draws the noise while an accelerator computes. Without one, it has no idle time.
+        if not parameters[0].is_cpu:
+            self._steps.prepare_noise(sum(self._sizes))
 
         # 1. Add the clipped gradients to one vector. `sums` are its parts, one for each parameter,
         # and `flat_noisy_mean` needs a spare value at the end.
@@ -169,7 +176,7 @@ class RecordGradients(nn.Module):
         all_float32 = all(parameter.dtype == torch.float32 for parameter in parameters)
         dtype = np.float32 if all_float32 else np.float64
         noisy_mean = torch.from_numpy(self._steps.flat_noisy_mean(total.cpu().numpy(), dtype))
-        means = noisy_mean.split_with_sizes(self._sizes)
+        means = noisy_mean.to(device).split_with_sizes(self._sizes)
         for parameter, mean in zip(parameters, means, strict=True):
             parameter.grad = mean.reshape(parameter.shape).to(parameter)
 
@@ -210,6 +217,9 @@ class RecordGradients(nn.Module):
             if record is None:
                 record = self._load(index)
             gradients = self._differentiate_record(record)
+        except torch.OutOfMemoryError:
+            # A new error, because the traceback of this one would hold on to the memory.
+            self._steps.skip(int(index[0]), MemoryError(_OUT_OF_MEMORY))
         except Exception as error:  # noqa: BLE001 - any error would tell the coordinator that the record exists
             self._steps.skip(int(index[0]), error)
         else:
@@ -263,9 +273,12 @@ class RecordGradients(nn.Module):
         factors[usable] = self._steps.clip_factors(norms[usable], indices[usable])
 
         # 3. Add only the records with a positive factor, because 0 times NaN would reveal a record.
-        # If these are all records, a slice selects them without a copy.
+        # If these are all records, a slice selects them without a copy. A mask would make the host
+        # wait for the device at each use.
         device_factors = torch.from_numpy(factors).to(sums[0].device)
-        included = slice(None) if factors.all() else device_factors > 0
+        included: Tensor | slice = slice(None)
+        if not factors.all():
+            included = torch.from_numpy(np.flatnonzero(factors)).to(sums[0].device)
         for position, parameter_gradients in gradients.items():
             parameter_gradients.add_to(sums[position], device_factors, included)
         return indices.compress(too_inexact)
@@ -364,8 +377,4 @@ def _shapes(records: Any) -> Hashable:
 
 def _as_batch(record: Any) -> Any:
     """Turn a record into a batch of one."""
-    if isinstance(record, Tensor):
-        return record.unsqueeze(0)
-    if isinstance(record, Mapping):
-        return {name: _as_batch(part) for name, part in record.items()}
-    return [_as_batch(part) for part in record]
+    return map_tensors(lambda tensor: tensor.unsqueeze(0), record)

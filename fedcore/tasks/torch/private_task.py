@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 import secrets
 from collections.abc import Callable, Mapping
-from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice, tee
@@ -20,9 +19,11 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, default_collate
 
 from fedcore.tasks.errors import NotPrivateError, describe_error
-from fedcore.tasks.torch.data import TensorColumns, to_device
+from fedcore.tasks.torch.change_check import unchanged
+from fedcore.tasks.torch.data import TensorColumns
+from fedcore.tasks.torch.devices import to_device
 from fedcore.tasks.torch.private_gradients import RecordGradients, check_layers
-from fedcore.tasks.torch.state import for_training, hash_tensors, list_names
+from fedcore.tasks.torch.state import for_training
 from fedcore.tasks.torch.task import TorchTask
 
 if TYPE_CHECKING:
@@ -135,7 +136,7 @@ class PrivateTorchTask(TorchTask):
         with (
             self._loaded(weights) as module,
             torch.no_grad(),
-            _unchanged(module, trainable=True, frozen=True),
+            unchanged(module, trainable=True, frozen=True),
         ):
             module.eval()
             loaded = records.prefetch(single_indices, self._loader_workers, secrets.randbits(32))
@@ -159,7 +160,7 @@ class PrivateTorchTask(TorchTask):
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
         # The coordinator knows the round's seed, so dropout and the like get a secret one.
         secret_work = replace(work, seed=secrets.randbits(32))
-        with _unchanged(module, frozen=True):
+        with unchanged(module, frozen=True):
             return super()._train(module, weights, secret_work)
 
     def _steps(
@@ -182,7 +183,7 @@ class PrivateTorchTask(TorchTask):
         gradients = RecordGradients(module, partial(self._batch_loss, module), records.load, steps)
         # A microbatch is the part of a batch whose gradients are computed together.
         if self._collate is None:
-            with _unchanged(module, trainable=True):
+            with unchanged(module, trainable=True):
                 microbatch_size = gradients.plan_microbatches()
         else:
             # A collate_fn may pad to the longest record, which lets one record change the others.
@@ -195,7 +196,7 @@ class PrivateTorchTask(TorchTask):
         loaded = records.prefetch(chain.from_iterable(batches_to_load), self._loader_workers, seed)
         # Only the optimizer may change a trainable parameter, and it steps during the yield.
         for microbatches in batches:
-            with _unchanged(module, trainable=True):
+            with unchanged(module, trainable=True):
                 gradients.set_gradients(islice(loaded, len(microbatches)))
             yield steps.batch_size, math.nan
 
@@ -279,30 +280,3 @@ def _types(record: Any) -> Hashable:
 
 def _as_is(batch: Any) -> Any:
     return batch
-
-
-@contextmanager
-def _unchanged(
-    module: nn.Module, *, trainable: bool = False, frozen: bool = False
-) -> Iterator[None]:
-    """Raise `NotPrivateError` if the block changes some of the module's tensors.
-
-    ``trainable`` watches the trainable parameters, and ``frozen`` the other ones and the buffers.
-    """
-
-    def hashes() -> set[tuple[str, str]]:
-        watched = set()
-        for name, tensor in chain(module.named_buffers(), module.named_parameters()):
-            is_watched = trainable if tensor.requires_grad else frozen
-            if is_watched:
-                watched.add((name, hash_tensors({name: tensor})))
-        return watched
-
-    before = hashes()
-    yield
-    changed = {name for name, _ in hashes().symmetric_difference(before)}
-    if changed:
-        raise NotPrivateError(
-            f"the model changes tensors without noise: {list_names(changed)}; only the optimizer "
-            "may change a tensor"
-        )

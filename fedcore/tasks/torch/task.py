@@ -30,7 +30,8 @@ from fedcore.tasks.seeds import publicly_seeded, restore_secret_seed, seed_gener
 from fedcore.tasks.stall_clock_reset import report_progress
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 from fedcore.tasks.torch.batch_outputs import BatchOutput
-from fedcore.tasks.torch.data import Data, LazyData, TensorColumns, to_device
+from fedcore.tasks.torch.data import Data, LazyData, TensorColumns
+from fedcore.tasks.torch.devices import to_device, worker_device
 from fedcore.tasks.torch.fedprox import add_proximal_gradient, proximal_anchors
 from fedcore.tasks.torch.memory import (
     MAX_MMAP_THRESHOLD,
@@ -80,7 +81,8 @@ class TorchTask:
         ``lambda p: torch.optim.SGD(p, lr=0.1)``.
     loss : callable (output, target) -> scalar Tensor, or None
         Mean loss of a batch. None: the model computes it, as Hugging Face models do:
-        ``output["loss"]``.
+        ``output["loss"]``. A module or a `functools.partial` with tensors, such as class weights,
+        is copied to the device.
     train_data : Data, callable () -> Data, or None
         This worker's training data. A callable is called when the data is first needed. None: the
         worker only evaluates.
@@ -95,7 +97,8 @@ class TorchTask:
         of varying length.
     forward : callable (module, batch) -> (output, target), or None
         Applies the model to a batch on its device, for training and evaluation. Use
-        ``torch.autocast`` here. None: for a batch (input, ..., target) the output is
+        ``torch.autocast`` here, with bfloat16: the loss is not scaled, so small gradients would
+        vanish in float16. None: for a batch (input, ..., target) the output is
         ``module(input, ...)``; for a mapping it is ``module(**batch)``, and the target is the
         mapping; for a single tensor, the tensor is input and target.
     share : "all", "trainable", patterns, or callable (name, tensor) -> bool
@@ -124,11 +127,11 @@ class TorchTask:
         torchmetrics objects, or functions that return the `fedcore.metrics.Statistic` of a batch. A
         single callable takes ``(output, target)`` and returns a mapping of names to values, which
         replaces the loss. It is called once, with the outputs and targets of all batches
-        concatenated on the CPU. None: the accuracy of a classifier, if its output and targets are
-        unambiguous. See docs/guides/evaluation.md.
+        concatenated. All metrics get tensors on the CPU. None: the accuracy of a classifier, if its
+        output and targets are unambiguous. See docs/guides/evaluation.md.
     device : str or None
-        Device of the model. None: a GPU if PyTorch finds one, otherwise the CPU. Workers on one
-        machine are assigned to its GPUs round-robin.
+        Device of the model. None: ``context.device``, which is a GPU if PyTorch finds one. See
+        docs/guides/gpus.md.
     loader_workers : int
         Number of subprocesses for data loading; 0 loads them in this process.
 
@@ -193,7 +196,9 @@ class TorchTask:
         self._seed = 0 if context is None else context.seed
         self._initial_personal: Weights = {}
         """The personal tensors before the first round."""
-        self._device = torch.device(device or _default_device(context))
+        if device is None:
+            device = worker_device(0) if context is None else context.device
+        self._device = torch.device(device)
         self._make_module = module
         self._make_optimizer = optimizer
         self._loss = _loss_from_output if loss is None else to_device(loss, self._device)
@@ -590,14 +595,6 @@ def _default_forward(module: nn.Module, batch: Any) -> tuple[Any, Any]:
 def _loss_from_output(output: Any, _target: Any) -> Tensor:
     loss: Tensor = output["loss"]
     return loss
-
-
-def _default_device(context: Context | None) -> str:
-    """Return a GPU if there is one. Workers on a machine are assigned to its GPUs round-robin."""
-    if not torch.cuda.is_available():
-        return "cpu"
-    index = 0 if context is None else context.index
-    return f"cuda:{index % torch.cuda.device_count()}"
 
 
 def _scale_learning_rates(

@@ -316,6 +316,20 @@ def test_a_record_that_cannot_be_loaded_does_not_show(loader_workers):
     assert step(task) == pytest.approx(step(make(data=(INPUTS[others], LABELS[others]))), abs=1e-4)
 
 
+def test_a_record_that_exhausts_the_memory_is_skipped_with_an_explanation():
+    def loss(output, target):
+        if target.any():
+            raise torch.OutOfMemoryError
+        return functional.cross_entropy(output, target)
+
+    task, noise = make(loss=loss), RecordedNoise()
+    steps = PrivateSteps(21, 21, 1.0, 1, CLIP, 1.0, noise)
+    task.train(task.initial_weights(0), Work(1, 0, 1, private=steps))
+    assert noise.total[-1] == CLIP
+    assert "too little memory for a single record" in str(steps.first_error)
+    assert steps.first_error.__traceback__ is None
+
+
 def test_a_loss_that_always_raises_fails_the_round():
     with pytest.raises(NotPrivateError, match="most records raise an error"):
         step(make(data=(INPUTS, LABELS + 7)), noise=1.0, mechanism=RecordedNoise())
