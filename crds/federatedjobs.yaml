@@ -143,7 +143,7 @@ spec:
                     type: string
                     enum: [aggregate, detailed]
                   stallSeconds:
-                    description: Time after which a training call that has neither returned nor reported progress is killed and restarted. It doubles after each kill. If unset, ten times the worker's longest earlier call and at least 60 s; for its first, an hour or the round's time limit, whichever is longer. It may be changed at any time.
+                    description: Time after which a training call that has neither returned nor reported progress is killed and restarted. It doubles after each kill. If unset, ten times the worker's longest earlier call and at least 60 s; but its first call, and one that keeps the CPU busy, get at least an hour or the round's time limit. It may be changed at any time.
                     type: integer
                     minimum: 1
                     maximum: 31536000

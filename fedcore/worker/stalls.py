@@ -57,6 +57,15 @@ class StallRecord(NamedTuple):
             seconds = max(FACTOR * self.longest, MIN_SECONDS)
         return seconds * 2.0**self.kills
 
+    def busy_limit(self, stall_seconds: int | None, deadline_seconds: float = 0.0) -> float:
+        """Return the `limit` for a call that keeps computing or printing.
+
+        It may do what no earlier call has done, such as a rare validation. So it gets at least the
+        time of a first call.
+        """
+        as_first_call = self._replace(longest=None).limit(stall_seconds, deadline_seconds)
+        return max(as_first_call, self.limit(stall_seconds, deadline_seconds))
+
     def after_kill(self) -> StallRecord:
         """Return the record after a kill."""
         return self._replace(kills=min(self.kills + 1, _MAX_KILLS))
@@ -90,6 +99,7 @@ class _Shared(ctypes.Structure):
         ("progress_at", ctypes.c_double),
         ("longest_silence", ctypes.c_double),  # time without progress in the current work
         ("limit", ctypes.c_double),  # 0 while nothing is watched
+        ("busy_limit", ctypes.c_double),
         ("action", ctypes.c_char * 80),
         ("records", ctypes.c_char * 4000),  # as JSON
     )
@@ -121,6 +131,7 @@ class StallTimer:
         """The records as they are in the file."""
         self.instance = uuid.uuid4().hex
         self.stalled = ""
+        self._busy_at = 0.0
         if path is not None:
             self._load(path)
 
@@ -164,6 +175,7 @@ class StallTimer:
         shared.progress_at = began
         shared.action = action.encode()
         shared.longest_silence = 0.0
+        shared.busy_limit = record.busy_limit(stall_seconds, deadline_seconds)
         # The limit is set last, because it arms the watchdog.
         shared.limit = record.limit(stall_seconds, deadline_seconds)
         try:
@@ -195,17 +207,29 @@ class StallTimer:
 
     # -- in the watchdog ---------------------------------------------------------------------------
 
-    def advance(self, seconds: float) -> str:
-        """Advance the clock.
+    @property
+    def silence(self) -> float:
+        """Seconds since the last progress; 0 while nothing is watched."""
+        shared = self._shared
+        return float(shared.clock - shared.progress_at) if shared.limit else 0.0
 
-        Return a description of the stall if the limit is exceeded, else "".
+    def advance(self, seconds: float, *, was_busy: bool = False) -> str:
+        """Advance the clock, and note whether the worker has been seen at work.
+
+        Return a description of the stall if a limit is exceeded, else "".
         """
         shared = self._shared
         shared.clock += min(seconds, MAX_TICK_SECONDS)
+        if was_busy:
+            self._busy_at = shared.clock
         limit = shared.limit
+        if not limit:
+            return ""
+        if shared.clock - self._busy_at <= limit:
+            limit = shared.busy_limit
         # Allow one extra tick, because the clock that the worker read may have been that far
         # behind.
-        if not limit or shared.clock - shared.progress_at <= limit + MAX_TICK_SECONDS:
+        if self.silence <= limit + MAX_TICK_SECONDS:
             return ""
         return f"its {shared.action.decode()} made no progress for {limit:.0f} s"
 

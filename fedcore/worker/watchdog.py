@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.process.log import log_event
 from fedcore.client.exit_status import STOP_OVERDUE, write_termination
+from fedcore.worker.busy_check import BusyCheck
 from fedcore.worker.signals import DRAIN_SIGNAL, EXIT_KILLED, STOP_SIGNALS, SignalPipes
 from fedcore.worker.stalls import MAX_TICK_SECONDS, StallTimer
 
@@ -137,6 +138,7 @@ class _Watchdog:
         """
         pipes = SignalPipes(self._signal_reader, self._options.lifeline_fd)
         checked_at = time.monotonic()
+        busy_check = BusyCheck(self._child)
         # The description of the child's stall; empty as long as it has not stalled.
         stall = ""
         while (code := self._reap()) is None:
@@ -157,7 +159,8 @@ class _Watchdog:
                 return self._report_overdue_stop()
 
             if not stall:
-                stall = self._timer.advance(now - checked_at)
+                was_busy = busy_check.has_been_busy(self._timer.silence)
+                stall = self._timer.advance(now - checked_at, was_busy=was_busy)
                 if stall:
                     self._kill_stalled(stall)
             checked_at = now

@@ -3,11 +3,14 @@
 The clock is a number; tests/faults/test_stalls.py has real processes.
 """
 
+import subprocess
 from threading import Event
 
 import pytest
 
+from fedcore.worker import busy_check
 from fedcore.worker.stalls import StallRecord, StallTimer
+from support.waiting import eventually
 
 STEP = 0.5
 
@@ -100,3 +103,39 @@ def test_neither_other_work_nor_a_training_that_was_cut_short_sets_the_limit():
         train(timer, 1, superseded=superseded),
         train(timer, 100),
     ] == ["", "", ""]
+
+
+@pytest.mark.parametrize(
+    ("cpu_share", "bytes_per_second", "busy_seconds", "stall_seconds", "killed_after"),
+    [
+        pytest.param(0.01, 0, 9999, None, 60, id="blocked"),
+        pytest.param(1, 0, 9999, None, 3600, id="computing"),
+        pytest.param(0, 1, 9999, None, 3600, id="printing"),
+        pytest.param(1, 0, 100, None, 160, id="computing, and then blocked"),
+        pytest.param(1, 1, 9999, 90, 90, id="with the job's limit"),
+    ],
+)
+def test_a_busy_task_gets_an_hour_by_default(
+    monkeypatch, cpu_share, bytes_per_second, busy_seconds, stall_seconds, killed_after
+):
+    def measure(_pid):
+        seconds = min(timer.silence, busy_seconds)
+        return busy_check._Usage(cpu_share * seconds, bytes_per_second * seconds)
+
+    monkeypatch.setattr(busy_check, "_measure", measure)
+    timer, check = StallTimer(), busy_check.BusyCheck(0)
+    train(timer, 1)
+    with timer.watching("training", stall_seconds, Event()):
+        while not timer.advance(STEP, was_busy=check.has_been_busy(timer.silence)):
+            pass
+        assert timer.silence == killed_after + 2 * STEP
+
+
+@pytest.mark.linux
+def test_the_output_of_a_child_process_counts_but_not_the_workers_own():
+    # The shell stands for the worker, and `cat` for its script.
+    command = ["sh", "-c", "echo worker; cat; true"]
+    with subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+        worker.stdin.write(b"hi\n")
+        eventually(lambda: busy_check._measure(worker.pid).written_bytes == 3, "the output")
+        worker.communicate()

@@ -142,8 +142,8 @@ class TaskSpec(Model):
     stall_seconds: int | None = Field(None, ge=1, le=YEAR_SECONDS)
     """Time after which a training call that has neither returned nor reported progress is killed
     and restarted. It doubles after each kill. If unset, ten times the worker's longest earlier call
-    and at least 60 s; for its first, an hour or the round's time limit, whichever is longer. It may
-    be changed at any time.
+    and at least 60 s; but its first call, and one that keeps the CPU busy, get at least an hour or
+    the round's time limit. It may be changed at any time.
     """
 
     @property
