@@ -484,7 +484,12 @@ class TaskRunner:
             return report.model_copy(update={"declined": error.status.message[:MAX_REASON_CHARS]})
         # A script's task knows by now what its script has done with the model.
         warnings = getattr(self._task, "model_warnings", ())
-        return report.model_copy(update={"warnings": tuple(warnings)}) if warnings else report
+        if not warnings:
+            return report
+        # Only names that the coordinator has sent go back to it.
+        replaced = getattr(self._task, "replaced_buffers", ())
+        names = tuple(name[:MAX_REASON_CHARS] for name in model.layout.names if name in replaced)
+        return report.model_copy(update={"warnings": tuple(warnings), "replaced_buffers": names})
 
     # -- around each call of the user's code -------------------------------------------------------
 

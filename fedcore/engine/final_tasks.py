@@ -15,7 +15,7 @@ from fedcore.metrics.pooling import find_problem
 from fedcore.protocol.causes import DepartureCause
 from fedcore.protocol.events import FinishFailed, WorkerWarned
 from fedcore.protocol.messages import SubmitReply, TaskKind, TaskOrder, WorkOrder
-from fedcore.protocol.reasons import Rejection, Result
+from fedcore.protocol.reasons import ModelWarning, Rejection, Result
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
@@ -171,7 +171,9 @@ class FinalTasks:
             for feature in features_for(self._features, state, worker.index):
                 feature.on_accept(worker, TaskKind.FINISH, content)
             for warning in content.warnings:
-                state.record(WorkerWarned(worker=worker.name, warning=warning))
+                names_buffers = warning is ModelWarning.REPLACED_BUFFERS
+                buffers = list(content.replaced_buffers) if names_buffers else None
+                state.record(WorkerWarned(worker=worker.name, warning=warning, buffers=buffers))
 
         if isinstance(submission.kind, DeclinedTask):
             if self._kind is TaskKind.FINISH:

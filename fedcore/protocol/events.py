@@ -717,6 +717,8 @@ class WorkerWarned(Event):
     event: Literal["worker_warned"] = "worker_warned"
     worker: str
     warning: ModelWarning
+    buffers: list[str] | None = None
+    """For replaced buffers: the names of the first few."""
 
 
 class ErrorRepeated(Event):

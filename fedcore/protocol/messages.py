@@ -29,7 +29,7 @@ from fedcore.protocol.interval_types import Uncertainty
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA as DEFAULT_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MAX_DELTA as MAX_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MIN_DELTA as MIN_DELTA  # noqa: PLC0414 - exported
-from fedcore.protocol.reasons import ModelWarning, Rejection
+from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning, Rejection
 
 if TYPE_CHECKING:
     import builtins
@@ -675,6 +675,10 @@ class ReportContent(Message):
     """Why ``scores`` lacks a model."""
     warnings: tuple[ModelWarning, ...] = Field((), max_length=len(ModelWarning))
     """In the answer to ``finish``: what the worker has noticed about its script's model."""
+    replaced_buffers: tuple[Annotated[str, Field(max_length=MAX_REASON_CHARS)], ...] = Field(
+        (), max_length=MAX_NAMED_BUFFERS
+    )
+    """With `ModelWarning.REPLACED_BUFFERS`: their names in the global model."""
     has_state: bool = False
     """Whether the worker has stored a client state with this update, which it will need in later
     rounds."""

@@ -139,6 +139,10 @@ class FullWork(StrEnum):
     """It was told to stop early, and did not."""
 
 
+MAX_NAMED_BUFFERS = 4
+"""How many tensors a worker may name with `ModelWarning.REPLACED_BUFFERS`."""
+
+
 class ModelWarning(StrEnum):
     """A sign that a script's result is not what its author expects. The job still succeeds.
 
@@ -155,3 +159,7 @@ class ModelWarning(StrEnum):
     """Beside its model, the script has averaged the weights of its own training."""
     UNCHANGED = "left tensors unchanged"
     """Tensors that should train have never changed."""
+    REPLACED_BUFFERS = "had buffers replaced by the global model"
+    """The first global model has changed buffers that training leaves alone, such as a scaler."""
+    KNOWN_FAULT = "used a setting that its library gets wrong"
+    """See `fedcore.integrations.known_faults`."""

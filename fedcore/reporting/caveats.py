@@ -39,6 +39,11 @@ _SCRIPT_ADVICE = {
         "ema}) wherever you pass the model"
     ),
     ModelWarning.UNCHANGED: "the worker's log names them",
+    ModelWarning.REPLACED_BUFFERS: (
+        "that is harmless if they are random, but if each site fits them to its data, as with a "
+        "scaler, the model may be wrong there; give all sites the same values"
+    ),
+    ModelWarning.KNOWN_FAULT: "see the worker's log, and docs/reference/known-faults.md",
 }
 _UNCOMPRESSED = {
     Uncompressed.FLOWER: (
@@ -127,7 +132,10 @@ def _about_workers(summary: RunSummary) -> Iterator[str]:
         labels = [f"{name} ({reason})" for name, reason in summary.workers_unfinished.items()]
         yield f"{first_names(labels, _MAX_NAMES)} could not finish with the final model"
     for warning, names in summary.warnings.items():
-        yield f"the script of {first_names(names, _MAX_NAMES)} {warning}; {_SCRIPT_ADVICE[warning]}"
+        problem = f"the script of {first_names(names, _MAX_NAMES)} {warning}"
+        if warning is ModelWarning.REPLACED_BUFFERS and summary.replaced_buffers:
+            problem += f" ({printable(first_names(summary.replaced_buffers, _MAX_NAMES))})"
+        yield f"{problem}; {_SCRIPT_ADVICE[warning]}"
     if summary.workers_lost_state:
         labels = [
             f"{name} (after round {number})" for name, number in summary.workers_lost_state.items()

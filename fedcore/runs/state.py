@@ -142,6 +142,7 @@ class RunState:
     """Workers whose updates are in the model."""
     unfinished: dict[str, str] = field(default_factory=dict)
     """Workers that could not finish, with the reason."""
+    replaced_buffers: set[str] = field(default_factory=set)
     warned: dict[ModelWarning, set[str]] = field(default_factory=dict)
     """The workers that have sent each warning."""
     delivered: set[str] = field(default_factory=set)
@@ -323,6 +324,7 @@ class RunState:
                 self.unfinished[event.worker] = event.reason
             case WorkerWarned():
                 self.warned.setdefault(event.warning, set()).add(event.worker)
+                self.replaced_buffers.update(event.buffers or ())
             case ModelDelivered():
                 self._deliver_model(event)
             case ResultsPromised():
@@ -420,6 +422,7 @@ class RunState:
             self.stopped_early = True
         self.unfinished = {}
         self.warned = {}
+        self.replaced_buffers = set()
         self.traffic.add(event)
 
     def _deliver_model(self, event: ModelDelivered) -> None:

@@ -171,6 +171,7 @@ class RunSummary(_SummaryModel):
     workers_unfinished: dict[str, str] = {}
     warnings: dict[ModelWarning, list[str]] = {}
     """The workers that have sent each warning about their script."""
+    replaced_buffers: list[str] = []
 
     sites: list[str] = []
     validation_sites: list[str] = []
@@ -431,6 +432,8 @@ def _add_workers(summary: RunSummary, state: RunState) -> None:
     summary.workers_unfinished = {
         state.display_name(worker): reason for worker, reason in state.unfinished.items()
     }
+    if state.replaced_buffers:
+        summary.replaced_buffers = sorted(state.replaced_buffers)
     if state.warned:
         summary.warnings = {
             warning: sorted(map(state.display_name, workers))

@@ -137,6 +137,7 @@ class TaskServer:
             if isinstance(self._task, ScriptTask):
                 answer.skipped_rest = self._task.skipped_rest
                 answer.warnings = self._task.model_warnings
+                answer.replaced_buffers = self._task.replaced_buffers
                 answer.opacus_steps, answer.opacus_epsilon = self._task.ledger.spent
             channel.send(self._connection, answer, arrays)
         except BaseException as error:  # noqa: BLE001 - user code

@@ -12,7 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, GetPydanticSchema, TypeAdapte
 from fedcore.client.exit_status import PublicCause
 from fedcore.client.task_runner import TaskProfile
 from fedcore.integrations.scripts.opacus import PrivacySpent
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning
 from fedcore.tasks.seeds import ExportedSeed
 
 MAX_TEXT_CHARS = 2048
@@ -101,6 +101,7 @@ class TaskAnswer(_ChildMessage):
     # A script.
     skipped_rest: bool = False
     warnings: list[ModelWarning] = Field([], max_length=len(ModelWarning))
+    replaced_buffers: list[str] = Field([], max_length=MAX_NAMED_BUFFERS)
     opacus_steps: list[tuple[_Amount, _Amount, _Count]] = Field([], fail_fast=True)
     opacus_epsilon: _Amount = 0.0
 

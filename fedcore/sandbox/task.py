@@ -101,6 +101,7 @@ class IsolatedTask:
         self._ledger = ledger
         self.skipped_rest = False
         self.model_warnings: list[ModelWarning] = []
+        self.replaced_buffers: list[str] = []
         self._description = TaskAnswer()
 
         values = {field.name: getattr(context, field.name) for field in fields(context)}
@@ -223,6 +224,7 @@ class IsolatedTask:
             _raise_failure(reply)
         self.skipped_rest = reply.skipped_rest
         self.model_warnings = sorted(set(reply.warnings))
+        self.replaced_buffers = reply.replaced_buffers
         return reply, arrays
 
     def _await_result(

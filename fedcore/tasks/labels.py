@@ -7,7 +7,7 @@ hashes of such values go into the task's fingerprint, which the coordinator comp
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -32,8 +32,8 @@ def labels_fingerprint(sources: Iterable[object], agree: object = None) -> str:
     Parameters
     ----------
     sources : iterable
-        Loaders, datasets and models, which are searched for ``class_to_idx``, ``classes`` and
-        ``label2id``.
+        Loaders, datasets and models, which are searched for ``class_to_idx``, ``classes``,
+        ``label2id`` and ``vocab``.
     agree : object
         See `fedcore.epochs`.
 
@@ -87,7 +87,26 @@ def _read_labels(source: object) -> dict[str, object]:
         names = {name for name in classes if isinstance(name, str)}
         if len(names) == len(classes):
             numbering = {name: number for number, name in enumerate(classes)}
-    return {"classes": numbering, "label2id": getattr(source, "label2id", None)}
+    # fastai's tables list the categories of each column here.
+    if numbering is None and isinstance(classes, Mapping):
+        numbering = _read_vocabularies(classes)
+    # With several targets, or with text, fastai has a list of vocabularies.
+    vocab = getattr(source, "vocab", None)
+    vocabularies = vocab if isinstance(vocab, Sequence) else [vocab]
+    return {
+        "classes": numbering,
+        "label2id": getattr(source, "label2id", None),
+        "vocab": _read_vocabularies(dict(enumerate(vocabularies))),
+    }
+
+
+def _read_vocabularies(vocabularies: Mapping[Any, Any]) -> dict[str, int]:
+    """Return the numbers of the entries in fastai's category maps; ignore other values."""
+    numbering = {}
+    for name, vocabulary in vocabularies.items():
+        if hasattr(vocabulary, "o2i"):
+            numbering |= {f"{name}:{entry}": number for entry, number in vocabulary.o2i.items()}
+    return numbering
 
 
 def _has_names(agree: Mapping[Any, object]) -> bool:

@@ -48,7 +48,7 @@ HELLO = frozenset(
     }
 )
 
-_FAILURES = {"declined", "rejection", "baseline_problem", "warnings"}
+_FAILURES = {"declined", "rejection", "baseline_problem", "warnings", "replaced_buffers"}
 _CLIENT_STATE = {"has_state", "lost_state", "skipped_rest"}
 _EPSILONS = {"epsilon", "claimed_epsilon"}
 _WORK = {"seconds", "fraction"}

@@ -134,6 +134,8 @@ def _complete(draft: Draft, project: FlowerProject, *, simulated: bool) -> None:
     if requested_nodes is None:
         _note(f"the app does not say how many nodes it has, so it gets {nodes}; set --workers")
     _print_notes(spec, project, settings, simulated=simulated)
+    for warning in settings.known_faults:
+        print(f"warning: {warning}", file=sys.stderr)
 
 
 def _check_overrides(draft: Draft) -> None:

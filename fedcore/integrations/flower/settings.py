@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import count
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
 
 
 class NodeSampling(NamedTuple):
@@ -46,6 +49,8 @@ class ServerSettings:
     """Names of the arguments of stock FedAvg with which the app aggregates metrics itself."""
     node_initializes: bool = False
     """Whether a node may have to provide the initial arrays."""
+    known_faults: Sequence[str] = ()
+    """Warnings from `fedcore.integrations.known_faults`."""
 
     @property
     def is_stock(self) -> bool:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import dis
+import inspect
+import sys
 from collections.abc import Iterable
 from itertools import islice
 from operator import length_hint
@@ -18,6 +21,7 @@ from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
+    from types import FrameType
 
     from fedcore.tasks.task import Evaluated
     from fedcore.tasks.torch.sharing import Share
@@ -117,7 +121,12 @@ def epochs(
         replacements = None
         if position == 0 and isinstance(loop.model, TreeModel):
             replacements = ReplacementCheck(loop.model)
-        yield values.at(position)
+        try:
+            yield values.at(position)
+        except GeneratorExit:
+            if _is_breaking(sys._getframe().f_back):  # noqa: SLF001 - documented, despite its name
+                loop.leave()
+            raise
         if replacements is not None:
             replacements.after_epoch()
         # Rates that the script changes by hand are a schedule too. A group that was added is none.
@@ -125,6 +134,23 @@ def epochs(
         if rates_after != rates:
             has_schedule = True
             values.check_length(job.epochs, position, has_schedule=has_schedule)
+
+
+def _is_breaking(frame: FrameType | None) -> bool:
+    """Return whether a frame is leaving a ``for`` loop through ``break`` or ``return``.
+
+    An exception closes the loop's generator in just the same way, but its epoch is incomplete and
+    must not be sent. Only the current instruction tells them apart.
+    """
+    while frame is not None:
+        instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+        if instruction in {"POP_TOP", "POP_ITER"}:  # they discard the iterator, and cannot raise
+            return True
+        # The script may iterate through another generator, such as a progress bar.
+        if not frame.f_code.co_flags & inspect.CO_GENERATOR:
+            break
+        frame = frame.f_back
+    return False
 
 
 class _EpochValues:

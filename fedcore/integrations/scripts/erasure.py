@@ -31,6 +31,8 @@ _MIN_FRACTION = 0.05
 """The least part of the way back that such a step covers. MADGRAD goes a tenth in each step."""
 _MAX_FRACTION = 20
 """If a step is this many times longer than the way back, that way is only a rounding error."""
+_MAX_RELOAD_DISTANCE = 0.5
+"""Weights this near the local model, relative to the global one, come from a copy of it."""
 _MAX_COPY_DISTANCE = 0.9
 """Relative to the norm of the weights. Zeros are at a distance of 1, and are no copy of them."""
 _HARMLESS_STATE = {"momentum_buffer", "exp_avg", "exp_avg_sq", "square_avg", "sum", "ax"}
@@ -80,18 +82,30 @@ class ErasureCheck:
         weights = sample_values(self._parameters)
         if self._steps > 0:
             self._check_move(weights - self._before_step)
-        elif torch.equal(weights, self._local):
+        else:
+            self._check_first_step(optimizer, weights)
+        self._before_step = weights
+        self._steps += 1
+
+    def _check_first_step(self, optimizer: Optimizer, weights: Tensor) -> None:
+        """Check what the script has done since the load, and decide whether to watch its steps."""
+        if any(map(self._has_old_weights, [optimizer, *self._optimizers])):
+            # A schedule-free optimizer moves the weights in its method `train`.
+            self._check_move(weights - self._global)
+        else:
+            self._steps = _WATCHED_STEPS
+
+        # No gradient explains such a move. The copy may be rounded, or an average.
+        way_back = torch.dist(self._global, self._local)
+        is_near_local = torch.dist(weights, self._local) < _MAX_RELOAD_DISTANCE * way_back
+        if is_near_local:
             raise _reload_error()
-        elif _trusts_last_gradient(optimizer):
+        if _trusts_last_gradient(optimizer):
             raise TaskRefusedError(
                 "L-BFGS would estimate the curvature from a gradient of the previous local model, "
                 "and often diverges then; call optimizer.state.clear() at the start of each epoch, "
                 "or pass line_search_fn='strong_wolfe'"
             )
-        elif not any(map(self._has_old_weights, [optimizer, *self._optimizers])):
-            self._steps = _WATCHED_STEPS
-        self._before_step = weights
-        self._steps += 1
 
     def after_step(self) -> None:
         """Note how often the weights have been written, to notice any later write."""
@@ -123,7 +137,7 @@ class ErasureCheck:
             raise TaskRefusedError(
                 "the optimizer computes the weights from a copy in its state, which erases the "
                 "global model; call optimizer.state.clear() at the start of each epoch, also on "
-                "any optimizer that it wraps"
+                "any optimizer that it wraps, or create a new one there"
             )
 
     def _has_old_weights(self, optimizer: Optimizer) -> bool:

@@ -29,6 +29,12 @@ def is_loader(value: object) -> bool:
     return is_torch(value, "utils.data.DataLoader")
 
 
+def is_fastai_loader(value: object) -> bool:
+    """Return whether a value is a loader of fastai, which does not derive from PyTorch's."""
+    module = sys.modules.get("fastai.data.load")
+    return module is not None and isinstance(value, module.DataLoader)
+
+
 def unwrap_loader(value: Any) -> Any:
     """Return the ``DataLoader`` inside a wrapper, such as a prefetcher, or else the value."""
     # An object with a state of its own is restored through that state.
@@ -48,7 +54,7 @@ def site_samples(objects: Sequence[Any], processes: int) -> int | None:
 
     Return None if there is no loader with a length. Raise `TaskRefusedError` if there are several.
     """
-    loaders = list(filter(is_loader, objects))
+    loaders = [value for value in objects if is_loader(value) or is_fastai_loader(value)]
     if not loaders:
         return None
     if len(loaders) > 1:

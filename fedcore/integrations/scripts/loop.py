@@ -19,6 +19,7 @@ from __future__ import annotations
 import inspect
 import math
 import os
+import sys
 import threading
 import time
 from collections import defaultdict
@@ -33,7 +34,7 @@ from xxhash import xxh3_128
 
 from fedcore._util.process.memory import release_freed_memory
 from fedcore.integrations.scripts.files import ScriptFiles, raw_bytes
-from fedcore.integrations.scripts.loaders import site_samples
+from fedcore.integrations.scripts.loaders import is_torch, site_samples
 from fedcore.integrations.scripts.messages import (
     Description,
     ScriptCommand,
@@ -188,6 +189,7 @@ class Loop:
         self.running = False
         self.is_over = False
         """Whether the model is the final one."""
+        self.error_on_leaving: BaseException | None = None
 
         # The current epoch.
         self.fraction = 1.0
@@ -202,7 +204,7 @@ class Loop:
         self._digest_at_resume = ""
         self._is_needed = True
         self._samples_logged_at: int | None = None
-        self._logged: defaultdict[str, list[float]] = defaultdict(list)
+        self._logged: defaultdict[str, list[Any]] = defaultdict(list)
 
         self._owner = (os.getpid(), threading.get_ident())
         self._reported_at = -math.inf
@@ -251,6 +253,23 @@ class Loop:
         self._is_paused = True
         self._serve(reply=True)  # the script has paused
         self._digest_at_resume = self._digest(self.model.weights())
+
+    def leave(self) -> None:
+        """Complete the job for a script that breaks out of its last epoch. This raises nothing.
+
+        After any earlier epoch, the worker refuses the script once it has ended.
+        """
+        job_epochs = self.job.epochs or math.inf
+        is_last_epoch = self.trained + self.fraction >= job_epochs - ROUNDING
+        if not is_last_epoch or self._is_paused:
+            return
+        # Should the job need this epoch again, the script has done its part, and is restarted.
+        self.epochs_run = max(self.epochs_run, self.epochs)
+        try:
+            self.advance()
+        except BaseException as error:  # noqa: BLE001 - a generator that is dropped cannot raise
+            self.error_on_leaving = error
+        self.running = False
 
     def _offer_to_skip(self) -> None:
         """Let the worker end the round with this epoch, if it has asked for that choice."""
@@ -386,8 +405,7 @@ class Loop:
             self._samples_logged_at = self.epochs_run
         for name, value in metrics.items():
             if value is not None:
-                number = value.item() if hasattr(value, "item") else value
-                self._logged[name].append(float(number))
+                self._logged[name].append(_keep_number(value))
 
     # -- the worker's commands ---------------------------------------------------------------------
 
@@ -414,6 +432,7 @@ class Loop:
             self.evaluate is not None,
             self._whole_epochs,
             partial_work=can_be_scaled and can_fast_forward(self.objects),
+            known_faults=self._opacus.known_faults(),
         )
 
     def _load(self, state: bytes, noisy_steps: History) -> None:
@@ -504,7 +523,21 @@ def _read_evaluation(result: object) -> Evaluated:
     return Evaluated(int(result.samples), numbers, result.statistics, result.independent)
 
 
-def _mean(values: list[float]) -> float:
+def _keep_number(value: Any) -> Any:
+    """Return a metric as a float, or as a tensor if reading it would wait for an accelerator."""
+    if is_torch(value, "Tensor") and not value.is_cpu and value.numel() == 1:
+        return value.detach().reshape(()).clone()
+    return float(value.item() if hasattr(value, "item") else value)
+
+
+def _mean(numbers: list[Any]) -> float:
+    """Return the mean of the results of `_keep_number`."""
+    values = [number for number in numbers if isinstance(number, float)]
+    tensors = [number for number in numbers if not isinstance(number, float)]
+    # Wait for each device once, and not for each number.
+    for device in {tensor.device for tensor in tensors}:
+        on_device = [tensor for tensor in tensors if tensor.device == device]
+        values += sys.modules["torch"].stack(on_device).cpu().tolist()
     # fmean raises for infinities of both signs.
     if all(map(math.isfinite, values)):
         return fmean(values)

@@ -51,13 +51,22 @@ def main() -> None:
             seeded("script", job.seed, rank, secret=secret, is_setup=True),
             reporting_refused_children(),
         ):
-            runpy.run_path(job.argv[0], run_name="__main__")
+            _run_script(job.argv[0])
     except BaseException as error:  # noqa: BLE001 - user code
         if not isinstance(error, SystemExit) or error.code:
             traceback.print_exc()
             connection.send((ScriptReply.FAILED, _describe_failure(error, job)))
             sys.exit(1)
     connection.send((ScriptReply.ENDED, _describe_end()))
+
+
+def _run_script(path: str) -> None:
+    try:
+        runpy.run_path(path, run_name="__main__")
+    finally:
+        script_loop = loop.current_loop()
+        if script_loop is not None and script_loop.error_on_leaving is not None:
+            raise script_loop.error_on_leaving
 
 
 def _describe_end() -> tuple[int, list[ModelWarning]]:

@@ -118,3 +118,5 @@ class Description:
     evaluates: bool
     whole_epochs: bool
     partial_work: bool
+    known_faults: list[str]
+    """Warnings from `fedcore.integrations.known_faults`."""

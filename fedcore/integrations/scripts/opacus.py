@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore._util.files.sync import sync_directory, write_atomically
+from fedcore.integrations.known_faults import warn_of_faults
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.seeds import unpredictable_generator
@@ -127,6 +128,17 @@ class OpacusTraining:
         for sampler in map(poisson_sampler, objects):
             if sampler is not None:
                 sampler.generator = unpredictable_generator()
+
+    def known_faults(self) -> list[str]:
+        """Return warnings about the trained layers for which Opacus computes wrong gradients."""
+        if not self.is_used:
+            return []
+        trained_layers = [
+            layer
+            for layer in self._model.modules()
+            if any(parameter.requires_grad for parameter in layer.parameters(recurse=False))
+        ]
+        return warn_of_faults("Opacus", trained_layers)
 
     def restore(self, history: History) -> None:
         """Add the steps of earlier processes, also to the script's accountant."""

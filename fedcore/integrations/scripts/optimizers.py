@@ -37,7 +37,8 @@ class PendingGradients:
     def load_state_dict(self, state: list[Tensor | None]) -> None:
         """Restore what `state_dict` has returned."""
         for parameter, gradient in zip(self._module.parameters(), state, strict=True):
-            parameter.grad = gradient
+            # The state may come from a machine with other devices.
+            parameter.grad = None if gradient is None else gradient.to(parameter.device)
 
 
 class AddedGroups:

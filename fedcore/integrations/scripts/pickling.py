@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
+from fedcore.integrations.scripts.placement import reduce_placed
+
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
@@ -49,12 +51,11 @@ def state_file(saved: bytes) -> str:
 
 
 class _Stored(NamedTuple):
-    """What the pickle has in place of an array, or of a tensor on ``device``."""
+    """What the pickle has in place of an array, or of a tensor on the CPU."""
 
     name: str
     dtype: Any
     shape: tuple[int, ...]
-    device: str | None
 
 
 class _StatePickler(pickle.Pickler):
@@ -65,16 +66,7 @@ class _StatePickler(pickle.Pickler):
         """By the ID of a value, which stays valid because the value is kept too."""
 
     def reducer_override(self, value: Any) -> Any:
-        """Leave sparse tensors to ``torch.save``.
-
-        PyTorch would keep each one that ``pickle`` loads until the next ``torch.load``.
-        """
-        torch = sys.modules.get("torch")
-        if torch is None or not isinstance(value, torch.Tensor) or value.layout is torch.strided:
-            return NotImplemented
-        stream = io.BytesIO()
-        torch.save(value, stream)
-        return _load_tensor, (stream.getvalue(),)
+        return reduce_placed(value)
 
     def persistent_id(self, value: Any) -> _Stored | None:
         if id(value) in self._seen:
@@ -83,8 +75,7 @@ class _StatePickler(pickle.Pickler):
         data = _large_bytes(value)
         if data is None:
             return None
-        device = None if isinstance(value, np.ndarray) else str(value.device)
-        stored = _Stored(str(len(self.arrays)), value.dtype, tuple(value.shape), device)
+        stored = _Stored(str(len(self.arrays)), value.dtype, tuple(value.shape))
         # Items of the original width keep the data aligned in the file.
         self.arrays[stored.name] = data.view(f"u{min(value.itemsize, 8)}")
         self._seen[id(value)] = stored, value
@@ -104,15 +95,10 @@ class _StateUnpickler(pickle.Unpickler):
 
     def _rebuild(self, stored: _Stored) -> Any:
         data = self._arrays[stored.name].view(np.uint8)
-        if stored.device is None:
+        if isinstance(stored.dtype, np.dtype):
             return data.view(stored.dtype).reshape(stored.shape)
         tensor = sys.modules["torch"].from_numpy(data)
-        return tensor.view(stored.dtype).reshape(stored.shape).to(stored.device)
-
-
-def _load_tensor(saved: bytes) -> Any:
-    # The script's own state.
-    return sys.modules["torch"].load(io.BytesIO(saved), weights_only=False)
+        return tensor.view(stored.dtype).reshape(stored.shape)
 
 
 def _large_bytes(value: Any) -> NDArray[np.uint8] | None:
@@ -127,10 +113,11 @@ def _large_bytes(value: Any) -> NDArray[np.uint8] | None:
     torch = sys.modules.get("torch")
     if torch is None or type(value) is not torch.Tensor or value.layout is not torch.strided:
         return None
-    if value.nbytes < _MIN_BYTES or not value.is_contiguous():
+    # `reduce_placed` hands over a copy on the CPU.
+    if not value.is_cpu or value.nbytes < _MIN_BYTES or not value.is_contiguous():
         return None
     # These have more than their values: a flag, scales, or attributes of the script's.
     if value.requires_grad or value.is_quantized or vars(value):
         return None
-    data: NDArray[np.uint8] = value.cpu().reshape(-1).view(torch.uint8).numpy()
+    data: NDArray[np.uint8] = value.reshape(-1).view(torch.uint8).numpy()
     return data

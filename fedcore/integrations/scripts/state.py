@@ -12,10 +12,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from fedcore.integrations.scripts.loaders import is_loader, is_torch, loader_objects, unwrap_loader
+from fedcore.integrations.scripts.loaders import (
+    is_fastai_loader,
+    is_loader,
+    is_torch,
+    loader_objects,
+    unwrap_loader,
+)
 from fedcore.integrations.scripts.model import ScriptModel, TreeModel
 from fedcore.integrations.scripts.opacus import OpacusState, is_from_opacus
 from fedcore.integrations.scripts.pickling import dump_state, load_state
+from fedcore.integrations.scripts.placement import place_like, torch_accelerators
 from fedcore.integrations.scripts.trees import is_tree
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
@@ -71,32 +78,59 @@ class ClientState:
         self._files = files
         # The modules of the global generators have the same accessors as a generator.
         self._parts = _parts_of_all([*objects, random, np.random])
-        torch = sys.modules.get("torch")
-        if torch is not None:
-            self._parts.append(_Part(torch.get_rng_state, torch.set_rng_state))
-            if torch.cuda.is_initialized():
-                self._parts.append(_Part(torch.cuda.get_rng_state, torch.cuda.set_rng_state))
+        if "torch" in sys.modules:
+            from fedcore.tasks.torch.devices import get_generator_states, set_generator_states
+
+            self._parts.append(_Part(get_generator_states, set_generator_states))
+        self._accelerators = torch_accelerators()
 
     def save(self) -> bytes:
         """Return the state."""
-        return dump_state([part.get() for part in self._parts], self._files)
+        values = [part.get() for part in self._parts]
+        return dump_state((self._accelerators, values), self._files)
 
     def load(self, saved: bytes) -> None:
-        """Restore what `save` has returned."""
-        values = load_state(saved, self._files)
+        """Restore what `save` has returned, also on a machine with other devices."""
+        accelerators, values = load_state(saved, self._files)
         if len(values) != len(self._parts):
             raise TaskSetupError(
                 "the script passes different objects to its loop than in earlier rounds; undo "
                 "that, or start a new run"
             )
         for part, value in zip(self._parts, values, strict=True):
-            part.set(value)
+            if accelerators == self._accelerators:
+                part.set(value)
+            else:
+                _restore_on_other_devices(part, value)
+
+
+def _restore_on_other_devices(part: _Part, state: Any) -> None:
+    # A GradScaler has no state without a GPU, and with one it refuses to load none.
+    is_empty = isinstance(state, dict) and not state
+    if not is_empty:
+        part.set(place_like(state, part.get()))
+
+
+def _generator_part(generator: Any) -> _Part:
+    """Return the part of a PyTorch generator, whose state fits only its own kind of device."""
+    kind = generator.device.type
+
+    def restore(states: dict[str, Any]) -> None:
+        if kind in states:
+            generator.set_state(states[kind])
+
+    return _Part(lambda: {kind: generator.get_state()}, restore)
 
 
 def _find_parts(value: Any) -> list[_Part] | None:
     """Return how to read and restore the state of an object, or None if it offers no way."""
     if is_loader(value):
         return _parts_of_all(loader_objects(value))
+    if is_fastai_loader(value):
+        # It replaces its generator in each epoch.
+        return [_Part(partial(getattr, value, "rng"), partial(setattr, value, "rng"))]
+    if is_torch(value, "Generator"):
+        return [_generator_part(value)]
     if is_from_opacus(value) and not is_torch(value, "nn.Module"):
         value = OpacusState(value)
     for getter, setter in _ACCESSORS.items():

@@ -24,6 +24,7 @@ from fedcore._util.text import count
 from fedcore.integrations.scripts.baseline_copy import copy_project, writable_folders
 from fedcore.integrations.scripts.checkpoints import ScriptCheckpoints
 from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
+from fedcore.integrations.scripts.fitted_buffers import ReplacedBuffers
 from fedcore.integrations.scripts.messages import (
     JOB_VARIABLE,
     Description,
@@ -40,7 +41,7 @@ from fedcore.integrations.scripts.torchrun import (
     launcher_variables,
     requested_processes,
 )
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.project_lookup import find_script
 from fedcore.tasks.seeds import current_secret
@@ -98,6 +99,8 @@ class ScriptTask:
         the script was restarted after `fedcore.sync`."""
         self.model_warnings: list[ModelWarning] = []
         """What `finish` has found wrong."""
+        self.replaced_buffers: list[str] = []
+        """The first few tensors to which `ModelWarning.REPLACED_BUFFERS` applies."""
         self._unchanged: list[str] | None = None
         """The tensors that should train, but that no round has changed. None before the first."""
         self._script: _Script | None = _Script(self._folder, self._job)
@@ -112,6 +115,9 @@ class ScriptTask:
         """Whether the script cannot train a fraction of an epoch."""
         self.partial_work = self._description.partial_work
         """Whether it can leave out the last epochs of a round."""
+        self._buffers = ReplacedBuffers(context.state, self.roles())
+        for warning in self._description.known_faults:
+            context.log(f"warning: {warning}")
 
     @property
     def claimed_epsilon(self) -> float:
@@ -174,6 +180,7 @@ class ScriptTask:
         if self._unchanged is None:
             self._unchanged = first.should_change
         self._unchanged = _find_unchanged(self._unchanged, weights, trained)
+        self._buffers.after_round(map_arrays(self._initial_weights), weights, trained)
         self._checkpoints.save(_states(snapshots), is_paused=is_paused)
         metrics = _mean_metrics(snapshots)
         loss = metrics.pop("loss", None)
@@ -260,6 +267,17 @@ class ScriptTask:
             self.model_warnings = self._script.warnings
         finally:
             self._script = None  # it starts again if the job is extended
+        self._add_own_warnings()
+
+    def _add_own_warnings(self) -> None:
+        """Add what the worker has noticed to the warnings from the script's process."""
+        if self._description.known_faults:
+            self.model_warnings.append(ModelWarning.KNOWN_FAULT)
+        replaced = self._buffers.names()
+        self.replaced_buffers = replaced[:MAX_NAMED_BUFFERS]
+        if replaced:
+            self.model_warnings.append(ModelWarning.REPLACED_BUFFERS)
+            self._context.log(f"the global model replaced these buffers: {', '.join(replaced)}")
         if self._unchanged:
             self.model_warnings.append(ModelWarning.UNCHANGED)
             self._context.log(

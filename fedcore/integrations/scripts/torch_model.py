@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
     from fedcore.tasks.task import Weights
 
+_SHARDING_CLASSES = {"FullyShardedDataParallel", "FSDPModule", "DTensor", "ShardedTensor"}
+
 
 class TorchModel(ScriptModel):
     """Sends the tensors of a module that ``share`` selects.
@@ -33,6 +35,7 @@ class TorchModel(ScriptModel):
 
     def __init__(self, module: nn.Module, share: Share | None, objects: Sequence[Any]) -> None:
         self.value = module
+        _refuse_sharding(module)
         module = _unwrap(module)
         if any(map(nn.parameter.is_lazy, module.parameters())):
             raise TaskRefusedError(
@@ -169,6 +172,17 @@ class TorchModel(ScriptModel):
     def _arrays(self, names: Sequence[str]) -> Weights:
         tensors = named_tensors(self._module) if names else {}
         return {name: to_array(tensors[name]) for name in names}
+
+
+def _refuse_sharding(module: nn.Module) -> None:
+    """Raise `TaskRefusedError` if each process holds only a part of the module."""
+    classes = {type(part) for part in (*module.modules(), *module.parameters())}
+    names = {base.__name__ for own in classes for base in own.__mro__}
+    if names & _SHARDING_CLASSES:
+        raise TaskRefusedError(
+            "a sharded model (FSDP, DTensor) cannot be used in a federated job: each process must "
+            "hold the whole model; use DistributedDataParallel"
+        )
 
 
 def _roles(module: nn.Module, sent: Sequence[str], objects: Sequence[Any]) -> dict[str, str]:

@@ -436,3 +436,24 @@ def test_stock_fedavg_without_evaluation_can_be_clipped_and_compressed(write_app
     # Each of two rounds moves all 24 values equally.
     assert run.weights["0"] == pytest.approx(2 * 0.5 / np.sqrt(24), rel=0.01)
     assert run.summary["uncompressed"] == ["flower"]
+
+
+def test_adaptive_clipping_is_warned_of_as_long_as_it_moves_the_wrong_way(write_app, run_app):
+    app = write_app("""
+        @client.train()
+        def train(message, context):
+            [array] = message.content["arrays"].to_numpy_ndarrays()
+            return reply(message, [array + 1], num__examples=10)
+
+        @server.main()
+        def main(grid, context):
+            strategy = DifferentialPrivacyServerSideAdaptiveClipping(
+                FedAvg(fraction_evaluate=0.0), 0.01, 2, initial_clipping_norm=0.1
+            )
+            strategy.start(grid, ArrayRecord([np.zeros(1)]), num_rounds=2)
+            note("bound", strategy.clipping_norm)
+    """)
+    result = run_app(app)
+    assert "moves the bound of adaptive clipping away" in result.output
+    [[bound]] = result.notes("bound")
+    assert bound < 0.1  # although each update has the norm 1

@@ -19,6 +19,8 @@ import torch
 
 from fedcore.integrations.scripts import checks, task
 from fedcore.integrations.scripts.messages import ScriptJob
+from fedcore.integrations.scripts.state import wrap_model
+from fedcore.tasks.errors import TaskRefusedError
 from tests.reference.scripts.threads import run_script
 
 pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
@@ -52,6 +54,12 @@ class Lookahead(torch.optim.Optimizer):
             if state["step"] % 3 == 0:
                 parameter.copy_(slow.lerp_(parameter, 0.5))
 
+class Interpolating(MasterWeights):
+    @torch.no_grad()
+    def train(self, share):
+        for parameter, state in self.state.items():
+            parameter.lerp_(state["master"], share)
+
 site, steps, others, agree = int(sys.argv[1]), 3, [], None
 model = nn.Linear(2, 1, bias=False)
 nn.init.constant_(model.weight, 0.3)
@@ -77,6 +85,8 @@ ema = copy.deepcopy(model).requires_grad_(False)
 """
 AVERAGE = "ema.weight.data.lerp_(model.weight.data, 0.5)"
 OVERWRITE = "ema.load_state_dict(model.state_dict())"
+FITTED = "model.mean = nn.Buffer(torch.tensor(10.0 * site))"
+REPLACED = "had buffers replaced by the global model"
 LOADER = """
 data = torch.utils.data.TensorDataset(torch.zeros(1))
 data.classes = ["blue", "lime", "red"][site:]
@@ -84,7 +94,7 @@ others = [torch.utils.data.DataLoader(torch.utils.data.Subset(data + data, [0]))
 """
 
 
-def run_text(folder, text, replicas=2, rounds=3):
+def run_text(folder, text, replicas=2, rounds=3, options=None, **faults):
     spec = {
         "rounds": rounds,
         "workers.replicas": replicas,
@@ -95,7 +105,7 @@ def run_text(folder, text, replicas=2, rounds=3):
     # A real coordinator has this lock, so its models are not taken for the script's files.
     (folder / "run").mkdir()
     (folder / "run" / COORDINATOR_LOCK).touch()
-    return run_script(text, Scenario(0, spec, Faults()), folder)
+    return run_script(text, Scenario(0, spec | (options or {}), Faults(**faults)), folder)
 
 
 def run(folder, before="", start="", end="", after="", **job):
@@ -126,6 +136,25 @@ def case(name, expected=None, *, slow=True, **parts):
             "reloads weights of an earlier round",
             start="if epoch: model.load_state_dict(best)",
             end=KEEP_FIRST,
+        ),
+        case(
+            "an optimizer that goes back before its first step",
+            "optimizer.state.clear()",
+            before="optimizer = Interpolating(model.parameters())",
+            start="optimizer.train(1.02)",
+        ),
+        case(
+            "resuming from a copy in half precision",
+            "reloads weights of an earlier round",
+            start="if epoch: model.weight.data.copy_(last)",
+            end="last = model.weight.data.half()",
+        ),
+        case(
+            "training on from a moving average",
+            "reloads weights of an earlier round",
+            before=COPY,
+            start="if epoch: model.load_state_dict(ema.state_dict())",
+            end="ema.weight.data.lerp_(model.weight.data, 0.9)",
         ),
     ],
 )
@@ -219,6 +248,17 @@ def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
             before=f"{COPY}shadow = [model.weight.detach().clone()]",
             end="shadow[0].lerp_(model.weight.data, 0.1)",
         ),
+        case("a fitted buffer", REPLACED, before=FITTED),
+        case(
+            "a fitted, frozen parameter",
+            REPLACED,
+            before="model.mean = nn.Parameter(torch.tensor(10.0 * site), requires_grad=False)",
+        ),
+        case("class weights", REPLACED, before="model.loss = nn.NLLLoss(torch.ones(2) + site)"),
+        case("a buffer that training changes", before=FITTED, end="model.mean += epoch == 2"),
+        case("a buffer that all sites share", before=FITTED.replace("site", "(1 + site / 1e6)")),
+        case("clipped weights", start="model.weight.data.clamp_(0, 0.5)"),
+        case("shrunk weights", start="model.weight.data *= 0.9"),
         case("an average in the model", before=f"{COPY}model.ema = ema", end=AVERAGE),
         case("an average of global models", before=COPY, end=f"fedcore.sync(model); {AVERAGE}"),
         case("an overwritten average", before=COPY, end=AVERAGE, after=OVERWRITE),
@@ -334,3 +374,43 @@ def test_a_bias_that_a_normalization_cancels_is_not_expected_to_change():
     assert model[1].bias.grad.any()  # rounding error
     assert watcher.before_send() == ["0.weight", "1.weight", "2.bias", "2.weight"]
     watcher.stop()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "job",
+    [
+        pytest.param({"first_rounds": 2, "worker_crashes": {6, 9}}, id="restarted"),
+        pytest.param(
+            {"replicas": 3, "options": {"security.secureAggregation.mode": "required"}}, id="masked"
+        ),
+    ],
+)
+def test_the_result_names_a_replaced_buffer(tmp_path, job):
+    # This flag differs from the global model only after a restart.
+    before = f"{FITTED}; site %= 2; model.has_started = nn.Buffer(torch.tensor(0.0))"
+    summary = run(tmp_path, before, end="model.has_started.fill_(1)", **job).record.summary
+    assert summary["replaced_buffers"] == ["mean"]
+    assert f"{REPLACED} (mean)" in " ".join(describe_caveats(RunSummary.from_json(summary)))
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # about a single process
+@pytest.mark.parametrize("kind", ["fully_shard", "FullyShardedDataParallel", "tensor parallel"])
+def test_a_sharded_model_is_refused_by_name(kind, request):
+    from torch import distributed
+    from torch.distributed import fsdp
+    from torch.distributed.tensor import parallel
+
+    distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
+    request.addfinalizer(distributed.destroy_process_group)
+    mesh = distributed.init_device_mesh("cpu", (1,))
+    layer = torch.nn.Linear(4, 4)
+    if kind == "fully_shard":
+        fsdp.fully_shard(layer, mesh=mesh)
+    elif kind == "tensor parallel":
+        parallel.parallelize_module(layer, mesh, parallel.ColwiseParallel())
+    else:
+        layer = fsdp.FullyShardedDataParallel(layer, device_id=torch.device("cpu"))
+    with pytest.raises(TaskRefusedError, match="FSDP, DTensor"):
+        wrap_model(torch.nn.Sequential(layer), None, [])

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from fedcore.client.lifecycle import Client
+from fedcore.integrations.known_faults import warn_of_faults
 from fedcore.integrations.scripts.opacus import PrivacySpent, StepLedger
 from fedcore.integrations.scripts.task import load_script
 from fedcore.reporting.caveats import describe_caveats
@@ -285,3 +286,38 @@ def test_several_processes_count_each_step_once(tmp_path):
     assert 0 <= task.claimed_epsilon - epsilon_of([(2.0, _SAMPLE_RATE, 2)]) < 0.01
     assert trained.samples == 200
     assert trained.weights.keys() == {"weight", "bias"}
+
+
+_TOKENS = "torch.tensor([[0, 1, 1]])"
+_SIGNAL = "torch.tensor([[[1.0, 2.0, 4.0]]])"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("layer", "inputs", "has_fault"),
+    [
+        ("Conv1d(1, 1, 3, padding=1, padding_mode='reflect')", _SIGNAL, True),
+        ("Conv2d(1, 1, 3, padding=1, padding_mode='circular')", f"{_SIGNAL}[None]", True),
+        ("Embedding(3, 2, padding_idx=0)", _TOKENS, True),
+        ("EmbeddingBag(3, 2)", f"{_TOKENS}[0], torch.tensor([0])", True),
+        ("Conv1d(1, 1, 3, padding=1)", _SIGNAL, False),
+        ("Embedding(3, 2)", _TOKENS, False),
+    ],
+)
+def test_a_layer_is_warned_of_if_opacus_gets_its_gradient_wrong(layer, inputs, has_fault):
+    import torch
+    from opacus import GradSampleModule
+
+    module, *arguments = eval(f"torch.nn.{layer}, {inputs}")
+    GradSampleModule(module)(*arguments).sum().backward()
+    is_wrong = not torch.allclose(module.weight.grad_sample[0], module.weight.grad)
+    assert is_wrong == bool(warn_of_faults("Opacus", [module])) == has_fault
+
+
+@pytest.mark.slow
+def test_a_known_fault_is_in_the_result_and_in_the_log(tmp_path, capsys):
+    layer = "torch.nn.Conv1d(1, 1, 3, padding=1, padding_mode='reflect')"
+    model = f"torch.nn.Sequential(torch.nn.Unflatten(1, (1, 2)), {layer}, torch.nn.Flatten())"
+    summary = run_script(script(f"model = {model}"), job({}), tmp_path).record.summary
+    assert list(summary["warnings"]) == ["used a setting that its library gets wrong"]
+    assert "padding_mode" in capsys.readouterr().err

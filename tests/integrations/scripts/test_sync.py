@@ -351,3 +351,61 @@ def test_the_trees_of_jax_and_flax_keep_their_structure():
             assert (type(new), new.dtype) == (type(old), old.dtype)
             assert (new == 3).all()
             assert not (old == 3).any()
+
+
+LEAVING = """
+def progress_bar(values):
+    for value in values:
+        yield value
+
+def train():
+    for _ in {wrapper}(fedcore.epochs(2, model, counter, samples=10)):
+        model["w"] += 1
+        counter.value += 1
+        if counter.value == 2:
+            {statement}
+
+train()
+"""
+
+
+@pytest.mark.parametrize("wrapper", ["", "enumerate", "progress_bar"])
+@pytest.mark.parametrize("statement", ["break", "return", "return counter.value"])
+def test_a_script_may_leave_in_its_last_epoch(tmp_path, wrapper, statement):
+    text = SETUP + LEAVING.format(wrapper=wrapper, statement=statement)
+    with script_threads(text, tmp_path) as outcome:
+        worker = Worker(tmp_path, 2)
+        assert [worker.train(10), worker.train(20)] == [11, 21]
+        worker.finish(30)
+    assert outcome.finished[0]["model"]["w"] == 30
+
+
+@pytest.mark.parametrize("wrapper", ["", "enumerate", "progress_bar"])
+@pytest.mark.parametrize("statement", ["raise ValueError", "int('x')", "[a, b] = []"])
+def test_an_error_in_the_last_epoch_sends_no_update(tmp_path, wrapper, statement):
+    with script_threads(SETUP + LEAVING.format(wrapper=wrapper, statement=statement), tmp_path):
+        worker = Worker(tmp_path, 2)
+        worker.train(10)
+        with pytest.raises(TaskSetupError, match="ValueError"):
+            worker.train(20)
+
+
+def test_a_script_that_has_left_is_restarted_to_repeat_its_last_epoch(tmp_path):
+    with script_threads(SETUP + LEAVING.format(wrapper="", statement="break"), tmp_path):
+        worker = Worker(tmp_path, 2)
+        worker.train(10)
+        worker.restart()
+        worker.train(20, counts=False)
+        with pytest.raises(TaskSetupError, match="has repeated a round"):
+            worker.train(20)
+        worker.restart()
+        assert worker.train(20) == 21
+
+
+def test_an_error_after_the_script_has_left_is_reported(tmp_path):
+    text = LEAVING.format(wrapper="", statement="model['rate'] = 0.1; break")
+    with script_threads(SETUP + text, tmp_path):
+        worker = Worker(tmp_path, 2)
+        worker.train(10)
+        with pytest.raises(TaskRefusedError, match="'rate' is not a numpy array"):
+            worker.train(20)

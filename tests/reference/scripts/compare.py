@@ -214,8 +214,8 @@ def check(script, scenario):
         assert found.keys() == expected.keys()
         for name, tensor in expected.items():
             np.testing.assert_allclose(
-                np.asarray(found[name]),
-                tensor.numpy(),
+                torch.as_tensor(found[name]).cpu().numpy(),
+                tensor.cpu().numpy(),
                 rtol=0,
                 atol=TOLERANCE,
                 equal_nan=False,

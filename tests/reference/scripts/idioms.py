@@ -94,7 +94,7 @@ def evaluate_tree(tree):
     return evaluate()
 
 def exchange():
-    tree = {{"net": {{name: tensor.numpy().copy() for name, tensor in net.state_dict().items()}}}}
+    tree = {{"net": {{name: tensor.cpu().numpy().copy() for name, tensor in net.state_dict().items()}}}}
     for array in tree["net"].values():
         array.flags.writeable = False
     synced = fedcore.sync(tree, optimizer.state_dict(), loader, evaluate={evaluate} and evaluate_tree)
@@ -121,7 +121,7 @@ if epoch == 1:
     optimizer.add_param_group({"params": net[0].requires_grad_(True).parameters(), "lr": 0.01})"""
 _DATA = """\
 random.seed(INDEX), np.random.seed(INDEX), torch.manual_seed(INDEX + 1)
-x = torch.randn(24, 3, dtype=DTYPE) + INDEX
+x = torch.randn(24, 3, dtype=DTYPE).to(DEVICE) + INDEX
 data, rows, generator = TensorDataset(x, x.sin()), list(range(10 + 4 * INDEX)), torch.Generator().manual_seed(INDEX)
 
 class Buckets:
@@ -245,7 +245,7 @@ def _draw_loop(seed, scheduler):
 
 
 def write(idioms):
-    """Return the script with these idioms."""
+    """Return the script with these idioms. tests/devices adds the idiom ``device``."""
     rounded = "ceil" if idioms["last batches"] == "step" else "floor"
     steps = f"math.{rounded}(len(loader) / {idioms['accumulation']})" if _by_step(idioms) else 1
     schedule = (
@@ -271,10 +271,11 @@ def _lines(*lines):
 def _setup(idioms):
     return _lines(
         f"DTYPE = torch.{idioms['dtype']}",
+        f"DEVICE = {idioms.get('device', 'cpu')!r}",
         "torch.manual_seed(0)",
         (
             f"net = nn.Sequential(nn.Linear(3, 3), nn.{idioms['layer']}, nn.Tanh(), nn.Linear(3, "
-            "3), nn.Tanh(), nn.Linear(3, 3)).to(DTYPE)"
+            "3), nn.Tanh(), nn.Linear(3, 3)).to(DEVICE, DTYPE)"
         ),
         idioms["tied"] and "net[5].weight = net[3].weight",
         idioms["freezing"] in {"always", "at first", "new group"}
@@ -302,6 +303,7 @@ def _epoch(idioms):
         "total = 0.0",
         "for step, (inputs, targets) in enumerate(loader, 1):",
         idioms["noise"] and "    inputs = inputs + 0.1 * (random.random() + np.random.random())",
+        "device" in idioms and "    inputs = inputs + 0.1 * torch.rand_like(inputs)",
         idioms["zero_grad"] == "before the batch"
         and f"    if (step - 1) % {every} == 0:\n        optimizer.zero_grad()",
         "    outputs = net(inputs)",

@@ -17,12 +17,12 @@ MUTATIONS = {
         _FRACTIONS,
         (
             f"{_SCRIPTS}/epochs.py",
-            "        yield values.at(position)\n",
+            "            yield values.at(position)\n",
             """\
-        own, batches = type(loader), max(1, round(loop.fraction * len(loader)))
-        loader.__class__ = type("Short", (own,), {"__iter__": lambda self: iter(list(own.__iter__(self))[:batches])})
-        yield values.at(position)
-        loader.__class__ = own
+            own, batches = type(loader), max(1, round(loop.fraction * len(loader)))
+            loader.__class__ = type("Short", (own,), {"__iter__": lambda self: iter(list(own.__iter__(self))[:batches])})
+            yield values.at(position)
+            loader.__class__ = own
 """,  # noqa: E501
         ),
     ],
@@ -50,7 +50,7 @@ MUTATIONS = {
         (f"{_SCRIPTS}/torch_model.py", "parameter.requires_grad = requires_grad", "pass")
     ],
     "accumulated gradients are cleared between rounds": [
-        (f"{_SCRIPTS}/optimizers.py", "parameter.grad = gradient", "parameter.grad = None")
+        (f"{_SCRIPTS}/optimizers.py", "gradient.to(parameter.device)", "None")
     ],
     "a batch sampler counts the whole dataset": [
         (

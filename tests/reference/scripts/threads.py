@@ -29,14 +29,20 @@ from tests.reference import task as reference_task
 from tests.reference.harness import Record, run_job
 
 
+def _torch_backends():
+    return [torch, torch.get_device_module()] if torch.accelerator.is_available() else [torch]
+
+
 def get_generators():
-    return random.getstate(), np.random.get_state(), torch.get_rng_state()  # noqa: NPY002 - scripts draw from it
+    torch_states = [backend.get_rng_state() for backend in _torch_backends()]
+    return random.getstate(), np.random.get_state(), torch_states  # noqa: NPY002 - scripts draw from it
 
 
 def set_generators(states):
     random.setstate(states[0])
     np.random.set_state(states[1])  # noqa: NPY002 - as above
-    torch.set_rng_state(states[2])
+    for backend, state in zip(_torch_backends(), states[2], strict=True):
+        backend.set_rng_state(state)
 
 
 @dataclass

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import keras
 import numpy as np
+from keras.src.backend.common import global_state
+from keras.src.random.seed_generator import global_seed_generator
 from keras.src.trainers.data_adapters import array_slicing, get_data_adapter
 from xxhash import xxh3_128_hexdigest
 
@@ -36,6 +38,7 @@ from fedcore.tasks import Evaluated
 if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
+_GLOBAL_GENERATOR = "global_seed_generator"
 _CALLBACK_STATE = ("best", "wait", "cooldown_counter")
 """The attributes in which Keras's callbacks remember earlier epochs."""
 
@@ -297,7 +300,10 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         for callback in self.callbacks:
             attributes = vars(callback)
             memories.append({key: attributes[key] for key in _CALLBACK_STATE if key in attributes})
+        # Keras creates this generator when something first draws without a seed.
+        generator = global_state.get_global_attribute(_GLOBAL_GENERATOR)
         return {
+            "generator": None if generator is None else _to_array(generator.state),
             "variables": [_to_array(variable) for variable in self._local_variables()],
             "order": getattr(self._adapter, "_epoch", 0),
             "callbacks": memories,
@@ -307,6 +313,10 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         """Restore what `state_dict` has returned."""
         for variable, value in zip(self._local_variables(), state["variables"], strict=True):
             variable.assign(np.array(value))
+        if state["generator"] is None:
+            global_state.set_global_attribute(_GLOBAL_GENERATOR, None)
+        else:
+            global_seed_generator().state.assign(np.array(state["generator"]))
         self._adapter._epoch = state["order"]
         for callback, memory in zip(self.callbacks, state["callbacks"], strict=True):
             vars(callback).update(memory)

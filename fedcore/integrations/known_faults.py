@@ -1,0 +1,78 @@
+"""Settings of other libraries that give a wrong model without an error.
+
+A test shows each fault with the newest version named here, and fails once a release has fixed it.
+docs/reference/known-faults.md lists them for users.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+
+class KnownFault(NamedTuple):
+    """A fault, and how to recognize the objects that it affects."""
+
+    library: str
+    versions: str
+    """Those in which it was seen. No version is known to be free of it."""
+    affects: Callable[[Any], bool]
+    problem: str
+    remedy: str
+
+    @property
+    def warning(self) -> str:
+        """The sentence for the user."""
+        return f"{self.library} ({self.versions}) {self.problem}; {self.remedy}"
+
+
+def _has_class(value: object, package: str, ending: str) -> bool:
+    return any(
+        base.__module__.startswith(f"{package}.") and base.__name__.endswith(ending)
+        for base in type(value).__mro__
+    )
+
+
+KNOWN_FAULTS = (
+    KnownFault(
+        "Flower",
+        "1.40 to 1.42",
+        lambda strategy: _has_class(strategy, "flwr", "AdaptiveClipping"),
+        "moves the bound of adaptive clipping away from the norm of the updates, so that "
+        "training stalls or drowns in noise",
+        "use fixed clipping",
+    ),
+    KnownFault(
+        "Opacus",
+        "1.6",
+        lambda layer: _has_class(layer, "torch", "ConvNd") and layer.padding_mode != "zeros",
+        "ignores the padding_mode of a convolution, so its gradients are wrong",
+        "pad in a layer of its own, such as nn.ReflectionPad2d",
+    ),
+    KnownFault(
+        "Opacus",
+        "1.6",
+        lambda layer: _has_class(layer, "torch", "Embedding") and layer.padding_idx is not None,
+        "ignores the padding_idx of an embedding, and trains that row",
+        "remove padding_idx, and mask the output at the padding",
+    ),
+    KnownFault(
+        "Opacus",
+        "1.6",
+        lambda layer: _has_class(layer, "torch", "EmbeddingBag"),
+        "counts a token that is repeated in an EmbeddingBag only once",
+        "use nn.Embedding, and take the sum or mean yourself",
+    ),
+)
+
+
+def warn_of_faults(library: str, objects: Iterable[object]) -> list[str]:
+    """Return a warning for each fault of a library that affects any of the objects that it uses."""
+    used = list(objects)
+    return [
+        fault.warning
+        for fault in KNOWN_FAULTS
+        if fault.library == library and any(map(fault.affects, used))
+    ]
