@@ -256,6 +256,12 @@ def parser() -> argparse.ArgumentParser:
         "--threads", type=int, default=1, help="number of PyTorch's threads on both sides (1)"
     )
 
+    device = benches.add_parser(
+        "private-device", help="how much of the noise a step of DP-SGD hides behind a device's work"
+    )
+    device.add_argument("--against", type=Path, required=True, help="another checkout")
+    device.add_argument("--repeats", type=int, default=5, help="number of pairs (5)")
+
     heart = benches.add_parser(
         "heart", help="AUC of four hospitals alone, federated and pooled, beside scikit-learn"
     )
@@ -557,6 +563,10 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             from bench.private_step import measure_private_step  # needs PyTorch and Opacus
 
             return measure_private_step(given.model, given.repeats, given.steps, given.threads)
+        case "private-device":
+            from bench.private_device import measure_private_device  # needs PyTorch
+
+            return measure_private_device(given.against, given.repeats)
         case "auc":
             from bench.auc import measure_auc  # imports the worker
 
