@@ -38,6 +38,8 @@ nav:
           - Federate a training script: guides/scripts.md
           - Recipes for other training loops: guides/recipes.md
           - Fine-tune a language model with LoRA: guides/lora.md
+          - Export a script's model: guides/export.md
+          - Train on a GPU: guides/gpus.md
           - Run a Flower app: guides/flower.md
           - Run jobs from Python or a notebook: guides/notebook.md
           - Evaluate a model during training: guides/evaluation.md
@@ -98,6 +100,7 @@ nav:
       - Client state and tensor roles: reference/client-state.md
       - Script and trainer support: reference/scripts.md
       - Public scripts we tried: reference/public-scripts.md
+      - Known faults of other libraries: reference/known-faults.md
       - Flower support: reference/flower.md
       - Model metrics and baselines: reference/evaluation.md
       - Built-in analyses: reference/analyses.md

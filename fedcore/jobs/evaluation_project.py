@@ -99,7 +99,7 @@ def evaluation_project(
             if job.spec.task.analysis == "regression":
                 data["spec"]["task"] = validation_task(job, run_dir)
                 del data["spec"]["workers"]["evaluators"]
-            code = _find_code(job, run_dir, project, folder)
+            code = find_code(job, run_dir, project, folder)
         except (ValueError, OSError, InvalidJobError, ProjectError) as error:
             raise JobError(str(error)) from None
         _warn_of_trainers(job, sites, messenger)
@@ -195,7 +195,7 @@ def _validation_study(job: FederatedJob) -> dict[str, Any]:
     }
 
 
-def _find_code(job: FederatedJob, run_dir: Path, project: Path | None, folder: Path) -> Path:
+def find_code(job: FederatedJob, run_dir: Path, project: Path | None, folder: Path) -> Path:
     """Return the folder of the task's code.
 
     That is ``folder`` if the code had to be unpacked, or is built in or installed.

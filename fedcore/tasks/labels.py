@@ -102,7 +102,7 @@ def _read_labels(source: object) -> dict[str, object]:
 
 def _read_vocabularies(vocabularies: Mapping[Any, Any]) -> dict[str, int]:
     """Return the numbers of the entries in fastai's category maps; ignore other values."""
-    numbering = {}
+    numbering: dict[str, int] = {}
     for name, vocabulary in vocabularies.items():
         if hasattr(vocabulary, "o2i"):
             numbering |= {f"{name}:{entry}": number for entry, number in vocabulary.o2i.items()}

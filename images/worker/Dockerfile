@@ -20,6 +20,11 @@ COPY . .
 RUN --mount=type=secret,id=pip,target=/etc/pip.conf python3 images/install.py package
 
 FROM ${BASE_IMAGE}
+ARG TORCH_FROM=pypi
+# On a GPU, Triton compiles a small C module when it first runs.
+RUN if [ "${TORCH_FROM}" = pypi ] && ! command -v gcc && command -v apt-get; then \
+      apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*; \
+    fi
 COPY --from=build /opt/fedcore /opt/fedcore
 # The root file system may be read-only, so bytecode is precompiled and HOME is /tmp.
 ENV PATH=/opt/fedcore/bin:/usr/local/bin:/usr/bin:/bin PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 HOME=/tmp

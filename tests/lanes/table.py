@@ -138,6 +138,7 @@ SHARDS = [
         "examples/test_trainer examples/test_lora examples/test_stragglers.py",
         _FRAMEWORKS,
     ),
+    Group("examples-libraries", "examples", "examples/test_library_", _FRAMEWORKS),
     Group("examples-recipes", "examples", "examples/ integrations/scripts/", _FRAMEWORKS),
     # Random seeds.
     *(

@@ -142,7 +142,10 @@ def load_model(path: Path | str) -> TableModel:
         raise ValueError(
             f"{path} is damaged, or is not a model from this version of FedCore"
         ) from error
-    advice = "load its weights in your own code (see docs/tutorials/your-model.md#use-the-model)"
+    advice = (
+        "load its weights in your own code (see docs/tutorials/your-model.md#use-the-model), or "
+        "if a script has trained it, use `fedcore export` with --project"
+    )
     raise ValueError(f"{path} is not a regression, boosted trees or a TableNetwork; {advice}")
 
 

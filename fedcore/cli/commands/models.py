@@ -22,6 +22,13 @@ from fedcore.cli.job_command import (
 from fedcore.cli.repeated_options import parse_assignments
 
 app = typer.Typer()
+_Project = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FOLDER",
+        help="Folder with the task's code. Default: the folder that the run used.",
+    ),
+]
 _Model = Annotated[
     str,
     typer.Argument(
@@ -51,13 +58,7 @@ def evaluate(
         typer.Option(metavar="NAME,NAME", help="Evaluate at these sites, by default of your hub."),
     ] = "",
     best: Best = False,
-    project: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FOLDER",
-            help="Folder with the task's code. Default: the folder that the run used.",
-        ),
-    ] = None,
+    project: _Project = None,
     assignments: Assignments = None,
     run_dir: Annotated[
         Path | None,
@@ -202,14 +203,27 @@ def export(
         ),
     ] = Path("exported-model"),
     best: Best = False,
+    data: Annotated[
+        Path | None,
+        typer.Option(exists=True, help="Stand-in data, if the script loads any before it trains."),
+    ] = None,
+    project: _Project = None,
+    assignments: Assignments = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Run another party's script without asking.")
+    ] = False,
 ) -> None:
     """Export a model for use without FedCore.
 
-    The folder contains a regression, boosting model or table network in a standard format, its
-    preprocessing, predict.py and a model card.
+    A script runs here without training, and saves the global model with its own code, so that its
+    library can load it; see docs/guides/export.md. For a regression, boosting model or table
+    network, the folder contains a standard format, the preprocessing, predict.py and a model card.
 
-    Exit codes: 0 written, 2 there is no such model, or the folder cannot be written.
+    Exit codes: 0 written, 2 there is no such model, the script does not save it, or the folder
+    cannot be written.
     """
-    from fedcore.cli.predict import export as export_now
+    from fedcore.cli.export import ScriptOptions
+    from fedcore.cli.export import export as export_now
 
-    raise typer.Exit(export_now(run, output, best=best))
+    options = ScriptOptions(project, data, tuple(parse_assignments(assignments)), is_confirmed=yes)
+    raise typer.Exit(export_now(run, output, options, best=best))

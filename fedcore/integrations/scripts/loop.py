@@ -33,11 +33,13 @@ from typing import TYPE_CHECKING, Any
 from xxhash import xxh3_128
 
 from fedcore._util.process.memory import release_freed_memory
+from fedcore.integrations.scripts.export_check import ExportCheck
 from fedcore.integrations.scripts.files import ScriptFiles, raw_bytes
 from fedcore.integrations.scripts.loaders import is_torch, site_samples
 from fedcore.integrations.scripts.messages import (
     Description,
     ScriptCommand,
+    ScriptEnd,
     ScriptJob,
     ScriptReply,
     ScriptSnapshot,
@@ -140,6 +142,7 @@ class Loop:
 
     on_skip: Callable[[float, float], None] | None = None
     """Moves a trainer's own counters from one number of epochs to another."""
+    _error_on_leaving: BaseException | None = None
 
     def __init__(
         self,
@@ -169,6 +172,7 @@ class Loop:
         self.data: object = None
         """Training data that is not among the objects, but may have labels."""
         self.saved_models = SavedModels(self.model.marker, self.job.argv[1:])
+        self._export = ExportCheck(self.model) if self.job.is_export else None
         self._whole_epochs = whole_epochs
         self._connection = _process.connection
         self._files = ScriptFiles(Path(self.job.files))
@@ -189,7 +193,6 @@ class Loop:
         self.running = False
         self.is_over = False
         """Whether the model is the final one."""
-        self.error_on_leaving: BaseException | None = None
 
         # The current epoch.
         self.fraction = 1.0
@@ -268,7 +271,7 @@ class Loop:
         try:
             self.advance()
         except BaseException as error:  # noqa: BLE001 - a generator that is dropped cannot raise
-            self.error_on_leaving = error
+            self._error_on_leaving = error
         self.running = False
 
     def _offer_to_skip(self) -> None:
@@ -356,12 +359,16 @@ class Loop:
         self._ends_round = ends_round
         self._is_needed = True
 
-    def warnings(self) -> list[ModelWarning]:
-        """Return what is wrong with the script's own models, once it has ended."""
+    def describe_end(self) -> ScriptEnd:
+        """Judge the script's own models once it has ended, or raise the error of `leave`."""
+        if self._error_on_leaving is not None:
+            raise self._error_on_leaving
+        if self._export is not None:
+            return ScriptEnd(exported=self._export.finish())
         warnings = self.saved_models.warnings()
         if self.job.replicas > 1 and self.model.has_local_average():
             warnings.append(ModelWarning.LOCAL_AVERAGE)
-        return warnings
+        return ScriptEnd(max(self.epochs_run, self.epochs), warnings)
 
     # -- during an epoch ---------------------------------------------------------------------------
 
@@ -436,6 +443,9 @@ class Loop:
         )
 
     def _load(self, state: bytes, noisy_steps: History) -> None:
+        if self._export is not None:
+            self._load_for_export(self._export)
+            return
         self._state.load(state)  # first, because an object's state may include the model
         self._opacus.restore(noisy_steps)
         release_freed_memory()
@@ -448,6 +458,13 @@ class Loop:
         if draws_privacy_noise():
             inputs = [weights, state, noisy_steps]
             reseed("round", self.job.index, os.environ.get("RANK"), inputs=inputs)
+
+    def _load_for_export(self, export: ExportCheck) -> None:
+        export.check()  # a script that only calls `sync` may have trained since an earlier load
+        self.model.load(self._files.read_weights({}))
+        export.after_load(self._files.read_weights({}))  # a mapping that the model cannot share
+        # A script that sets its counter from `sync` then has nothing left to do.
+        self.trained = self.job.epochs or 0.0
 
     def _collect(self) -> ScriptSnapshot:
         should_change = self.model.before_send()

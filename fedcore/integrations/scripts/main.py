@@ -10,22 +10,19 @@ import threading
 import traceback
 from multiprocessing.connection import Client
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from fedcore.integrations.scripts import loop
-from fedcore.integrations.scripts.baseline_copy import confine, explain_denial
 from fedcore.integrations.scripts.messages import (
     JOB_VARIABLE,
+    ScriptEnd,
     ScriptFailure,
     ScriptJob,
     ScriptReply,
 )
+from fedcore.integrations.scripts.project_copy import confine, explain_denial
 from fedcore.integrations.scripts.torchrun import reporting_refused_children
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError, describe_error
 from fedcore.tasks.seeds import SeedSecret, seeded
-
-if TYPE_CHECKING:
-    from fedcore.protocol.reasons import ModelWarning
 
 
 def main() -> None:
@@ -51,31 +48,24 @@ def main() -> None:
             seeded("script", job.seed, rank, secret=secret, is_setup=True),
             reporting_refused_children(),
         ):
-            _run_script(job.argv[0])
+            end = _run_script(job.argv[0])
     except BaseException as error:  # noqa: BLE001 - user code
-        if not isinstance(error, SystemExit) or error.code:
+        # The user of an export sees this output, and a refusal needs no traceback.
+        if not (job.is_export and isinstance(error, TaskRefusedError)):
             traceback.print_exc()
-            connection.send((ScriptReply.FAILED, _describe_failure(error, job)))
-            sys.exit(1)
-    connection.send((ScriptReply.ENDED, _describe_end()))
+        connection.send((ScriptReply.FAILED, _describe_failure(error, job)))
+        sys.exit(1)
+    connection.send((ScriptReply.ENDED, end))
 
 
-def _run_script(path: str) -> None:
+def _run_script(path: str) -> ScriptEnd:
     try:
         runpy.run_path(path, run_name="__main__")
-    finally:
-        script_loop = loop.current_loop()
-        if script_loop is not None and script_loop.error_on_leaving is not None:
-            raise script_loop.error_on_leaving
-
-
-def _describe_end() -> tuple[int, list[ModelWarning]]:
-    """Return how far the script has come, by its own count or by the job's, and its warnings."""
+    except SystemExit as error:
+        if error.code:
+            raise
     script_loop = loop.current_loop()
-    if script_loop is None:
-        return 0, []
-    epochs = max(script_loop.epochs_run, script_loop.epochs)
-    return epochs, script_loop.warnings()
+    return ScriptEnd() if script_loop is None else script_loop.describe_end()
 
 
 def _describe_failure(error: BaseException, job: ScriptJob) -> ScriptFailure:
@@ -84,7 +74,7 @@ def _describe_failure(error: BaseException, job: ScriptJob) -> ScriptFailure:
         return ScriptFailure(error.message, error.detail, is_refusal=is_refusal)
     message = describe_error(error)
     if job.writable:
-        message += explain_denial(error)
+        message += explain_denial(error, is_export=job.is_export)
     if isinstance(error, ModuleNotFoundError):
         return ScriptFailure(message, str(error), missing_module=error.name or "")
     return ScriptFailure(message, str(error))

@@ -12,7 +12,9 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from fedcore.integrations.scripts.export_check import ExportedModel
     from fedcore.integrations.scripts.opacus import PrivacySpent
+    from fedcore.protocol.reasons import ModelWarning
 
 JOB_VARIABLE = "FEDCORE_SCRIPT_JOB"
 """Environment variable with the `ScriptJob` as JSON."""
@@ -40,8 +42,10 @@ class ScriptJob:
     always_secret: bool = False
     """The fields of the worker's `fedcore.tasks.seeds.SeedSecret`."""
     writable: list[str] = field(default_factory=list)
-    """For a baseline, the only folders that the script may write to, starting with its own.
-    Otherwise empty."""
+    """For a baseline or an export, the only folders that the script may write to, starting with its
+    own. Otherwise empty."""
+    is_export: bool = False
+    """Whether the script runs only to save the final model."""
 
 
 class ScriptCommand(Enum):
@@ -73,9 +77,17 @@ class ScriptReply(Enum):
     DONE = auto()
     PROGRESS = auto()  # the fraction of the current epoch that is done, or None if it is unknown
     FAILED = auto()  # a `ScriptFailure`
-    # The script has run to its end: its epochs, and a list of
-    # `fedcore.protocol.reasons.ModelWarning`.
-    ENDED = auto()
+    ENDED = auto()  # a `ScriptEnd`
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptEnd:
+    """What a script says when it has run to its end."""
+
+    epochs: int = 0
+    """How far it has come, by its own count or by the job's."""
+    warnings: list[ModelWarning] = field(default_factory=list)
+    exported: ExportedModel | None = None
 
 
 @dataclass(frozen=True, slots=True)

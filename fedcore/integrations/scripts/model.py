@@ -12,6 +12,8 @@ from fedcore.integrations.scripts.trees import map_leaves, named_leaves
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from fedcore.tasks.task import Weights
 
 
@@ -24,6 +26,9 @@ class ScriptModel:
     """Whether `load` changes the object that the script holds, instead of replacing `value`."""
     has_personal_head = False
     """Whether the last layer stays at the worker, so that each site may have its own classes."""
+    personal: Sequence[str] = ()
+    frozen: Sequence[str] = ()
+    """The names of the tensors that are not sent."""
 
     def __init__(self, model: Any) -> None:
         self.value = model
@@ -71,6 +76,21 @@ class ScriptModel:
         arrays = self._trained_arrays()
         name = choose_marker_tensor({name: array.size for name, array in arrays.items()})
         return b"" if name is None else arrays[name].flat[:MARKER_VALUES].tobytes()
+
+    def differing_tensors(self, loaded: Weights) -> list[str]:
+        """Return the names of the tensors that have changed since these arrays were loaded.
+
+        The arrays have the model's shapes, and are rounded to its dtypes.
+        """
+        return [
+            name
+            for name, array in self.weights().items()
+            if name in loaded and not np.array_equal(array, loaded[name].astype(array.dtype))
+        ]
+
+    def saving_line(self) -> str:
+        """Return a line of Python that would save such a model."""
+        return getattr(self.value, "saving_line", 'pickle.dump(model, open("model.pkl", "wb"))')
 
     def _trained_arrays(self) -> Weights:
         return {
@@ -154,16 +174,20 @@ def check_shapes(leaves: dict[str, Any], weights: Weights) -> None:
 
     Their dtypes may differ.
     """
-    local_shapes = {(name, leaf.shape) for name, leaf in leaves.items()}
-    global_shapes = {(name, array.shape) for name, array in weights.items()}
-    differences = local_shapes ^ global_shapes
-    if differences:
-        name, _ = min(differences)
+    name = find_mismatch(leaves, weights)
+    if name is not None:
         raise TaskRefusedError(
             f"the script's model and the global model differ in the tensor {name!r}, so the sites "
             "have built different models, or the job started from another one; set the model's "
             "sizes in the script or its args, not from a site's data"
         )
+
+
+def find_mismatch(leaves: dict[str, Any], weights: Weights) -> str | None:
+    """Return the name of an array of any dtype that one model lacks, or has in another shape."""
+    local_shapes = {(name, leaf.shape) for name, leaf in leaves.items()}
+    global_shapes = {(name, array.shape) for name, array in weights.items()}
+    return min((name for name, _ in local_shapes ^ global_shapes), default=None)
 
 
 def _identity(model: Any) -> set[int]:

@@ -75,9 +75,9 @@ class SavedModels:
                 continue
             self._stamps[path] = stamp
             # The initial model, which a script may save before it trains, is no result.
-            if self._has_trained and _contains(path, self._global_marker):
+            if self._has_trained and contains_marker(path, self._global_marker):
                 self._has_saved_global = True
-            elif is_local and _contains(path, marker):
+            elif is_local and contains_marker(path, marker):
                 self._has_saved_local = True
         self._has_trained |= is_local
 
@@ -104,7 +104,7 @@ class SavedModels:
             for path in _list_folder(folder):
                 with suppress(OSError):  # another worker may have removed it
                     if path.is_file():
-                        yield path, _stamp(path)
+                        yield path, file_stamp(path)
                     # FedCore's own folders have both local and global models.
                     elif path.name != ".fedcore" and not is_tool_folder(path):
                         queue.append(path)
@@ -119,12 +119,13 @@ def _list_folder(folder: Path) -> list[Path]:
         return [folder] if os.path.isfile(folder) else []  # noqa: PTH113 - never raises
 
 
-def _stamp(path: Path) -> tuple[int, int]:
+def file_stamp(path: Path) -> tuple[int, int]:
+    """Return what changes when a file is written: its time in nanoseconds, and its size."""
     status = path.stat()
     return status.st_mtime_ns, status.st_size
 
 
-def _contains(path: Path, marker: bytes) -> bool:
+def contains_marker(path: Path, marker: bytes) -> bool:
     """Return whether a file has a marker. Zeros are in any file, so they do not count."""
     if not any(marker):
         return False

@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore._util.text import count
-from fedcore.integrations.scripts.baseline_copy import copy_project, writable_folders
 from fedcore.integrations.scripts.checkpoints import ScriptCheckpoints
 from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
 from fedcore.integrations.scripts.fitted_buffers import ReplacedBuffers
@@ -29,6 +28,7 @@ from fedcore.integrations.scripts.messages import (
     JOB_VARIABLE,
     Description,
     ScriptCommand,
+    ScriptEnd,
     ScriptFailure,
     ScriptJob,
     ScriptReply,
@@ -36,6 +36,11 @@ from fedcore.integrations.scripts.messages import (
 )
 from fedcore.integrations.scripts.model import check_shapes
 from fedcore.integrations.scripts.opacus import StepLedger
+from fedcore.integrations.scripts.project_copy import (
+    copy_project,
+    require_confinement,
+    writable_folders,
+)
 from fedcore.integrations.scripts.torchrun import (
     launcher_arguments,
     launcher_variables,
@@ -52,6 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
     from pathlib import Path
 
+    from fedcore.integrations.scripts.export_check import ExportedModel
     from fedcore.tasks.context import Context
 
 _POLL_SECONDS = 0.1
@@ -75,13 +81,17 @@ def load_script(path: str, search_dir: Path | None) -> Callable[[Context], Scrip
 class ScriptTask:
     """Runs a script as a task. Its weights have the names, shapes and dtypes of the script's model.
 
+    With ``export_to``, the script runs only to save the model, and may write only to these folders.
+
     Raises
     ------
     TaskSetupError
         Here and in each method: the script has failed, or does not use its loop as it must.
     """
 
-    def __init__(self, folder: Path, path: str, context: Context) -> None:
+    def __init__(
+        self, folder: Path, path: str, context: Context, *, export_to: Sequence[str] = ()
+    ) -> None:
         self._folder = folder
         self._context = context
         files = context.state_dir.absolute() / ".fedcore" / "script"
@@ -91,7 +101,12 @@ class ScriptTask:
         self._checkpoints = ScriptCheckpoints(context.state, self._files)
         self.ledger = StepLedger(files.with_name("opacus.json"))
         self._job = _describe_job(path, context, files)
+        if export_to:
+            self._job = replace(self._job, writable=list(export_to), is_export=True)
+        self.exported: ExportedModel | None = None
+        """What `finish` has learned of the model in an export."""
         if context.is_baseline:
+            require_confinement()
             self._folder = copy_project(folder, context.state_dir, context.data_dir)
             self._job = replace(self._job, writable=writable_folders(folder, context.state_dir))
         self.skipped_rest = False
@@ -264,7 +279,8 @@ class ScriptTask:
                 script.may_end = True
                 script.ask(ScriptCommand.FINISH)
             self._script.wait()
-            self.model_warnings = self._script.warnings
+            self.model_warnings = self._script.end.warnings
+            self.exported = self._script.end.exported
         finally:
             self._script = None  # it starts again if the job is extended
         self._add_own_warnings()
@@ -392,7 +408,7 @@ class _Script:
         self.may_end = False
         """Whether the script has been told that the job is over."""
         self.has_ended = False
-        self.warnings: list[ModelWarning] = []
+        self.end = ScriptEnd()
         self.descriptions: list[Description] = []
         self._connections: list[Connection] = []
         with (
@@ -460,7 +476,7 @@ class _Script:
             for connection in self._wait_for_messages(replies):
                 reply, value = self._receive(connection)
                 if reply is ScriptReply.ENDED:
-                    self._accept_end(*value)
+                    self._accept_end(value)
                 if reply is not ScriptReply.PROGRESS:
                     replies[connection] = value
                 elif value is None:
@@ -481,13 +497,13 @@ class _Script:
             raise self._death()
         return [connection for connection in waiting if connection in ready]
 
-    def _accept_end(self, epochs: int, warnings: list[ModelWarning]) -> None:
+    def _accept_end(self, end: ScriptEnd) -> None:
         """Note that the script has ended, or raise `TaskSetupError` if the job still needs it."""
         if self.may_end:
             self.has_ended = True
             # Often only one process saves.
-            if warnings:
-                self.warnings = warnings
+            if not self.end.warnings:
+                self.end = end
             return
         self._close()
         if not self.descriptions:
@@ -495,9 +511,9 @@ class _Script:
                 f"{self._name} ended without a loop; call fedcore.epochs, fedcore.sync or "
                 "fedcore.federate"
             )
-        problem = f"{self._name} left its loop after {count(epochs, 'epoch')}"
+        problem = f"{self._name} left its loop after {count(end.epochs, 'epoch')}"
         # A restart helps here: it resets the script's counter and updates {epochs}.
-        if self._job_epochs is not None and epochs >= self._job_epochs:
+        if self._job_epochs is not None and end.epochs >= self._job_epochs:
             raise TaskSetupError(f"{problem}, but the job was extended or has repeated a round")
         needed = "more" if self._job_epochs is None else f"{self._job_epochs:g}"
         raise TaskRefusedError(

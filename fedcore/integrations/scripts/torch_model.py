@@ -50,6 +50,8 @@ class TorchModel(ScriptModel):
         self._frozen = FrozenTensors(module, self._sharing.frozen)
         self.fingerprint = self._frozen.fingerprint
         self.has_personal_head = self._sharing.has_personal_head
+        self.personal = [*self._sharing.personal, *_other_trained_tensors(module, objects)]
+        self.frozen = self._sharing.frozen
         self.roles = _roles(module, self._sharing.sent, objects)
         self.knows_roles = True
 
@@ -117,6 +119,31 @@ class TorchModel(ScriptModel):
         values = self._trained[name].detach().flatten()[:MARKER_VALUES]
         return values.cpu().contiguous().view(torch.uint8).numpy().tobytes()
 
+    def differing_tensors(self, loaded: Weights) -> list[str]:
+        """Return the names of the tensors that have changed since these arrays were loaded.
+
+        The arrays have the module's shapes, and are rounded to its dtypes. A tensor that is gone,
+        as after merging an adapter, does not count.
+        """
+        return [
+            name
+            for name, tensor in self._module.state_dict().items()
+            if name in loaded
+            and not tensor.cpu().equal(torch.tensor(loaded[name]).to(tensor.dtype))
+        ]
+
+    def saving_line(self) -> str:
+        """Return a line of Python that would save such a model."""
+        module = self._module
+        # The `save_pretrained` of diffusers writes an adapter in a form that it cannot load.
+        if hasattr(module, "save_lora_adapter") and hasattr(module, "peft_config"):
+            return 'model.save_lora_adapter("adapter")'
+        if hasattr(module, "save_pretrained"):
+            return 'model.save_pretrained("model")'
+        if hasattr(type(module), "on_save_checkpoint"):  # Lightning
+            return 'trainer.save_checkpoint("model.ckpt")'
+        return 'torch.save(model.state_dict(), "model.pt")'
+
     def memory(self) -> Weights:
         """Return those of `weights` that share the module's memory, with their shapes
         and dtypes.
@@ -183,6 +210,16 @@ def _refuse_sharding(module: nn.Module) -> None:
             "a sharded model (FSDP, DTensor) cannot be used in a federated job: each process must "
             "hold the whole model; use DistributedDataParallel"
         )
+
+
+def _other_trained_tensors(module: nn.Module, objects: Sequence[Any]) -> Iterator[str]:
+    """Yield the names of the trained parameters of the modules that are passed beside the model."""
+    own = set(module.parameters())
+    for other in objects:
+        if isinstance(other, nn.Module):
+            for name, parameter in other.named_parameters(type(other).__name__):
+                if parameter.requires_grad and parameter not in own:
+                    yield name
 
 
 def _roles(module: nn.Module, sent: Sequence[str], objects: Sequence[Any]) -> dict[str, str]:

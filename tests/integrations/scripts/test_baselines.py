@@ -15,7 +15,7 @@ import yaml
 
 from fedcore._util.files.project import walk_project
 from fedcore._util.process.landlock import landlock_version
-from fedcore.integrations.scripts import baseline_copy
+from fedcore.integrations.scripts import project_copy
 from fedcore.integrations.scripts.task import load_script
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskSetupError
@@ -218,7 +218,7 @@ def test_data_and_environments_are_linked_and_the_copy_is_no_part_of_the_project
         (project / name).parent.mkdir()
         (project / name).touch()
     before = set(walk_project(project, ignored_code=True))
-    copy = baseline_copy.copy_project(project, project / "state", project / "images")
+    copy = project_copy.copy_project(project, project / "state", project / "images")
     assert {path.name for path in copy.iterdir() if path.is_symlink()} == {"images", "venv"}
     assert (copy / "train.py").read_text() == SCRIPT
     assert set(walk_project(project, ignored_code=True)) == before
@@ -233,7 +233,7 @@ def test_a_project_that_would_fill_the_disk_is_refused(tmp_path):
 
 
 def test_without_landlock_the_script_is_not_started(tmp_path, monkeypatch):
-    monkeypatch.setattr(baseline_copy, "landlock_version", lambda: 0)
+    monkeypatch.setattr(project_copy, "landlock_version", lambda: 0)
     with pytest.raises(TaskSetupError, match=r"needs Linux 5\.13"):
         start_baseline(create_project(tmp_path))
 

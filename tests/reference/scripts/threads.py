@@ -148,7 +148,8 @@ def script_threads(text, folder):
     outcome = Outcome()
     code = compile(text, "train.py", "exec")
 
-    def start(_command, *, env, **_options):
+    def start(_command, *, env, cwd, **_options):
+        os.chdir(cwd)
         return _ScriptThread(env)
 
     def finalize_with_block(_owner, *cleanup):

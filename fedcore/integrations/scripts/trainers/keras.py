@@ -127,6 +127,8 @@ def _to_array(variable: Any) -> Any:
 class _Weights:
     """The weights of a Keras model as named arrays."""
 
+    saving_line = 'model.save("model.keras")'
+
     def __init__(self, model: Any) -> None:
         self._model = model
         self._variables: dict[str, Any] = {}

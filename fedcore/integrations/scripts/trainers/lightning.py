@@ -250,6 +250,9 @@ class _LightningEpochs:
             # There is none if no update of this worker has counted.
             if checkpoint.save_top_k and not checkpoint.best_model_path:
                 checkpoint.best_model_path = checkpoint.format_checkpoint_name({})
+            if checkpoint.save_last and not checkpoint.last_model_path:
+                name = checkpoint.CHECKPOINT_NAME_LAST
+                checkpoint.last_model_path = checkpoint.format_checkpoint_name({}, name)
             for path in (checkpoint.best_model_path, checkpoint.last_model_path):
                 if path:
                     self._trainer.save_checkpoint(path, checkpoint.save_weights_only)

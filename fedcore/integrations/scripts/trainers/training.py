@@ -77,6 +77,8 @@ def worker_folder(folder: str) -> str:
     """Return where this worker writes what the script directs to a folder."""
     job = current_job()
     assert job is not None
+    if job.is_export:
+        return folder
     # A baseline must not overwrite the job's files, and can write only to its sandbox.
     if job.writable:
         return job.writable[0] + "/output" + os.path.abspath(folder)  # noqa: PTH100 - as below

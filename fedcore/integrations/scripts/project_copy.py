@@ -1,8 +1,8 @@
-"""Run a script a second time, for a baseline, without touching the files of its first run.
+"""Run a script a second time, for a baseline or an export, without touching its earlier files.
 
 The second run starts in a copy of the project, so relative paths and those built from ``__file__``
 work as before. An absolute path cannot be redirected without privileges, so the kernel denies
-writes outside the copy. The script is ended inside its loop, so the code after the loop never runs.
+writes outside the copy.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.project import is_tool_folder
 from fedcore._util.process.landlock import landlock_version, restrict_writes
+from fedcore.integrations.scripts.saved_models import file_stamp
 from fedcore.tasks.context import temporary_state_dir
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.tasks.project_lookup import Project
@@ -29,6 +30,15 @@ _SHARE_OF_DISK = 0.2
 the disk."""
 
 
+def require_confinement() -> None:
+    """Raise `TaskSetupError` if `confine` would have no effect on this system."""
+    if not landlock_version():
+        raise TaskSetupError(
+            "the baseline of a script needs Linux 5.13 or newer with Landlock, to protect the "
+            "files of the federated run"
+        )
+
+
 def copy_project(project: Path, state_dir: Path, data: Path | None) -> Path:
     """Copy a project into the folder ``state_dir``, and return the copy.
 
@@ -38,13 +48,8 @@ def copy_project(project: Path, state_dir: Path, data: Path | None) -> Path:
     Raises
     ------
     TaskSetupError
-        This system cannot confine a script, or the project is too large or cannot be copied.
+        The project is too large or cannot be copied.
     """
-    if not landlock_version():
-        raise TaskSetupError(
-            "the baseline of a script needs Linux 5.13 or newer with Landlock, to protect the "
-            "files of the federated run"
-        )
     project = project.resolve()
     data = None if data is None else data.resolve()
     copy = state_dir / "copy"
@@ -59,20 +64,28 @@ def copy_project(project: Path, state_dir: Path, data: Path | None) -> Path:
         total_bytes = sum(sizes.values())
         if total_bytes > _SHARE_OF_DISK * shutil.disk_usage(copy).free:
             raise TaskSetupError(
-                f"a baseline needs a copy of the project, whose {total_bytes / 1e9:.1f} GB are too "
+                f"this needs a copy of the project, whose {total_bytes / 1e9:.1f} GB are too "
                 "much for the disk; move the data out of it, and leave a symbolic link"
             )
         # The copy starts at the root of the file system, so that paths with ".." work.
         _copy(Path(project.anchor), copy / "root", {project, *project.parents, *sizes})
     except OSError as error:
-        raise TaskSetupError(
-            f"cannot copy the project for a baseline: {error.strerror}", str(error)
-        ) from error
+        raise TaskSetupError(f"cannot copy the project: {error.strerror}", str(error)) from error
     return copy / "root" / project.relative_to(project.anchor)
 
 
+def stamp_files(state_dir: Path) -> dict[Path, tuple[int, int]]:
+    """Return the time and the size of each file in the copy of `copy_project`, except for links."""
+    stamps = {}
+    for folder, _, names in os.walk(state_dir / "copy" / "root"):
+        for path in (Path(folder, name) for name in names):
+            if path.is_file() and not path.is_symlink() and path.suffix != ".pyc":
+                stamps[path] = file_stamp(path)
+    return stamps
+
+
 def writable_folders(project: Path, state_dir: Path) -> list[str]:
-    """Return where a baseline may write: ``state_dir``, a new temporary folder, devices, and the
+    """Return where the script may write: ``state_dir``, a new temporary folder, devices, and the
     caches that libraries lock or fill.
     """
     caches = [
@@ -93,19 +106,22 @@ def writable_folders(project: Path, state_dir: Path) -> list[str]:
 
 
 def confine(writable: Sequence[str]) -> None:
-    """Let this process write only to the result of `writable_folders`."""
+    """Let this process write only to the result of `writable_folders`, if the system can."""
     _state_dir, temporary, *_shared = writable
     os.environ["TMPDIR"] = temporary
     tempfile.tempdir = temporary
-    restrict_writes(map(Path, writable))
+    if landlock_version():
+        restrict_writes(map(Path, writable))
 
 
-def explain_denial(error: BaseException) -> str:
+def explain_denial(error: BaseException, *, is_export: bool) -> str:
     """Return advice to append to a confined script's error, if the confinement may be its cause."""
     # Libraries that write from C++ or Rust report a denial only in their text.
     sounds_denied = "Permission denied" in str(error) or "cannot be opened" in str(error)
     if not isinstance(error, PermissionError) and not sounds_denied:
         return ""
+    if is_export:
+        return "; an export can write only to its copy of the project, so use a relative path"
     return (
         "; a baseline can write only to its copy of the project, so use a relative path, or write "
         "after the loop"
