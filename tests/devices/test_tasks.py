@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.distributions import Independent, Normal
 from torch.nn import functional
 
 from fedcore.privacy.noise import GaussianMechanism, add_noise
@@ -98,6 +99,7 @@ def test_an_ordinary_step_never_waits(seed):
 
 def test_workers_take_turns_at_the_devices(device, monkeypatch):
     monkeypatch.setattr(torch.accelerator, "device_count", lambda: 2)
+    monkeypatch.setattr(devices, "float64_device", lambda device: device)  # there is only one
     chosen = [Context(index, 3, 0).device for index in range(3)]
     assert chosen == [f"{device.type}:{number}" for number in (0, 1, 0)]
 
@@ -117,6 +119,37 @@ def test_a_batch_that_moves_itself_in_place_is_copied_first(device):
     graph = Graph(*records(2))
     assert devices.to_device([graph], device)[0].inputs.device == device
     assert graph.inputs.is_cpu
+
+
+class AttributeDict(dict):
+    def __init__(self, **items):
+        super().__init__(items)
+        self.__dict__ = self
+
+
+@pytest.mark.parametrize(
+    ("wrap", "unwrap"),
+    [
+        (lambda tensor: tensor.max(0), lambda result: result.values),
+        (lambda tensor: AttributeDict(inputs=tensor), lambda batch: batch.inputs),
+        (lambda tensor: Independent(Normal(tensor, 1), 1), lambda output: output.mean),
+        (lambda tensor: (tensor, tensor.shape), lambda pair: pair[0] * pair[1].numel()),
+    ],
+)
+def test_unusual_containers_are_moved_and_otherwise_left_alone(wrap, unwrap, device):
+    value = wrap(torch.ones(2))
+    assert unwrap(devices.to_device(value, device)).device == device
+    assert devices.to_device(value, devices.CPU) is value
+
+
+def test_a_loss_that_refers_to_the_model_stays_connected_to_it():
+    class Penalty(nn.ModuleList):
+        def forward(self, _output, _target):
+            return self[0].weight.square().sum() / 2
+
+    layer = nn.Linear(4, 3)
+    task = make(module=lambda: layer, loss=Penalty([layer]))
+    assert not task.train(task.initial_weights(0), Work(1, 0, 1)).weights["weight"].any()
 
 
 def test_a_metric_can_use_the_loss():
@@ -200,10 +233,10 @@ def any_precision(request, monkeypatch):
 
 @pytest.mark.usefixtures("any_precision")
 @pytest.mark.parametrize("name", [name for name in PRIVATE_TASKS if name != "200 tensors"])
-def test_private_training_equals_that_on_the_cpu_with_the_same_random_bytes(name):
+def test_private_training_equals_that_on_the_cpu_with_the_same_random_bytes(name, device):
     on_cpu = make(PrivateTorchTask, device="cpu", **PRIVATE_TASKS[name])
     mechanism = partial(add_noise, source=np.random.default_rng(0).bytes)
-    found = train_privately(make(PrivateTorchTask, **PRIVATE_TASKS[name]))
+    found = train_privately(make(PrivateTorchTask, device=str(device), **PRIVATE_TASKS[name]))
     assert_close(found, train_privately(on_cpu, mechanism=mechanism))
 
 
@@ -212,12 +245,28 @@ def test_private_training_equals_that_on_the_cpu_with_the_same_random_bytes(name
     "metrics",
     [None, ["accuracy"], random_task.accuracy_by_numpy, {"hits": random_task.hits_by_numpy}],
 )
-def test_the_metrics_of_records_equal_those_on_the_cpu(metrics):
-    task = make(PrivateTorchTask, metrics=metrics)
+def test_the_metrics_of_records_equal_those_on_the_cpu(metrics, device):
+    task = make(PrivateTorchTask, metrics=metrics, device=str(device))
     weights = task.initial_weights(0)
     expected = make(PrivateTorchTask, metrics=metrics, device="cpu").evaluate_records(weights)
     assert expected
     assert_close(task.evaluate_records(weights), expected)
+
+
+@pytest.mark.usefixtures("any_precision")
+def test_a_device_without_float64_is_not_the_default():
+    assert (Context(0, 1, 0).device != "cpu") == simulation().has_float64
+
+
+def test_a_record_that_cannot_be_moved_is_skipped():
+    class Large(random_task.PlainBatch):
+        def to(self, device):
+            if self.inputs.isnan().any():
+                raise torch.OutOfMemoryError
+            return Large(self.inputs.to(device), self.labels.to(device))
+
+    task = partial(make, PrivateTorchTask, train_data=with_missing_value())
+    assert_close(train_privately(task(**random_task.batches_of(Large))), train_privately(task()))
 
 
 def test_the_noise_is_drawn_while_the_gradients_are_computed():

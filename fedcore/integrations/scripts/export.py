@@ -6,6 +6,7 @@ its loop loads the model and ends at once. The files that it writes are the expo
 
 from __future__ import annotations
 
+import filecmp
 import os
 import shutil
 from contextlib import contextmanager
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
 _MAX_NAMES = 5
+_MIN_BITS = 2
+"""Files with fewer bits for each weight are not even a quantized model."""
 _NO_MODELS = {".csv", ".html", ".jpg", ".jsonl", ".log", ".md", ".pdf", ".png", ".txt", ".yaml"}
 """The endings of logs and pictures."""
 _BEFORE_THE_LOOP = (
@@ -74,7 +77,7 @@ def export_script(
     data : Path or None
         The value of ``{data}``.
     folder : Path
-        A new or empty folder, which is filled completely or not at all.
+        A new or empty folder, which gets no file unless the script succeeds.
 
     Raises
     ------
@@ -104,11 +107,11 @@ def export_script(
 
         # 2. Look for the global weights in its files, and for the untrained ones.
         trained = [path for path in saved if contains_marker(path, exported.global_marker)]
-        untrained = []
-        if exported.initial_marker != exported.global_marker:
-            untrained = [path for path in written if contains_marker(path, exported.initial_marker)]
+        untrained = [path for path in written if contains_marker(path, exported.initial_marker)]
         if not trained:
-            _check_may_have_model(saved, untrained, exported)
+            old_files = at_end.keys() - written
+            candidates = [path for path in saved if _may_be_new_model(path, old_files)]
+            _check_may_have_model(candidates, untrained, weights, exported)
 
         # 3. Hand them over. The script may have written to a path such as ../output.
         root = Path(os.path.commonpath([copy, *written]))
@@ -162,8 +165,15 @@ def _explaining(advice: str) -> Iterator[None]:
         raise ExportError(f"{error}\n{advice}") from None
 
 
+def _may_be_new_model(file: Path, old_files: Collection[Path]) -> bool:
+    if file.suffix in _NO_MODELS or "tfevents" in file.name:
+        return False
+    # The script may copy the "best" checkpoint of an earlier run.
+    return not any(filecmp.cmp(file, old, shallow=False) for old in old_files)
+
+
 def _check_may_have_model(
-    saved: Collection[Path], untrained: Collection[Path], exported: ExportedModel
+    saved: Collection[Path], untrained: Collection[Path], weights: Weights, exported: ExportedModel
 ) -> None:
     """Raise `ExportError` unless a saved file may hold the global model in a converted form."""
     advice = f"add a line such as this one at the end of the training:\n    {exported.saving_line}"
@@ -172,7 +182,8 @@ def _check_may_have_model(
             "the script saves an untrained copy of the model, such as a moving average or the "
             f'"best" weights, instead of the one that it has federated; {advice}'
         )
-    if all(path.suffix in _NO_MODELS or "tfevents" in path.name for path in saved):
+    saved_bits = 8 * sum(path.stat().st_size for path in saved)
+    if saved_bits < _MIN_BITS * sum(array.size for array in weights.values()):
         raise ExportError(f"the script saves no model after its loop; {advice}")
 
 
@@ -184,7 +195,10 @@ def _move(files: Collection[Path], root: Path, folder: Path) -> None:
             target = partial / file.relative_to(root)
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.move(file, target)
-        partial.rename(folder)
+        # The folder may be the working directory, which cannot be replaced.
+        folder.mkdir(exist_ok=True)
+        for path in list(partial.iterdir()):
+            shutil.move(path, folder)
 
 
 def _remarks(

@@ -19,7 +19,7 @@ class ExportedModel(NamedTuple):
 
     initial_marker: bytes
     global_marker: bytes
-    """See `fedcore.integrations.scripts.saved_models`."""
+    """See `fedcore.integrations.scripts.saved_models`. Empty if no marker tells the two apart."""
     personal: list[str]
     frozen: list[str]
     """The names of the tensors that the global model does not supply."""
@@ -32,14 +32,14 @@ class ExportCheck:
 
     def __init__(self, model: ScriptModel) -> None:
         self._model = model
-        self._initial_marker = model.marker()
-        self._global_marker = b""
+        self._initial_markers = model.all_markers()
+        self._global_markers: list[bytes] = []
         self._global_weights: Weights = {}
 
     def after_load(self, weights: Weights) -> None:
         """Keep the global model: arrays of its shapes and dtypes that the script cannot change."""
         self._global_weights = weights
-        self._global_marker = self._model.marker()
+        self._global_markers = self._model.all_markers()
 
     def check(self) -> None:
         """Raise `TaskRefusedError` if the script has changed any tensor of the global model."""
@@ -57,9 +57,16 @@ class ExportCheck:
         self.check()
         model = self._model
         return ExportedModel(
-            self._initial_marker,
-            self._global_marker,
+            _distinguishing_marker(self._initial_markers, self._global_markers),
+            _distinguishing_marker(self._global_markers, self._initial_markers),
             list(model.personal),
             list(model.frozen),
             model.saving_line(),
         )
+
+
+def _distinguishing_marker(markers: list[bytes], others: list[bytes]) -> bytes:
+    """Return the marker that best tells one model from another one with the same tensors."""
+    differing = set(markers) - set(others)
+    # The more different bytes it has, the less likely it is to be in a file by chance.
+    return max(sorted(differing), key=lambda marker: len(set(marker)), default=b"")

@@ -77,6 +77,10 @@ class ScriptModel:
         name = choose_marker_tensor({name: array.size for name, array in arrays.items()})
         return b"" if name is None else arrays[name].flat[:MARKER_VALUES].tobytes()
 
+    def all_markers(self) -> list[bytes]:
+        """Return a `marker` for each trained tensor."""
+        return [array.flat[:MARKER_VALUES].tobytes() for array in self._trained_arrays().values()]
+
     def differing_tensors(self, loaded: Weights) -> list[str]:
         """Return the names of the tensors that have changed since these arrays were loaded.
 

@@ -121,7 +121,10 @@ def explain_denial(error: BaseException, *, is_export: bool) -> str:
     if not isinstance(error, PermissionError) and not sounds_denied:
         return ""
     if is_export:
-        return "; an export can write only to its copy of the project, so use a relative path"
+        return (
+            "; an export can write only to its copy of the project, so use a relative path that "
+            "does not lead out of it, or into the data"
+        )
     return (
         "; a baseline can write only to its copy of the project, so use a relative path, or write "
         "after the loop"
@@ -144,7 +147,9 @@ def _list_copied(folder: Path, data: Path | None) -> Iterator[tuple[Path, int]]:
 
 def _copy(source: Path, target: Path, copied: set[Path]) -> None:
     """Copy the paths in ``copied`` that are at or below ``source``, and link the others."""
-    if source not in copied:
+    if source.is_symlink() and (linked := Path(os.path.realpath(source))) in copied:
+        target.symlink_to(os.path.relpath(linked, source.parent))  # it must not lead back
+    elif source not in copied:
         target.symlink_to(source)
     elif source.is_dir():
         target.mkdir()

@@ -122,7 +122,7 @@ def _list_folder(folder: Path) -> list[Path]:
 def file_stamp(path: Path) -> tuple[int, int]:
     """Return what changes when a file is written: its time in nanoseconds, and its size."""
     status = path.stat()
-    return status.st_mtime_ns, status.st_size
+    return status.st_ctime_ns, status.st_size  # a copy may keep the time of modification
 
 
 def contains_marker(path: Path, marker: bytes) -> bool:

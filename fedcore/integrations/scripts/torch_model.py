@@ -114,10 +114,11 @@ class TorchModel(ScriptModel):
         """Return the bytes by which the current weights can be recognized in a file."""
         sizes = {name: tensor.numel() for name, tensor in self._trained.items()}
         name = choose_marker_tensor(sizes)
-        if name is None:
-            return b""
-        values = self._trained[name].detach().flatten()[:MARKER_VALUES]
-        return values.cpu().contiguous().view(torch.uint8).numpy().tobytes()
+        return b"" if name is None else _marker(self._trained[name])
+
+    def all_markers(self) -> list[bytes]:
+        """Return a `marker` for each trained tensor."""
+        return list(map(_marker, self._trained.values()))
 
     def differing_tensors(self, loaded: Weights) -> list[str]:
         """Return the names of the tensors that have changed since these arrays were loaded.
@@ -199,6 +200,11 @@ class TorchModel(ScriptModel):
     def _arrays(self, names: Sequence[str]) -> Weights:
         tensors = named_tensors(self._module) if names else {}
         return {name: to_array(tensors[name]) for name in names}
+
+
+def _marker(tensor: torch.Tensor) -> bytes:
+    values = tensor.detach().flatten()[:MARKER_VALUES]
+    return values.cpu().contiguous().view(torch.uint8).numpy().tobytes()
 
 
 def _refuse_sharding(module: nn.Module) -> None:

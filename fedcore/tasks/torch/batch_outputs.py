@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import fields, is_dataclass
+from dataclasses import is_dataclass
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from fedcore.metrics.inputs import IGNORED_LABEL
-from fedcore.tasks.torch.devices import CPU, map_tensors, to_device
+from fedcore.tasks.torch.devices import CPU, map_tensors, parts_of, to_device, with_parts
 
 
 class BatchOutput(NamedTuple):
@@ -60,9 +60,7 @@ def _concatenate(batches: Sequence[Any], sizes: Sequence[int]) -> Any:
             joined[name] = _concatenate([batch[name] for batch in batches], sizes)
         return _rebuild(first, joined)
     if is_dataclass(first):
-        names = [field.name for field in fields(first) if field.init]
-        mappings = [{name: getattr(batch, name) for name in names} for batch in batches]
-        return _rebuild(first, _concatenate(mappings, sizes))
+        return with_parts(first, _concatenate(list(map(parts_of, batches)), sizes))
     if not isinstance(first, tuple | list):
         return list(batches)
 

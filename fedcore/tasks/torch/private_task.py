@@ -250,7 +250,11 @@ class _RecordLoader(Dataset):  # type: ignore[type-arg]  # its items are batches
         else:
             loaded = map(self.__getitem__, to_load)
         for indices, batch in zip(to_yield, loaded, strict=True):
-            yield indices, to_device(batch, self._device)
+            try:
+                on_device = to_device(batch, self._device)
+            except Exception:  # noqa: BLE001 - as in `__getitem__`
+                on_device = None
+            yield indices, on_device
 
     def __getitem__(self, indices: Any) -> Any:
         try:

@@ -82,7 +82,7 @@ class TorchTask:
     loss : callable (output, target) -> scalar Tensor, or None
         Mean loss of a batch. None: the model computes it, as Hugging Face models do:
         ``output["loss"]``. A module or a `functools.partial` with tensors, such as class weights,
-        is copied to the device.
+        is copied to the device; a module with trainable parameters is moved there.
     train_data : Data, callable () -> Data, or None
         This worker's training data. A callable is called when the data is first needed. None: the
         worker only evaluates.

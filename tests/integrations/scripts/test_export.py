@@ -5,6 +5,7 @@ tests/examples/test_library_export.py loads the result with real libraries.
 
 import json
 import os
+import shutil
 import sys
 from types import SimpleNamespace
 
@@ -43,6 +44,7 @@ for epoch in range(fedcore.sync(model, samples=1).epochs, 2):
     model.weight.data += 1
     fedcore.sync(model)
 """
+SAME_WEIGHT = "model.weight.data = torch.tensor([[0.1, 0.2, 0.3]])"
 SAVE = "torch.save(model.state_dict(), 'model.pt')"
 
 
@@ -128,6 +130,22 @@ def test_what_is_not_the_global_model_is_named(run_export, parts, remark):
         ({"before": "ema = copy.deepcopy(model)", "after": "torch.save(ema, 'a')"}, "untrained"),
         ({"after": f"model.bias.data += 1e-6; {SAVE}"}, "changes the global model (bias)"),
         ({"loop": SYNC.replace(".epochs", ".epochs * 0")}, "changes the global model (weight)"),
+        (
+            {
+                "before": f"{SAME_WEIGHT}; ema = copy.deepcopy(model)",
+                "after": "torch.save(ema, 'a')",
+            },
+            "untrained",
+        ),
+        (
+            {
+                "before": "model.weight.data.zero_(); ema = copy.deepcopy(model)",
+                "after": "torch.save(ema, 'a')",
+            },
+            "untrained",
+        ),
+        ({"after": "import shutil; shutil.copy('train.py', 'final.pt')"}, "saves no model"),
+        ({"after": "Path('metrics.json').touch()"}, "saves no model"),
         ({"after": "print(epoch)"}, "give those a value before the loop"),
         ({"before": "open('patients.csv')"}, "stand-in data"),
         ({"args": ["{data}"]}, "pass --data"),
@@ -138,6 +156,20 @@ def test_an_export_fails_with_the_remedy(run_export, parts, reason):
     result = run_export(**parts)
     assert result.code == 2
     assert reason in result.said
+
+
+def test_links_and_files_of_an_earlier_run_stay_in_the_copy(run_export, tmp_path):
+    real = tmp_path / "project/real"
+    real.mkdir(parents=True)
+    real.with_name("link").symlink_to(real)
+    real.with_name("words").touch()
+    shutil.copy2(real.with_name("words"), real)
+    (tmp_path / "out").mkdir()
+    result = run_export(
+        after="torch.save(model, 'link/a'); import shutil; shutil.copy2('words', 'link')"
+    )
+    assert {path.name for path in (result.out / "real").iterdir()} == {"a", "words"}
+    assert not (real / "a").exists()
 
 
 def test_the_script_gets_the_stand_in_data_and_other_arguments(run_export, tmp_path):
