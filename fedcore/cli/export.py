@@ -99,7 +99,10 @@ def _export_with_script(
     if result.with_global_model:
         files = first_names(result.with_global_model, _MAX_FILES)
         print(printable(f"the global weights are in {files}"))
-    print("anything else that the script derives from data, such as a scaler, is not the sites'")
+    print(
+        "a scaler, or anything else that the script derives from data, is not the sites', even "
+        "inside a checkpoint; if the model needs one, train with the same values at all sites"
+    )
     for remark in result.remarks:
         print(printable(remark), file=sys.stderr)
 

@@ -122,7 +122,7 @@ class Sessions:
         message = (
             f"{state.display_name(other_index)} and {state.display_name(worker.index)} differ in "
             f'"{name}"; compare must_agree in their logs, and give all sites the same value, such '
-            "as the full list of classes"
+            "as the full list of classes, or fixed means for scaling"
         )
         state.stop(EndRequest(EndReason.NON_RETRYABLE_EXIT, message))
 

@@ -26,7 +26,9 @@ _FULL_WORK = {
     FullWork.IGNORED: "the training has one batch, or lacks work.report or work.should_stop",
 }
 _SCRIPT_ADVICE = {
-    ModelWarning.SAVED_LOCAL: "call fedcore.sync(model) before saving, or save after training",
+    ModelWarning.SAVED_LOCAL: (
+        "save after training, or inside your own loop, call fedcore.sync(model) before saving"
+    ),
     ModelWarning.RELOADED_LOCAL: (
         "do not reload weights after the loop, and call fedcore.sync(model) before validating and "
         "saving"

@@ -49,7 +49,7 @@ table = pd.DataFrame({"ward": list(sys.argv[1]) * 6, "y": list(sys.argv[2]) * 4}
 loaders = TabularDataLoaders.from_df(
     table, procs=[Categorify], cat_names=["ward"], y_names="y", bs=4, valid_idx=[0]
 )
-learner = tabular_learner(loaders, layers=[4])
+learner = tabular_learner(loaders, layers=[100, 50])
 for _ in fedcore.epochs(2, learner.model, loaders.train):
     learner.fit(1, reset_opt=True)
 """

@@ -35,7 +35,8 @@ _ROUNDING_ERROR = 1e-5
 """The norm of a gradient, relative to the largest, below which it counts as zero."""
 _SEVERAL_MODULES = (
     "to federate several modules, pass them as one model, such as nn.ModuleDict({'encoder': "
-    "encoder, 'head': head})"
+    "encoder, 'head': head}); if a trainer needs the model as it is, attach the other module to "
+    "one of its layers, as in model[-1].head = loss.classifier"
 )
 
 

@@ -120,7 +120,7 @@ def export_script(
     def names(paths: Collection[Path]) -> list[str]:
         return sorted(str(path.relative_to(root)) for path in paths)
 
-    remarks = _remarks(exported, names(untrained), is_recognized=bool(trained))
+    remarks = _remarks(exported, names(trained), names(untrained))
     return ScriptExport(names(written), names(trained), list(remarks))
 
 
@@ -202,16 +202,22 @@ def _move(files: Collection[Path], root: Path, folder: Path) -> None:
 
 
 def _remarks(
-    exported: ExportedModel, untrained_files: list[str], *, is_recognized: bool
+    exported: ExportedModel, trained_files: list[str], untrained_files: list[str]
 ) -> Iterator[str]:
-    if not is_recognized:
+    if not trained_files:
         yield (
             "warning: the global weights were not found in these files; unless the script "
             f"converts, merges or compresses them, add {exported.saving_line} after its loop"
         )
-    if untrained_files:
+    for file in sorted(set(trained_files) & set(untrained_files)):
         yield (
-            f"warning: there are untrained weights in {first_names(untrained_files, _MAX_NAMES)}, "
+            f"warning: {file} also has weights from before the loop, such as a moving average or "
+            "a pretrained copy; load only the entry of the model that the script has federated"
+        )
+    only_untrained = [file for file in untrained_files if file not in trained_files]
+    if only_untrained:
+        yield (
+            f"warning: there are untrained weights in {first_names(only_untrained, _MAX_NAMES)}, "
             "such as a moving average or a checkpoint from before the loop; do not use those"
         )
     if exported.personal:

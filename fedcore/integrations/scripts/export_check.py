@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
 _MAX_NAMES = 5
+_ENOUGH_DISTINCT_BYTES = 10
 
 
 class ExportedModel(NamedTuple):
@@ -67,6 +68,12 @@ class ExportCheck:
 
 def _distinguishing_marker(markers: list[bytes], others: list[bytes]) -> bytes:
     """Return the marker that best tells one model from another one with the same tensors."""
-    differing = set(markers) - set(others)
-    # The more different bytes it has, the less likely it is to be in a file by chance.
-    return max(sorted(differing), key=lambda marker: len(set(marker)), default=b"")
+    shared = set(others)
+    differing = [marker for marker in markers if marker not in shared]
+    # Among equals, this takes the first: a model may be saved without the head that trains it.
+    return max(differing, key=_distinctiveness, default=b"")
+
+
+def _distinctiveness(marker: bytes) -> int:
+    # The more different bytes a marker has, the less likely it is to be in a file by chance.
+    return min(len(set(marker)), _ENOUGH_DISTINCT_BYTES)

@@ -42,7 +42,8 @@ class ScriptModel:
         if _identity(model) != _identity(self.value):
             raise TaskRefusedError(
                 "fedcore.sync got a different model than before; pass the same one to every call, "
-                "and to fedcore.epochs, and change it only in place"
+                "and to fedcore.epochs, and change it only in place; with fedcore.federate, "
+                "remove the call"
             )
         self.value = model
 

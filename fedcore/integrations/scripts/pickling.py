@@ -98,7 +98,8 @@ class _StateUnpickler(pickle.Unpickler):
         if isinstance(stored.dtype, np.dtype):
             return data.view(stored.dtype).reshape(stored.shape)
         tensor = sys.modules["torch"].from_numpy(data)
-        return tensor.view(stored.dtype).reshape(stored.shape)
+        # Its `data` does not count as a view. fastai detaches gradients, which fails for one.
+        return tensor.view(stored.dtype).reshape(stored.shape).data
 
 
 def _large_bytes(value: Any) -> NDArray[np.uint8] | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import warnings
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
@@ -143,6 +144,8 @@ class TorchModel(ScriptModel):
             return 'model.save_pretrained("model")'
         if hasattr(type(module), "on_save_checkpoint"):  # Lightning
             return 'trainer.save_checkpoint("model.ckpt")'
+        if "fastai.learner" in sys.modules:
+            return 'learner.export(Path("model.pkl").absolute())'
         return 'torch.save(model.state_dict(), "model.pt")'
 
     def memory(self) -> Weights:

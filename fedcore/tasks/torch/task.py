@@ -477,7 +477,7 @@ class TorchTask:
         exported = context.state_dir / _PERSONAL_FILE
         names = self._sharing.personal
         if exported.exists():
-            tensors = torch.load(exported, map_location=self._device, weights_only=True)
+            tensors = torch.load(exported, map_location="cpu", weights_only=True)
             module.load_state_dict(tensors, strict=False)
         elif names and context.evaluate_only:
             # This worker never trains, so it would evaluate with random personal layers.

@@ -103,7 +103,7 @@ def test_the_script_saves_the_global_model_without_training(run_export, parts):
         ({"before": "torch.save(model, 'start.pt')"}, "untrained weights in start.pt"),
         (
             {"before": "ema = copy.deepcopy(model)", "after": "torch.save([model, ema], 'a.pt')"},
-            "untrained weights in a.pt",
+            "a.pt also has weights from before",
         ),
         (
             {"before": "model.head, share = torch.nn.PReLU(), ['weight', 'bias']"},
@@ -228,3 +228,10 @@ np.save(sys.argv[1], model["w"])
         assert "relative path" in fedcore("export", "latest", "--best", "-o", "a", absolute).stderr
     saved = [np.load(tmp_path / folder / "model.npy") for folder in (".", "exported-model", "best")]
     assert saved == [2.1, 2.1, 1.1]
+
+
+def test_a_model_is_recognized_without_the_head_that_only_trains_it(run_export, monkeypatch):
+    monkeypatch.setitem(GLOBAL, "weight", np.float32([[0.123, 0.456, 0.789]]))
+    monkeypatch.setitem(GLOBAL, "head.weight", np.random.default_rng(0).random(8, np.float32))
+    result = run_export("model.head = torch.nn.PReLU(8)", after="torch.save(model.weight, 'a.pt')")
+    assert "the global weights are in a.pt" in result.said

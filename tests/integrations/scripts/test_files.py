@@ -157,3 +157,12 @@ def test_a_job_with_state_in_files_survives_crashes(tmp_path, monkeypatch):
         Scenario(0, spec, Faults(coordinator_crashes={12}, worker_crashes={8, 15})), tmp_path
     )
     assert record.model["w"].item() == 2 + 4 + 8 + 16
+
+
+@pytest.mark.torch
+def test_a_large_tensor_does_not_come_back_as_a_view(tmp_path):
+    import torch
+
+    files, gradient = ScriptFiles(tmp_path), torch.ones(100, 100)
+    restored = load_state(dump_state(gradient, files), files)
+    assert restored.detach_().equal(gradient)  # which a view refuses
