@@ -262,6 +262,15 @@ def parser() -> argparse.ArgumentParser:
     device.add_argument("--against", type=Path, required=True, help="another checkout")
     device.add_argument("--repeats", type=int, default=5, help="number of pairs (5)")
 
+    clients = benches.add_parser(
+        "client-privacy",
+        help="accuracy and epsilon of 1,000 clients with client-level privacy, and without",
+    )
+    clients.add_argument(
+        "--epsilons", type=float, nargs="+", default=[2.0, 8.0], help="privacy budgets (2 8)"
+    )
+    clients.add_argument("--seeds", type=int, default=1, help="number of runs with each (1)")
+
     heart = benches.add_parser(
         "heart", help="AUC of four hospitals alone, federated and pooled, beside scikit-learn"
     )
@@ -567,6 +576,10 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             from bench.private_device import measure_private_device  # needs PyTorch
 
             return measure_private_device(given.against, given.repeats)
+        case "client-privacy":
+            from bench.client_privacy import measure_client_privacy  # needs Opacus
+
+            return measure_client_privacy(given.epsilons, given.seeds)
         case "auc":
             from bench.auc import measure_auc  # imports the worker
 

@@ -1048,27 +1048,27 @@ spec:
                 type: object
                 properties:
                   unit:
-                    description: 'The unit of privacy. ``record``: one sample of one worker, which adds the noise itself. ``patient``: likewise, all of its samples that belong to one person.'
+                    description: 'The unit of privacy. ``record``: one sample of one worker, which adds the noise itself. ``patient``: likewise, all of its samples that belong to one person. ``client``: all data of one worker or simulated client. The coordinator then adds the noise, and has to be trusted.'
                     type: string
-                    enum: [record, patient]
+                    enum: [record, patient, client]
                     default: record
                   epsilon:
-                    description: 'Each worker''s budget for the whole job; smaller is more private.
+                    description: 'Each worker''s or client''s budget for the whole job; smaller is more private.
 
 
-                      The noise is calibrated from it, the rounds, the epochs and the batch size.'
+                      The noise is calibrated from it and the rounds, and from epochs and batch size or from the fraction of clients that a round samples.'
                     type: number
                     maximum: 50.0
                     minimum: 0
                     exclusiveMinimum: true
                   delta:
-                    description: The delta of (epsilon, delta)-differential privacy. Choose it well below 1/n for a worker with n samples.
+                    description: The delta of (epsilon, delta)-differential privacy. Choose it well below 1/n for a worker with n samples, or a job with n clients.
                     type: number
                     minimum: 1.0e-10
                     maximum: 0.01
                     default: 1.0e-05
                   clip:
-                    description: 'Clipping norm: the maximum L2 norm of a per-sample gradient.'
+                    description: 'Clipping norm: the maximum L2 norm of a per-sample gradient or, with the unit ``client``, of a client''s delta in one round.'
                     type: number
                     minimum: 1.0e-06
                     maximum: 1000000.0
@@ -1104,6 +1104,13 @@ spec:
                         rule: self.min < self.max
                     x-kubernetes-list-type: map
                     x-kubernetes-list-map-keys: [name]
+                  revealMetrics:
+                    description: 'With the unit ``client``: evaluate the global model on the workers'' validation data.
+
+
+                      No noise is added to these metrics, so validation records are not protected.'
+                    type: boolean
+                    default: false
                 required: [epsilon]
             required: [task, workers]
             x-kubernetes-validations:
@@ -1125,6 +1132,8 @@ spec:
               rule: '!has(self.simulation) || self.workers.replicas - self.workers.evaluators <= self.simulation.clients && (!has(self.simulation.clientsPerRound) || self.workers.replicas - self.workers.evaluators <= self.simulation.clientsPerRound)'
             - message: 'aggregation.algorithm trimmedmean cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
+            - message: 'privacy.unit client cannot be used with secure aggregation: it currently needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
+              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
             - message: 'secure aggregation cannot be used with simulation: it currently needs a worker for each client, but a worker trains many clients and sends only their sum; change it, or set security.secureAggregation.mode to "off"'
               rule: '!((has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0) && has(self.simulation))'
             - message: 'aggregation.algorithm trimmedmean cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and sends only their sum; remove one of the two'
@@ -1137,10 +1146,22 @@ spec:
               rule: '!(has(self.workers.sites) && size(self.workers.sites) > 0 && has(self.simulation))'
             - message: 'task.script cannot be used with simulation: it needs a worker for each client, but a worker trains many clients and sends only their sum; write the script as a task (task.entrypoint)'
               rule: '!(has(self.task.script) && has(self.simulation))'
+            - message: 'privacy.unit client cannot be used with aggregation.algorithm trimmedmean: it needs the sum of the updates, but the trimmed mean drops values depending on the others; remove one of the two'
+              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
+            - message: 'aggregation.maxNorm cannot be used with privacy.unit client: it needs to publish something about the norm of each update, but client-level privacy publishes only the noisy mean, for which privacy.clip limits each update; remove one of the two'
+              rule: '!(has(self.aggregation.maxNorm) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
+            - message: 'privacy.metrics cannot be used with privacy.unit client: it needs workers that add noise themselves, but with client-level privacy, only the coordinator adds noise; remove it, or use privacy.revealMetrics for public data'
+              rule: '!(has(self.privacy) && has(self.privacy.metrics) && size(self.privacy.metrics) > 0 && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
+            - message: 'quorum.workersPerRound cannot be used with privacy.unit client: it needs a sample of fixed size that may be published, but client-level privacy needs a secret sample of random size; use simulation.clientsPerRound'
+              rule: '!(has(self.quorum.workersPerRound) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
+            - message: 'privacy.revealMetrics cannot be used with privacy.unit record or patient: it needs to publish exact metrics, but those would reveal records; use privacy.metrics instead, such as [{name: accuracy, max: 1}]'
+              rule: '!(has(self.privacy) && has(self.privacy.revealMetrics) && self.privacy.revealMetrics != false && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''record'', ''patient''])'
             - message: 'aggregation.algorithm other than fedavg cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm != ''fedavg'' && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'aggregation.serverOptimizer cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
               rule: '!(has(self.aggregation.serverOptimizer) && (has(self.task.analysis) || has(self.strategy)))'
+            - message: 'privacy.unit client cannot be used with strategy: it currently needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
+              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'privacy cannot be used with strategy.methods other than train: it needs all replies to come from train, but other methods add no noise; remove one of the two'
               rule: '!(has(self.privacy) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'aggregation.clipNorm cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
@@ -1149,6 +1170,8 @@ spec:
               rule: '!(has(self.transport.compression) && self.transport.compression != false && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'aggregation.maxNorm cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
               rule: '!(has(self.aggregation.maxNorm) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
+            - message: 'privacy.unit client cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
+              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'evaluation.baselines cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'workload.policy balanced cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; set workload.policy to fixed'

@@ -63,6 +63,7 @@ class TrimmedMean(WeightedMean):
             "aggregation.algorithm",
             (self.name,),
             needs={Capability.EACH_UPDATE, Capability.OWN_WORKER},
+            removes={Capability.SUM: "the trimmed mean drops values depending on the others"},
         )
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:

@@ -5,16 +5,19 @@ from __future__ import annotations
 import json
 import math
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore.jobs.errors import INTERRUPTED, JobError
 from fedcore.jobs.follow import describe_unaffected, final_message, follow
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.run_files import STATE
 from fedcore.reporting.shared_phrases import describe_phase
 from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.final_message import describe_best, describe_metrics
 from fedcore.reporting.views.terminal import align
+from fedcore.simulation.rejections import describe_rejections
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -51,6 +54,9 @@ def print_end(job: JobHandle, summary: RunSummary, *next_commands: str, as_json:
         print(json.dumps(summary.to_json(), ensure_ascii=False))
     else:
         print(final_message(job, summary, *next_commands))
+    if summary.run_dir:
+        for warning in describe_rejections(Path(summary.run_dir, STATE)):
+            print(f"warning: {warning}", file=sys.stderr)
     return summary.exit_code
 
 

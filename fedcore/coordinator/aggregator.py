@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
     from pathlib import Path
 
+    from fedcore.aggregation.exact_mean import Mean
     from fedcore.aggregation.tensors.model_file import Write
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.reply_plan import ReplyPlan
@@ -94,6 +95,9 @@ class Aggregator:
         Called in the event loop's thread with each upload whose file is no longer needed.
     held : HeldSums, optional
         Where to keep the masked sum, in a job with secure aggregation.
+    begin_mean : callable, optional
+        Creates the accumulator of a round in place of the exact mean, see `Workspace`. Its memory
+        must not depend on the updates.
     """
 
     def __init__(
@@ -102,6 +106,7 @@ class Aggregator:
         versions: CheckpointStore,
         release: Callable[[Upload], None],
         held: HeldSums | None = None,
+        begin_mean: Callable[..., Mean] | None = None,
     ) -> None:
         """Create the aggregator's thread, and a pool of "lanes": threads that share a reduction."""
         self._masking_encoding = spec.encoding
@@ -118,9 +123,11 @@ class Aggregator:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="aggregator")
         lanes = min(os.cpu_count() or 1, _MAX_LANES)
         self._lanes = ThreadPoolExecutor(lanes, thread_name_prefix="lane")
-        begin_mean = None if spec.encoding is None else self._begin_masked_mean
+        has_custom_mean = begin_mean is not None
+        if spec.encoding is not None:
+            begin_mean = self._begin_masked_mean
         workspace = Workspace(lanes, self._start_all, begin_mean)
-        self._planner = ReplyPlanner(spec, workspace)
+        self._planner = ReplyPlanner(spec, workspace, has_custom_mean=has_custom_mean)
 
         self._stored: StoredVersion | None = None
         """The global model from which the open round has started."""

@@ -14,11 +14,12 @@ from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
 from fedcore.engine.features.strategy import StrategyRounds
 from fedcore.engine.round_protocol import PlainRounds
 from fedcore.engine.state import SharedState
+from fedcore.privacy.client_level.rounds import ClientPrivateRounds
 from fedcore.privacy.rounds import PrivacyClaims, PrivateRounds
 from fedcore.privacy.secure_aggregation.rounds import SecureRounds
 from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.simulation.baselines.rounds import BaselineComparison
-from fedcore.simulation.rounds import SimulatedRounds
+from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
 from fedcore.spec.compatibility import options_of
 
 if TYPE_CHECKING:
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from fedcore.engine.feature import Feature
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.saved_state import EngineState
+    from fedcore.privacy.client_level.curator import Curator
     from fedcore.privacy.secure_aggregation.exchange import HeldSum
     from fedcore.protocol.events import VersionEvaluated
     from fedcore.spec import Spec
@@ -44,6 +46,7 @@ def build_engine(
     evaluations: Sequence[VersionEvaluated] = (),
     held: HeldSum | None = None,
     rollbacks: int = 0,
+    curator: Curator | None = None,
     claims: Mapping[str, float] | None = None,
 ) -> Engine:
     """Return an engine with the round protocol and the features that the spec asks for.
@@ -71,16 +74,21 @@ def build_engine(
         Masked sum of the round after the checkpoint, if one was stored.
     rollbacks : int
         How often the run has gone back to an earlier global model.
+    curator : Curator, optional
+        Required with client-level privacy. The aggregator must use the same one.
     claims : mapping of str to float, optional
         The epsilon that each worker's script has claimed so far, by the worker's name in reports.
     """
+    assert (curator is None) == (spec.client_privacy is None)
     state = SharedState(spec, run_id, now)
     protocol: RoundProtocol
     if spec.masking is not None:
         protocol = SecureRounds(state, held, rollbacks)
+    elif curator is not None:
+        protocol = ClientPrivateRounds(state, curator)
     else:
         protocol = PlainRounds(state)
-    features = _select_features(state, protocol)
+    features = _select_features(state, protocol, curator)
     if spec.task.script is not None:
         features.append(PrivacyClaims(state, claims or {}))
 
@@ -92,7 +100,9 @@ def build_engine(
     return engine
 
 
-def _select_features(state: SharedState, protocol: RoundProtocol) -> list[Feature]:
+def _select_features(
+    state: SharedState, protocol: RoundProtocol, curator: Curator | None
+) -> list[Feature]:
     """Return the features of a job, in the order in which the engine calls their hooks."""
     spec = state.spec
     features: list[Feature] = []
@@ -114,10 +124,12 @@ def _select_features(state: SharedState, protocol: RoundProtocol) -> list[Featur
         features += [SampleLimits(state), ClientStates(state)]
         if weights_by_samples(spec):
             features.append(SampleRatio(state))
-    else:
+    elif curator is None:  # a simulation without client-level privacy
         features.append(SimulatedRounds(state))
+    else:
+        features.append(SecretlySampledRounds(state, curator))
 
-    if spec.privacy is not None:
+    if spec.privacy_plan is not None:
         features.append(PrivateRounds(state, protocol))
     return features
 

@@ -48,7 +48,7 @@ class Attachments:
         if not request.model or request.kept == base.version:
             return _NOTHING
         # A long list of simulated clients leaves no room for a model in the response.
-        if len(task.clients) > _MAX_CLIENTS_CHARS:
+        if len(task.clients) + len(task.evaluators or "") > _MAX_CLIENTS_CHARS:
             return _NOTHING
 
         # The cache holds the files of one model only, so a new model empties it.

@@ -22,6 +22,8 @@ from fedcore.aggregation.tensors.model_file import (
 from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, check_file
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.spool import SpoolFile, Upload
+from fedcore.privacy.client_level.curator import Curator
+from fedcore.privacy.errors import AccountingError
 from fedcore.protocol.auth.tokens import read_key
 from fedcore.runs.trackers import TrackerError, Trackers, find_trackers
 
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
 
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.server.tls import ServerCertificate
+    from fedcore.spec import FederatedJob
 
 _INITIAL_FIELD = "spec.task.initialWeights"
 
@@ -132,6 +135,16 @@ def copy_with_layout(source: Upload, layout: Layout, copy: Upload) -> Upload:
     checked = check_file(copy.file.readinto_at, layout.file_bytes, any_values=True)
     assert isinstance(checked, CheckedLayout)
     return replace(copy, checked=checked, size_bytes=layout.file_bytes)
+
+
+def open_curator(job: FederatedJob, ledger: Path, run_id: str, version: int) -> Curator | None:
+    """Read the ledger and calibrate the noise; None for a job without client-level privacy."""
+    if job.spec.client_privacy is None:
+        return None
+    try:
+        return Curator(job.spec, ledger, job.name, run_id, version)
+    except AccountingError as error:
+        raise StartupError(f"spec.privacy: {error}") from None
 
 
 def read_trackers(names: Sequence[str]) -> Trackers:

@@ -126,14 +126,17 @@ class ReplyPlanner:
         The job.
     workspace : Workspace
         The threads and memory of the reducers.
+    has_custom_mean : bool
+        Whether the workspace replaces the exact mean by one whose memory is constant.
     """
 
-    def __init__(self, spec: Spec, workspace: Workspace) -> None:
+    def __init__(self, spec: Spec, workspace: Workspace, *, has_custom_mean: bool) -> None:
         self._spec = spec
         self._codec = _codec_of_job(spec)
         self._algorithm = spec.aggregation.rule
         self._parameters = spec.aggregation.parameters
         self._workspace = workspace
+        self._has_custom_mean = has_custom_mean
 
     def plan(self, stored: StoredVersion) -> ReplyPlan:
         """Return the plan of the round that starts from this global model."""
@@ -197,7 +200,7 @@ class ReplyPlanner:
 
     def _budget(self, base: BaseVersion) -> MemoryBudget | None:
         # Only the exact sum of decoded updates grows with the range of their values.
-        if self._codec.additive:
+        if self._has_custom_mean or self._codec.additive:
             return None
         # These updates are kept as files, and not added as they arrive.
         if self._algorithm.keeps_updates or base.layout.any_length:

@@ -23,6 +23,7 @@ from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, Sp
 from fedcore.coordinator.strategy import StrategyAggregator
 from fedcore.coordinator.transfer_watch import TransferWatch
 from fedcore.engine import inputs_and_effects as msg
+from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.secure_aggregation.errors import UnmaskingError
 from fedcore.protocol.events import (
     Event,
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
     from datetime import datetime
 
+    from fedcore.aggregation.exact_mean import Mean
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.metrics.counters import Counters
     from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
@@ -86,6 +88,8 @@ class Runtime:
         masked sums.
     held : HeldSums, optional
         Where to keep masked sums, if updates are masked.
+    begin_mean : callable, optional
+        See `Aggregator`.
     aggregator : callable, optional
         Creates the aggregator from the arguments of `Aggregator`.
     commit_end : callable, optional
@@ -106,6 +110,7 @@ class Runtime:
         attempt: int = 1,
         code: str | None = None,
         held: HeldSums | None = None,
+        begin_mean: Callable[..., Mean] | None = None,
         aggregator: Callable[..., Aggregator] = Aggregator,
         commit_end: Callable[[], asyncio.Future[None] | None] = lambda: None,
     ) -> None:
@@ -131,7 +136,7 @@ class Runtime:
         self.spool = spool
         self.uploads = PendingUploads(spool)
         self.partial_uploads = PartialUploads(spool)
-        self.aggregator = aggregator(engine.spec, versions, self._release_upload, held)
+        self.aggregator = aggregator(engine.spec, versions, self._release_upload, held, begin_mean)
         self._calls: dict[int, asyncio.Future[msg.Reply]] = {}
         """The calls that wait for a reply from the engine, by ticket."""
         self._last_ticket = 0
@@ -372,7 +377,7 @@ class Runtime:
             self._on_committed(await writing)
         except BucketError:
             pass  # the process exits, and its successor repeats the round
-        except OSError as error:
+        except (OSError, AccountingError) as error:
             self._write_failed(error)
         except (InvalidResultError, UnmaskingError) as error:
             self.handle(msg.CommitFailed(str(error), EndReason.NON_RETRYABLE_EXIT))

@@ -15,7 +15,7 @@ from fedcore._util.files.sync import write_atomically
 from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.assembly import build_engine
 from fedcore.coordinator.errors import StartupError, UnwritableError
-from fedcore.coordinator.input_files import open_initial
+from fedcore.coordinator.input_files import open_curator, open_initial
 from fedcore.coordinator.metrics.counters import Counters
 from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
 from fedcore.coordinator.result import ResultWriter, repeat_end
@@ -35,7 +35,7 @@ from fedcore.protocol.events import (
     SpecChanged,
 )
 from fedcore.protocol.reasons import EndReason
-from fedcore.protocol.run_files import EVENTS, JOB, RESULTS, SPOOL, STATE
+from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, RESULTS, SPOOL, STATE
 from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
 from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import count_continuations, read_end, read_events
@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.lost_work import Recovery
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.engine.engine import Engine
+    from fedcore.privacy.client_level.curator import Curator
     from fedcore.runs.trackers import Trackers
     from fedcore.spec import FederatedJob
 
@@ -168,11 +169,13 @@ class RunOpener:
             )
 
         run_id = final.state["run_id"]
+        curator = open_curator(self._job, self._run_dir / LEDGER, run_id, final.version)
         engine = build_engine(
             self._job.spec,
             run_id,
             asyncio.get_running_loop().time(),
             saved=EngineState.model_validate(final.state),
+            curator=curator,
         )
         engine.restore_end(JobEnd(end.phase, EndReason(end.reason), end.message, exit_code=0))
         self._storage.commit_start()
@@ -212,6 +215,8 @@ class RunOpener:
 
         # 4. Restore the engine.
         saved = self._saved_state(resumed)
+        version = 0 if resumed is None else resumed.version
+        curator = open_curator(self._job, self._run_dir / LEDGER, run_id, version)
         engine = build_engine(
             spec,
             run_id,
@@ -223,6 +228,7 @@ class RunOpener:
             evaluations=recovery.evaluations,
             held=recovery.held,
             rollbacks=recovery.rollbacks,
+            curator=curator,
             claims=past.claimed_epsilons,
         )
         counters = self._attach_counters(event_log)
@@ -242,6 +248,7 @@ class RunOpener:
             counters,
             trackers,
             sums=sums,
+            curator=curator,
             aggregator=self._choose_aggregator(),
         )
         return OpenedRun(runtime, resumed, initial)
@@ -327,9 +334,11 @@ class RunOpener:
         trackers: Trackers,
         *,
         sums: HeldSums | None = None,
+        curator: Curator | None = None,
         aggregator: Callable[..., Aggregator] = Aggregator,
     ) -> Runtime:
         """Create the runtime around an engine, with the spool and result writer of this run."""
+        begin_mean = None if curator is None else curator.begin_mean
         runtime = Runtime(
             engine,
             versions,
@@ -342,6 +351,7 @@ class RunOpener:
             attempt=self._options.attempt,
             code=self._input.code,
             held=sums,
+            begin_mean=begin_mean,
             aggregator=aggregator,
             commit_end=self._storage.commit_end,
         )

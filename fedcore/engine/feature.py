@@ -48,6 +48,10 @@ class Feature:
         """
         return None
 
+    def redact_hello(self, hello: Hello) -> Hello:
+        """Return an admitted registration without what the job must not publish."""
+        return hello
+
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:
         """Handle an accepted registration, and return the reply, which a feature may extend.
 

@@ -71,6 +71,8 @@ class Sessions:
         fault = _screen_hello(features, hello)
         if fault is not None:
             return fault
+        for feature in features:
+            hello = feature.redact_hello(hello)
         registration = state.members.register(hello, request.session, now)
         if isinstance(registration, msg.Fault):
             return registration

@@ -49,7 +49,7 @@ def make_welcome(
     )
     # An evaluator gets none of the terms for training.
     if evaluator is not None:
-        is_private = spec.privacy is not None
+        is_private = spec.privacy_plan is not None
         evaluation = {"evaluator": evaluator, "trained_privately": is_private or None}
         return welcome.model_copy(update=evaluation)
     training = {

@@ -6,5 +6,6 @@ side.
 
 `accounting` computes epsilon, `ledger` records what a dataset has spent, `noise` is the Gaussian
 mechanism, and `metrics` makes validation metrics private. The training steps are in
-`fedcore.tasks.private_steps`, and the coordinator's side is `rounds`.
+`fedcore.tasks.private_steps`, and the coordinator's side is `rounds`. The subpackage `client_level`
+protects whole clients instead.
 """

@@ -22,6 +22,9 @@ class Capability(Enum):
     EACH_UPDATE = "the weights of each update"
     OWN_WORKER = "a worker for each client"
     DELTA = "updates that start from the global model"
+    SUM = "the sum of the updates"
+    PUBLIC_SAMPLE = "a sample of fixed size that may be published"
+    PUBLIC_NORMS = "to publish something about the norm of each update"
     EXACT_TRAINING = "to train and evaluate without noise"
     BUILT_IN_AGGREGATION = "the coordinator to compute the next global model"
     TRAIN_ONLY = "all replies to come from train"
@@ -29,6 +32,8 @@ class Capability(Enum):
     PRIVATE_STEPS = "a task that FedCore can add noise to"
     EARLY_STOP = "to stop training after an evaluation"
     PARTIAL_WORK = "slow workers to stop early and scale up their updates"
+    LOCAL_NOISE = "workers that add noise themselves"
+    EXACT_METRICS = "to publish exact metrics"
 
 
 @dataclass(frozen=True, slots=True, eq=False)

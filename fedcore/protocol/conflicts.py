@@ -39,7 +39,7 @@ OTHER_ALGORITHM = Option(
 SERVER_OPTIMIZER = Option("aggregation.serverOptimizer", needs={Capability.BUILT_IN_AGGREGATION})
 COMPRESSION = Option("transport.compression", needs={Capability.DELTA})
 CLIP_NORM = Option("aggregation.clipNorm", needs={Capability.DELTA})
-MAX_NORM = Option("aggregation.maxNorm", needs={Capability.DELTA})
+MAX_NORM = Option("aggregation.maxNorm", needs={Capability.DELTA, Capability.PUBLIC_NORMS})
 PRIVACY = Option(
     "privacy",
     needs={Capability.TRAIN_ONLY},
@@ -48,6 +48,35 @@ PRIVACY = Option(
         Capability.EXACT_TRAINING: "the privacy budget does not cover that",
         Capability.PARTIAL_WORK: "that would scale up the noise too",
     },
+)
+RECORD_PRIVACY = Option(
+    "privacy.unit",
+    ("record", "patient"),
+    removes={Capability.EXACT_METRICS: "those would reveal records"},
+)
+CLIENT_PRIVACY = Option(
+    "privacy.unit",
+    ("client",),
+    needs={Capability.DELTA, Capability.SUM},
+    needs_for_now={Capability.EACH_UPDATE, Capability.BUILT_IN_AGGREGATION},
+    removes={
+        Capability.PUBLIC_SAMPLE: "client-level privacy needs a secret sample of random size",
+        Capability.PUBLIC_NORMS: (
+            "client-level privacy publishes only the noisy mean, for which privacy.clip limits "
+            "each update"
+        ),
+        Capability.LOCAL_NOISE: "with client-level privacy, only the coordinator adds noise",
+    },
+)
+NOISY_METRICS = Option(
+    "privacy.metrics",
+    needs={Capability.LOCAL_NOISE},
+    advice="remove it, or use privacy.revealMetrics for public data",
+)
+REVEAL_METRICS = Option(
+    "privacy.revealMetrics",
+    needs={Capability.EXACT_METRICS},
+    advice="use privacy.metrics instead, such as [{name: accuracy, max: 1}]",
 )
 STRATEGY = Option(
     "strategy",
@@ -80,7 +109,7 @@ TARGET = Option("evaluation.target", needs={Capability.EARLY_STOP})
 PATIENCE = Option("evaluation.patience", needs={Capability.EARLY_STOP})
 WORKERS_PER_ROUND = Option(
     "quorum.workersPerRound",
-    needs={Capability.OWN_WORKER},
+    needs={Capability.OWN_WORKER, Capability.PUBLIC_SAMPLE},
     advice="use simulation.clientsPerRound",
 )
 BALANCED = Option(

@@ -465,6 +465,7 @@ class RoundClosed(Event):
             "balancing_saves_s",
             "full_work",
             "clients",
+            "redacted",
             "clients_empty",
             "clients_rejected",
             "clients_spent",
@@ -523,6 +524,8 @@ class RoundClosed(Event):
     full_work: dict[str, FullWork] | None = None
     """The workers that have just turned out to be unable to stop early, and why. Without that
     policy, only the slow ones."""
+    redacted: bool | None = None
+    """True with client-level privacy. Each worker's samples are then recorded as 1."""
 
 
 class VersionEvaluated(Event):

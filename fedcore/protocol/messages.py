@@ -315,6 +315,9 @@ class ClientSums(Message):
     max_samples: int | None = None
     """``spec.workers.maxSamples``: the worker rejects a client that has more training or validation
     samples."""
+    clip: float | None = Field(None, gt=0)
+    """With client-level privacy: the worker sends the sum of deltas instead, each clipped to this
+    L2 norm (docs/reference/protocol.md)."""
 
 
 _UNSIGNED = frozenset(
@@ -547,6 +550,10 @@ class TaskOrder(Message):
     """Whether to evaluate the global model on local validation data, before any training."""
     clients: str = ""
     """The simulated clients that the task is for, such as ``3,17-19``; empty if there are none."""
+    evaluators: str | None = None
+    """For train, if the sample in ``clients`` is secret: a separate, public sample of simulated
+    clients, which evaluate the global model.
+    """
     counted: int | None = None
     """For train, evaluate and finish: which of this worker's updates are in the global model. Its
     last update up to this round was aggregated, and none from a later round was. The worker commits

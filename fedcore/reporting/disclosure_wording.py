@@ -56,6 +56,10 @@ def describe_noise(spec: Spec, epsilon: float | None) -> str:
         return "no"
     spent = "" if epsilon is None else f" ({epsilon:.3g} spent)"
     parts = [f"per {privacy.unit}, epsilon {privacy.epsilon:g}{spent}, delta {privacy.delta:g}"]
-    if spec.workers.evaluators:
+    if spec.client_privacy:
+        parts.append("added by the coordinator, which has to be trusted")
+    if privacy.reveal_metrics:
+        parts.append("not for metrics")
+    elif spec.workers.evaluators:
         parts.append(_NOT_FOR_EVALUATORS)
     return "; ".join(parts)

@@ -166,7 +166,7 @@ class Participation:
             case UpdateReceived(result=Result.ACCEPTED):
                 self._accepted[event.worker] = event
             # The workers of a simulation are only processes, which have neither data nor a speed.
-            case RoundClosed(clients=None) if event.outcome is not Outcome.ABORTED:
+            case RoundClosed(clients=None, redacted=None) if event.outcome is not Outcome.ABORTED:
                 self._close_round(self._downtime.seconds + event.duration_s)
             case CheckpointWritten():
                 self._add_checkpoint(event.aggregation_s + event.duration_s)

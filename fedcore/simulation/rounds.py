@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
     from fedcore.engine.round import Round
     from fedcore.engine.state import SharedState
+    from fedcore.privacy.client_level.curator import Curator
     from fedcore.protocol.messages import Hello, ReportContent, TaskOrder, Welcome
     from fedcore.spec import Spec
 
@@ -48,10 +49,12 @@ class SimulatedRounds(Feature):
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:  # noqa: ARG002 - the signature of the hook
         """Tell a process which clients are its own."""
         spec = self.state.spec
+        clip = None if spec.client_privacy is None else spec.client_privacy.clip
         sums = ClientSums(
             max_norm=spec.aggregation.max_norm,
             clients=format_indexes(assigned_clients(spec, welcome.index)),
             max_samples=spec.workers.max_samples,
+            clip=clip,
         )
         return welcome.model_copy(update={"client_sums": sums})
 
@@ -125,3 +128,33 @@ class SimulatedRounds(Feature):
         """Forget which updates counted if the processes, and so their clients, have changed."""
         if saved.get("replicas") != self.state.spec.workers.trainers:
             self.state.counted = {}
+
+
+class SecretlySampledRounds(SimulatedRounds):
+    """A simulation with client-level privacy, in which a secret sample of clients trains.
+
+    A separate, public sample evaluates, because the metrics of the secret one would reveal who is
+    in it.
+    """
+
+    def __init__(self, state: SharedState, curator: Curator) -> None:
+        super().__init__(state)
+        self._curator = curator
+        self._secret_sample: Sequence[int] = ()
+
+    def on_open(self, current: Round) -> None:
+        """Draw both samples."""
+        super().on_open(current)
+        self._secret_sample = self._curator.sample(current.number)
+
+    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+        """Name the process's part of both samples."""
+        order = super().on_order(worker, order)
+        if order.kind is not TaskKind.TRAIN:
+            return order
+        assigned = assigned_clients(self.state.spec, worker.index)
+        training = format_indexes(among(self._secret_sample, assigned))
+        return order.model_copy(update={"clients": training, "evaluators": order.clients})
+
+    def on_progress(self, current: Round, now: float) -> None:
+        """Record nothing, because the fraction of clients that are done reveals their number."""

@@ -14,7 +14,7 @@ from collections import OrderedDict
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import psutil
 
@@ -38,6 +38,7 @@ from fedcore.protocol.messages import (
     UpdateReport,
 )
 from fedcore.protocol.seeds import task_seed
+from fedcore.simulation.rejections import RejectionRecorder
 from fedcore.simulation.running_sum import RunningSum
 from fedcore.tasks.context import temporary_state_dir
 
@@ -115,6 +116,12 @@ class SimulatedClients:
         """The clients that have more samples than the job allows."""
         self._fingerprint: str | None = None
         self._trained_round: int | None = None
+        # With client-level privacy, no event may mention a single client. Rejected clients are then
+        # counted in a private file, which `fedcore run` reads after the run.
+        self._rejection_recorder = None
+        has_client_privacy = sums.clip is not None
+        if has_client_privacy:
+            self._rejection_recorder = RejectionRecorder(self._folder, welcome.index)
         # Two thresholds for the resident memory (RSS) of this process limit the cache of clients;
         # see `_make_room`.
         self._process = psutil.Process()
@@ -155,7 +162,13 @@ class SimulatedClients:
 
         Return None if the activity was superseded meanwhile.
         """
-        # 1. Roll back the clients' state if their previous updates were not aggregated.
+        # 1. If the order names a separate sample of clients for the evaluation, that sample
+        # evaluates first, and the clients that train do not evaluate.
+        evaluation = {}
+        if order.evaluate and order.evaluators is not None:
+            evaluation = self._evaluate_before_training(order, file)
+            order = order.model_copy(update={"evaluate": False})
+        # Roll back the clients' state if their previous updates were not aggregated.
         self._discard_uncounted(order)
         self._trained_round = order.round
 
@@ -179,8 +192,14 @@ class SimulatedClients:
         # some are missing, decline the request.
         if results.problems and request is not None and request.call.needs_all:
             return Contribution(_decline_for_all(order, results.problems))
-        report = self._report_round(order, sampled, results)
+        report = self._report_round(order, sampled, results, evaluation)
         return Contribution(report, running_sum.encode())
+
+    def _evaluate_before_training(self, order: TaskOrder, file: WeightsFile) -> dict[str, Any]:
+        """Let the order's evaluators evaluate its global model; return the fields for a report."""
+        changes = {"kind": TaskKind.EVALUATE, "round": order.round - 1, "clients": order.evaluators}
+        report = self.evaluate(order.model_copy(update=changes), file)
+        return ClientMetrics.of_evaluation(report).evaluation_fields()
 
     def _train_client(
         self,
@@ -214,6 +233,8 @@ class SimulatedClients:
     def _reject(self, order: TaskOrder, index: int, problem: str) -> None:
         """Record that a client's update is not in the sum, and roll its state back."""
         log_event("update_rejected", at="warning", round=order.round, client=index, reason=problem)
+        if self._rejection_recorder is not None:
+            self._rejection_recorder.record_rejection(index, problem)
         StateStore(self._folder / f"client-{index}").discard_after(order.round - 1)
 
     def _report_round(
@@ -221,6 +242,7 @@ class SimulatedClients:
         order: TaskOrder,
         sampled: list[int],
         results: _RoundResults,
+        evaluation: dict[str, Any],
     ) -> UpdateReport:
         """Return the worker's report: the clients' combined metrics, and how many took no part."""
         empty = len(self._empty_clients.intersection(sampled))
@@ -228,6 +250,7 @@ class SimulatedClients:
             "clients_empty": empty,
             "clients_spent": results.spent,
             "clients_rejected": len(sampled) - empty - results.spent - len(results.reports),
+            **evaluation,
             "epsilon": max(results.epsilons, default=None),
         }
         return _merge_reports(order, results.reports).model_copy(update=fields)
@@ -318,12 +341,19 @@ class SimulatedClients:
 
         samples = max(client.abilities.samples, client.abilities.eval_samples)
         if self._sums.max_samples is not None and samples > self._sums.max_samples:
-            limit = "spec.workers.maxSamples"
-            log_event("client_refused", at="warning", client=index, samples=samples, limit=limit)
-            self._refused_clients.add(index)
+            self._refuse(index, samples)
             return
         self._check_fingerprint(client.abilities.fingerprint)
         self._clients[index] = client
+
+    def _refuse(self, index: int, samples: int) -> None:
+        limit = "spec.workers.maxSamples"
+        log_event("client_refused", at="warning", client=index, samples=samples, limit=limit)
+        if self._rejection_recorder is not None:
+            self._rejection_recorder.record_rejection(
+                index, f"its {samples} samples exceed {limit}"
+            )
+        self._refused_clients.add(index)
 
     def _check_fingerprint(self, fingerprint: str) -> None:
         """Raise `WorkerExitError` unless a client has the fingerprint of the earlier ones."""

@@ -17,6 +17,7 @@ from fedcore.aggregation.tensors.model_file import (
 )
 from fedcore.aggregation.tensors.update import ModelBytes
 from fedcore.aggregation.tensors.validation import Rejected, check_file
+from fedcore.privacy.client_level.clipped_sum import ClippedSum
 
 if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import WeightsFile
@@ -39,7 +40,8 @@ class RunningSum:
         file = base
         self._blocks_by_tensor: dict[str, slice] = {}
         """Where each original tensor is in the joined one; empty if they are not joined."""
-        if not upload.needs_base:
+        has_codec_or_clipping = upload.needs_base or sums.clip
+        if not has_codec_or_clipping:
             file, self._blocks_by_tensor = base.joined()
         self.file = file
         """The global model to train from."""
@@ -47,8 +49,17 @@ class RunningSum:
         if isinstance(checked, Rejected):
             raise WeightsFormatError(f"cannot use the downloaded weights: {checked.detail}")
         self._base = BaseVersion(checked, memory_reader(file.body), memory=file.body)
-        self._mean = ExactMean(self._base, workspace)
-        self._memory_budget = MemoryBudget(checked)
+        self._accumulator: ExactMean | ClippedSum
+        self._memory_budget: MemoryBudget | None = None
+        # Only client-level privacy sets ``clip``, and needs a sum of clipped deltas instead of a
+        # mean.
+        if sums.clip is None:
+            self._accumulator = ExactMean(self._base, workspace)
+            self._memory_budget = MemoryBudget(checked)
+        else:
+            # With a memory budget, one client's update could cause another's to be rejected. A
+            # clipped sum does not need one.
+            self._accumulator = ClippedSum(self._base, sums.clip)
 
     def accept(self, index: int, contribution: Contribution, max_samples: int) -> str | None:
         """Queue a client's update for `add_accepted`, or return why it is rejected."""
@@ -71,10 +82,11 @@ class RunningSum:
         # Apply the limits on the update's samples, and on the memory that adding it needs.
         if not 1 <= report.samples <= max_samples:
             return f"{report.samples} samples; allowed: 1 to {max_samples}"
-        refusal = self._memory_budget.refusal(checked)
-        if refusal is not None:
-            return refusal
-        self._memory_budget.add(checked)
+        if self._memory_budget is not None:
+            refusal = self._memory_budget.refusal(checked)
+            if refusal is not None:
+                return refusal
+            self._memory_budget.add(checked)
 
         checked = self._clip_after_decoding(checked, body)
         reader = memory_reader(body)
@@ -101,11 +113,13 @@ class RunningSum:
     def add_accepted(self) -> None:
         """Add the accepted updates, in one pass over the sums."""
         if self._accepted:
-            self._mean.add(*self._accepted)
+            self._accumulator.add(*self._accepted)
             self._accepted.clear()
 
     def encode(self) -> memoryview:
         """Return the body of the upload."""
+        if isinstance(self._accumulator, ClippedSum):
+            return self._accumulator.encode()
         body = bytearray()
-        write_partial_sum(self._mean, body.extend, self._blocks_by_tensor)
+        write_partial_sum(self._accumulator, body.extend, self._blocks_by_tensor)
         return memoryview(body)

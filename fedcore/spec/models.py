@@ -325,12 +325,19 @@ class Spec(Model):
         )
 
     @property
+    def client_privacy(self) -> Privacy | None:
+        """The privacy settings if the coordinator adds the noise, otherwise None."""
+        if self.privacy is not None and self.privacy.unit == "client":
+            return self.privacy
+        return None
+
+    @property
     def privacy_plan(self) -> PrivacyPlan | None:
         """The plan from which workers calibrate their noise, or None if they add none."""
-        if self.privacy is None:
+        if self.privacy is None or self.client_privacy is not None:
             return None
         return PrivacyPlan(
-            **self.privacy.model_dump(),
+            **self.privacy.model_dump(exclude={"reveal_metrics"}),
             rounds=self.rounds,
             epochs=self.workload.epochs,
         )
@@ -622,7 +629,7 @@ class Spec(Model):
         """Refuse a main metric that the workers of a private job keep to themselves."""
         metric = self.evaluation.metric
         privacy = self.privacy
-        if not metric or privacy is None:
+        if not metric or privacy is None or privacy.reveal_metrics:
             return self
         # The test sets of evaluators are not protected.
         if self.workers.evaluators and metric.startswith(TEST_PREFIX):
@@ -630,10 +637,12 @@ class Spec(Model):
         if any(noisy.name == metric for noisy in privacy.metrics):
             return self
 
+        advice = "add it to privacy.metrics"
+        if privacy.unit == "client":
+            advice = "set privacy.revealMetrics"
         raise broken_rule(
             "evaluation.metric",
-            f'the workers of this private job do not send "{metric}"; add it to privacy.metrics, '
-            "or use a test set",
+            f'the workers of this private job do not send "{metric}"; {advice}, or use a test set',
         )
 
     @model_validator(mode="after")

@@ -149,5 +149,5 @@ def job_disclosure(spec: Spec) -> Disclosure:
         spec.task_parameters,
         methods,
         task.disclosure,
-        private=spec.privacy is not None,
+        private=spec.privacy_plan is not None,
     )

@@ -62,6 +62,7 @@ def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
         conflicts.CLIP_NORM: welcome.clip_norm is not None or clips_by_itself,
         conflicts.MAX_NORM: limits is not None and limits.max_norm is not None,
         conflicts.PRIVACY: welcome.privacy is not None,
+        conflicts.RECORD_PRIVACY: welcome.privacy is not None,
         conflicts.STRATEGY: welcome.methods is not None,
         conflicts.OTHER_METHODS: has_other_methods,
         conflicts.OTHER_REPLIES: has_other_methods,

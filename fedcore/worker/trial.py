@@ -22,6 +22,7 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
+from fedcore.privacy.client_level.clipped_sum import check_tensors
 from fedcore.privacy.task_runner import PrivateTaskRunner, runner_class
 from fedcore.protocol.causes import is_permanently_declined
 from fedcore.protocol.messages import Base, TaskKind, TaskOrder, Welcome, WorkOrder
@@ -61,6 +62,7 @@ def try_task(spec: Spec, job_dir: Path | None, data_dir: Path | None) -> bool:
         "options": options,
         "terms": terms,
         "initial_weights": spec.task.initial_weights,
+        "has_client_privacy": spec.client_privacy is not None,
         "step_order": None if spec.strategy is None else asdict(spec.step_order),
         "epochs": spec.workload.epochs,
     }
@@ -88,13 +90,16 @@ def _run_trial(trial: dict[str, Any]) -> None:
         welcome = welcome.model_copy(update={"methods": step_order["methods"]})
         _try_strategy(options, welcome, initial_weights, StepOrder(**step_order), trial["epochs"])
         return
-    _try_training(options, welcome, initial_weights, trial["epochs"])
+    file = _try_training(options, welcome, initial_weights, trial["epochs"])
+    # The tensors of a start file get their roles from the coordinator.
+    if trial["has_client_privacy"] and initial_weights is None:
+        check_tensors(file.layout)
 
 
 def _try_training(
     options: WorkerOptions, welcome: Welcome, initial_weights: str | None, epochs: float
-) -> None:
-    """Let worker 0 train from the initial weights."""
+) -> WeightsFile:
+    """Let worker 0 train from the initial weights, and return the result."""
     runner = _create_runner(options, welcome)
     if initial_weights is None:
         file = _create_weights(runner, welcome)
@@ -102,6 +107,7 @@ def _try_training(
         file = _read_weights(initial_weights)
     _check_initial(file)
     train_briefly(runner, welcome, epochs, file)
+    return file
 
 
 def _try_strategy(

@@ -211,6 +211,11 @@ def test_defaults_are_those_of_the_models(fresh):
             id="clipping replies that are no updates",
         ),
         pytest.param(
+            {"privacy": {"epsilon": 1, "revealMetrics": True}},
+            "use privacy.metrics instead",
+            id="exact metrics of records",
+        ),
+        pytest.param(
             {"aggregation": {"clipNorm": 1.5, "maxNorm": 1}},
             "clipNorm must not be greater",
             id="clipping too little",

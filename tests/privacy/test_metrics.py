@@ -78,6 +78,11 @@ def test_a_metric_that_would_be_mostly_noise_is_withheld():
     [
         ({"metrics": [{"name": "loss", "min": 5, "max": 5}]}, "5 is not above min"),
         ({"metrics": [{"name": "loss", "max": 5}] * 2}, "a name appears twice"),
+        (
+            {"metrics": [{"name": "loss", "max": 5}], "unit": "client"},
+            "only the coordinator adds noise",
+        ),
+        ({"revealMetrics": True}, "use privacy.metrics instead"),
     ],
 )
 def test_metrics_that_cannot_be_protected_are_refused(privacy, said):

@@ -3,17 +3,20 @@
 import io
 import pprint
 import tempfile
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import redirect_stderr
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
+from fedcore.privacy.accounting import compute_epsilon
+from fedcore.privacy.noise import rounded_gaussian
 from tests.reference import model
-from tests.reference.harness import run_job
+from tests.reference.harness import noise_source, run_job, sampling_key
 from tests.reference.jobs import draw, required_updates
 from tests.reference.task import AwkwardTask, make_weights
 
@@ -71,6 +74,8 @@ def check(scenario):
         or "diverges" in job.parameters["traits"]
         or "outlier" in job.parameters["traits"]
     )
+    # Each training spends budget, also one that does not count. With client-level privacy, each
+    # draw of noise does.
     # `check_metrics` checks these
     evaluations = [event for event in record.events if event["event"] == "evaluated"]
     best, reason, rounds = model.select_model(job, evaluations)
@@ -82,8 +87,10 @@ def check(scenario):
             job.evaluators or any(one.evaluates for one in clients)
         ), end
         return record
-    # Each training spends budget, also one that does not count.
-    if job.private and retrained and end["reason"] != reason:
+    if (
+        (job.private and retrained)
+        or len(record.ledger) > len({one.round for one in record.ledger})
+    ) and end["reason"] != reason:
         assert "privacy budget" in end["message"], end
         if end["phase"] == "Failed":
             return record
@@ -107,7 +114,8 @@ def check(scenario):
             for event in last
             if event["result"] == "accepted"
         }
-    expected = model.run(job, AwkwardTask, timing, start_file)
+    secrets = read_secrets(scenario, job, record, closed) if job.client_private else {}
+    expected = model.run(job, AwkwardTask, timing, start_file, secrets)
 
     check_participation(scenario, job, record, timing, expected)
     assert_same_tensors(record.model, expected.models[-1], "the final model")
@@ -116,8 +124,11 @@ def check(scenario):
     assert_same_tensors(
         record.best or {}, {} if best is None else expected.models[best], "the best model"
     )
+    # With client-level privacy, each upload counts as one sample.
     for number, event in closed.items():
-        assert event["samples"] == (expected.rounds[number].samples)
+        assert event["samples"] == (
+            event["accepted"] if job.client_private else expected.rounds[number].samples
+        )
     check_metrics(scenario, job, record, closed, expected)
     if not job.simulated:  # there the summary lists processes
         absent = set(range(job.clients)).difference(*(expected.rounds[n].counted for n in closed))
@@ -156,6 +167,55 @@ def find_unknown_clients(job, record, expected):
     )
 
 
+def read_secrets(scenario, job, record, closed):
+    """Return what the coordinator has drawn for each round.
+
+    Check its ledger, and that no event tells anything about a client.
+    """
+
+    def draw(charges, deviation, values):
+        return rounded_gaussian(deviation, values, noise_source(charges, values))
+
+    planned = {(one.sampling_rate, one.noise_multiplier) for one in record.ledger}
+    # The initial model may reach the target.
+    [(rate, noise)] = planned if planned or closed else [(job.per_round / job.clients, None)]
+    assert rate == job.per_round / job.clients
+    assert compute_epsilon(record.ledger, 1e-5) <= scenario.spec["privacy.epsilon"]
+    charges = {one.round: count for count, one in enumerate(record.ledger, 1)}
+    for number, event in closed.items():
+        assert event["epsilon"] == compute_epsilon(record.ledger[: charges[number]], 1e-5)
+    for event in record.events:
+        assert event["event"] == "evaluated" or not [
+            key for key in event if key.startswith("clients")
+        ], event
+        assert (event.get("train_loss"), event.get("train_metrics")) == (None, None), event
+        assert event["event"] not in {"update", "worker_registered"} or event["samples"] in {
+            None,
+            0,
+            1,
+        }, event
+        is_test = (
+            event["event"] == "site_evaluated"
+            and int(event["site"].removeprefix("worker-")) >= job.workers
+        )
+        own = (
+            [name for name in event.get("metrics", ()) if not (is_test or name.startswith("test_"))]
+            if event["event"] != "listening"
+            else ()
+        )
+        assert job.reveals_metrics or not (own or event.get("eval_samples")), event
+    sizes = {
+        (event["round"], event["bytes"])
+        for event in record.events
+        if event["event"] == "update" and event["result"] == "accepted"
+    }
+    assert len(sizes) == len(dict(sizes)), "the size of an upload depends on its content"
+    return {
+        n: model.Secrets(sampling_key(event["resume"]), noise, partial(draw, charges[n]))
+        for n, event in closed.items()
+    }
+
+
 def read_timing(job, record, closed):
     """Read from the events which updates arrived in time.
 
@@ -163,6 +223,7 @@ def read_timing(job, record, closed):
     """
     trainings = record.trainings
     on_time = {number: set() for number in closed}
+    answered = defaultdict(set)
     lost, evaluated = set(), False
     # The epochs of an update that has counted are those in the log.
     epochs = {key: trained for key, (_, trained) in trainings.items()}
@@ -180,9 +241,14 @@ def read_timing(job, record, closed):
             on_time[number] |= {
                 client for (client, n), (by, _) in trainings.items() if (n, by) == (number, worker)
             }
+            answered[number] |= set(
+                range(
+                    job.clients * worker // job.workers, job.clients * (worker + 1) // job.workers
+                )
+            )
             if not job.simulated:
                 epochs[worker, number] = event["epochs"]
-    return model.Timing(on_time, epochs, lost, record.cohorts)
+    return model.Timing(on_time, epochs, answered, lost, record.cohorts)
 
 
 def check_participation(scenario, job, record, timing, expected):

@@ -44,6 +44,9 @@ from fedcore.coordinator.start_or_resume import RunOpener, make_storage
 from fedcore.engine.inputs_and_effects import EndJob
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.privacy import metrics
+from fedcore.privacy.client_level import curator
+from fedcore.privacy.ledger import read_ledger
+from fedcore.privacy.noise import add_noise
 from fedcore.protocol.auth.keys import coordinator_key, public_text
 from fedcore.protocol.auth.tokens import create_key, create_secret, make_token, read_key
 from fedcore.protocol.messages import (
@@ -56,7 +59,7 @@ from fedcore.protocol.messages import (
     UploadReply,
 )
 from fedcore.protocol.reasons import EndReason
-from fedcore.protocol.run_files import BEST_MODEL, EVENTS, MODEL, SUMMARY
+from fedcore.protocol.run_files import BEST_MODEL, EVENTS, LEDGER, MODEL, SUMMARY
 from fedcore.runs.continuation import check_same_run
 from fedcore.runs.event_reader import read_end, read_event
 from fedcore.simulation.baselines.trainer import BaselineTrainer
@@ -103,6 +106,18 @@ def _compare_unrecorded(*arguments, compare=BaselineTrainer.compare):
     return context.run(compare, *arguments)
 
 
+def sampling_key(resume):
+    """Return the sampling secret of a coordinator after this many restarts."""
+    return f"secret {resume}".encode()
+
+
+def noise_source(charges, values):
+    """Return the random bytes for the noise of a tensor of this size, when the ledger has this many
+    charges.
+    """
+    return np.random.default_rng([charges, values]).bytes
+
+
 @dataclass
 class Record:
     """What happened in a job."""
@@ -121,6 +136,8 @@ class Record:
     """The final model and the client state, by client."""
     cohorts: dict = field(default_factory=dict)
     """The members of each secure sum, by round."""
+    ledger: list = field(default_factory=list)
+    """The coordinator's charges, with client-level privacy."""
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
@@ -643,8 +660,15 @@ def _can_fail(engine):
 
 def run_job(scenario, folder: Path) -> Record:
     """Run a job in an empty folder, which has its start file if it needs one."""
-    loop = VirtualTimeLoop()
-    run_dir = folder / "run"
+    loop, run_dir, starts = VirtualTimeLoop(), folder / "run", itertools.count()
+
+    def add_known_noise(total, *args, **options):
+        return add_noise(
+            total,
+            *args,
+            **options,
+            source=noise_source(len(read_ledger(run_dir / LEDGER)), total.size),
+        )
 
     def close_round(aggregator, version, state, sync, masked=None, close=Aggregator.finish):
         if masked is not None:
@@ -668,6 +692,10 @@ def run_job(scenario, folder: Path) -> Record:
         stack.enter_context(patch.object(ThreadPoolExecutor, "submit", _submit_inline))
         stack.enter_context(patch.object(SimulatedClients, "train", _train_afresh))
         stack.enter_context(patch.object(BaselineTrainer, "compare", _compare_unrecorded))
+        stack.enter_context(
+            patch.object(curator, "secure_bytes", lambda _count: sampling_key(next(starts)))
+        )
+        stack.enter_context(patch.object(curator, "add_noise", add_known_noise))
         # The validation sets are so small that the real noise would hide any error.
         stack.enter_context(patch.object(metrics, "add_noise", lambda sums, *_: sums))
         stack.enter_context(
@@ -683,6 +711,7 @@ def run_job(scenario, folder: Path) -> Record:
         f"the job had only {cluster.requests} requests"
     )
     record = cluster.coordinator.record
+    record.ledger = read_ledger(run_dir / LEDGER) if (run_dir / LEDGER).exists() else []
     record.events = [
         json.loads(line)
         for line in (run_dir / EVENTS).read_bytes().splitlines(keepends=True)

@@ -78,10 +78,11 @@ OPTIONS = {
     "security.secureAggregation.mode": ["off", "required"],
     "security.secureAggregation.colluding": [0, 2],
     "security.secureAggregation.minimumCohort": [4],
-    "privacy.unit": ["record", "patient"],
+    "privacy.unit": ["record", "patient", "client"],
     "privacy.epsilon": [0.5],
     "privacy.clip": [0.3],
     "privacy.metrics": [True],
+    "privacy.revealMetrics": [True],
 }
 """The values that are drawn for each field. `expand` replaces True for sites, metrics and
 parameters."""
@@ -176,6 +177,7 @@ _CHANCES = {
     "privacy.unit": 0.7,
     "privacy.epsilon": 0.15,
     "privacy.metrics": 0.6,
+    "privacy.revealMetrics": 0.5,
 }
 """How often a field is set, if not in a quarter of the jobs."""
 _TRAIT_CHANCES = {
@@ -388,6 +390,8 @@ def draw(seed, fixed=None):
         "traits": " ".join(sorted(traits)),
         "odd": f"{generator.randrange(job.clients)} of {job.clients}",
     }
+    if job.client_private:
+        parameters["untrained"] = "constant"
     if job.private or "workers.sites" in spec:
         parameters["secret"] = "seeds"
     faults = Faults()
@@ -413,7 +417,11 @@ def draw(seed, fixed=None):
         faults.failures = {
             generator.randrange(spec["workers.replicas"] * job.rounds * (8 if job.secure else 2))
         }
-    if not (job.private or spec.keys() & {"evaluation.target", "evaluation.patience"}):
+    if not (
+        job.private
+        or job.client_private
+        or spec.keys() & {"evaluation.target", "evaluation.patience"}
+    ):
         if generator.random() < 0.2:
             faults.first_rounds = generator.randrange(job.rounds)
         elif spec.get("evaluation.metric") == "loss" and "workers.sites" not in spec:

@@ -13,6 +13,7 @@ Arithmetic is in float64. A tensor is rounded to its dtype wherever it is stored
 import hashlib
 import math
 import random
+from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass, field
 from itertools import accumulate
@@ -88,12 +89,17 @@ class Job:
         )
         self.compression = get("transport.compression", False)
         self.exact_bytes = get("transport.exactBytes", 2**22)
-        self.private = "privacy.epsilon" in spec
+        self.client_private = get("privacy.unit") == "client"
+        self.private = "privacy.epsilon" in spec and not self.client_private
         self.by_patient = get("privacy.unit") == "patient"
         self.metric_ranges = {
             one["name"]: (one.get("min", 0), one["max"]) for one in get("privacy.metrics", ())
         }
-        self.reveals_metrics = "privacy.epsilon" not in spec or bool(self.metric_ranges)
+        self.reveals_metrics = (
+            "privacy.epsilon" not in spec
+            or get("privacy.revealMetrics", False)
+            or bool(self.metric_ranges)
+        )
         self.private_clip = get("privacy.clip", 1.0)
 
 
@@ -103,6 +109,9 @@ class Timing:
     """By round: the clients whose updates arrived while it was open."""
     epochs: dict[tuple[int, int], float]
     """By client and round."""
+    answered: dict[int, set[int]]
+    """By round: the simulated clients whose process answered in time, whether or not they were
+    sampled."""
     lost: set[int]
     """The clients that were unreachable during the final evaluation."""
     cohorts: dict[int, list[list[int]]]
@@ -110,6 +119,17 @@ class Timing:
     stopping: set[int] | None = None
     """If training has stopped early: the clients whose updates arrived in the round that was then
     aborted."""
+
+
+@dataclass
+class Secrets:
+    """What the coordinator has drawn for a round with client-level privacy."""
+
+    sampling_key: bytes
+    noise_multiplier: float
+    draw: Callable
+    """Returns the rounded Gaussian noise of a tensor, given its standard deviation and the number
+    of values."""
 
 
 @dataclass
@@ -155,6 +175,16 @@ def sampling_order(job, round_number):
         rest[chosen] = rest[-1]
         rest.pop()
     return order
+
+
+def poisson_sample(job, round_number, key):
+    """Include each client with the probability per_round / clients, independently of the others."""
+    stream = hashlib.shake_256(key + round_number.to_bytes(8)).digest(8 * job.clients)
+    return {
+        i
+        for i in range(job.clients)
+        if int.from_bytes(stream[8 * i : 8 * i + 8], "little") * job.clients < job.per_round * 2**64
+    }
 
 
 def seed_global_generators(*parts):
@@ -606,7 +636,7 @@ def is_out_of_proportion(job, client, everyone):
 
     An explicit limit allows that.
     """
-    is_weighted = job.algorithm != "trimmedmean"
+    is_weighted = job.algorithm != "trimmedmean" and not job.client_private
     others = sum(one.samples for one in everyone) - client.samples
     is_unlimited = job.max_client_samples == math.inf
     return is_weighted and is_unlimited and not job.simulated and 0 < 1000 * others < client.samples
@@ -694,6 +724,30 @@ def aggregate(job, round_number, base, name, updates, weights):
     return rounded(result, base[name])
 
 
+def private_mean(job, base, trained, updates, secrets):
+    """Return the result of DP-FedAvg (McMahan et al., 2018, arXiv:1710.06963), with the sum and the
+    noise on a lattice.
+    """
+    limit, size = job.private_clip, sum(base[name].size for name in trained)
+    unit, spacing = (
+        2.0 ** (math.floor(math.log2(limit)) - 31),
+        2.0 ** math.floor(math.log2(limit / 1024 / math.sqrt(size))),
+    )
+    deviation = secrets.noise_multiplier * (limit * (1 + 2**-11) + spacing * math.sqrt(size))
+    factors = [limit / max(norm(update.weights, base, trained), limit) for update in updates]
+    new = dict(base)
+    for name in trained:
+        terms = (
+            np.trunc((wide(one.weights[name]) - base[name]) * factor / unit)
+            for one, factor in zip(updates, factors, strict=True)
+        )
+        points = np.rint(sum(terms) * unit / spacing) + secrets.draw(
+            deviation / spacing, base[name].size
+        ).reshape(base[name].shape)
+        new[name] = rounded(base[name] + points * spacing / job.per_round, base[name])
+    return new
+
+
 def server_step(job, base, mean, state):
     """Return a tensor and its optimizer state after one step (Hsu et al., arXiv:1909.06335; Reddi
     et al., arXiv:2003.00295).
@@ -774,10 +828,11 @@ def initial_model(job, task, start_file):
     ]
 
 
-def run(job, create_task, timing, start_file):
+def run(job, create_task, timing, start_file, secrets):
     """Return the `Result` of a job.
 
-    ``start_file`` has the tensors of ``task.initialWeights``.
+    ``start_file`` has the tensors of ``task.initialWeights``, and ``secrets`` the `Secrets` of each
+    round.
     """
     everyone = [Client(job, i, create_task) for i in range(job.clients)]
     clients = {
@@ -831,7 +886,11 @@ def run(job, create_task, timing, start_file):
 
     def report(index, round_number):
         measures = clients[index].evaluate(model, round_number)
-        return without_histograms(measures) if index < job.sites and not job.secure else measures
+        return (
+            without_histograms(measures)
+            if job.client_private or (index < job.sites and not job.secure)
+            else measures
+        )
 
     for number, on_time in sorted(timing.on_time.items()):
         # An empty worker never joins, so the next one is sampled. An empty simulated client, or
@@ -841,7 +900,9 @@ def run(job, create_task, timing, start_file):
             for index in sampling_order(job, number)
             if index in clients or job.simulated or job.secure
         ]
-        sampled = {index for index in order[: job.per_round] if index in clients}
+        sampled = public = {index for index in order[: job.per_round] if index in clients}
+        if is_secret := job.client_private and job.simulated:
+            sampled = poisson_sample(job, number, secrets[number].sampling_key) & clients.keys()
         epochs = {
             index: timing.epochs.get((index, number), job.epochs) for index in sampled | on_time
         }
@@ -856,7 +917,11 @@ def run(job, create_task, timing, start_file):
         if job.evaluate_every and (number - 1) % job.evaluate_every == 0:
             evaluate(
                 number - 1,
-                [] if job.private and number == 1 else counted,
+                []
+                if job.private and number == 1
+                else public & timing.answered[number]
+                if is_secret
+                else counted,
             )
         for update in updates:
             clients[update.client].commit(update)
@@ -868,7 +933,7 @@ def run(job, create_task, timing, start_file):
             rejected=results.keys() - valid.keys(),
             counted=set(counted),
             samples=sum(update.samples for update in updates),
-            metrics=values_of(pool_groups(job, losses)),
+            metrics={} if job.client_private else values_of(pool_groups(job, losses)),
         )
 
         weights = [update.samples for update in updates]
@@ -876,7 +941,10 @@ def run(job, create_task, timing, start_file):
         if job.clip_norm is not None and not job.secure:
             for update in updates:
                 update.weights = clip(update.weights, model, trained, job.clip_norm)
-        new = {name: aggregate(job, number, model, name, updates, weights) for name in model}
+        if job.client_private:
+            new = private_mean(job, model, trained, updates, secrets[number])
+        else:
+            new = {name: aggregate(job, number, model, name, updates, weights) for name in model}
         for name, kept_bits in scaled_tensors(job, model, trained, start_file).items():
             new[name] = scaled_mean(
                 kept_bits,

@@ -120,6 +120,13 @@ class AwkwardTask:
         return make_weights(self.traits, seed)
 
     def roles(self):
+        # They still change, but the changes must not count.
+        if self.context.parameters.get("untrained") == "constant":
+            return dict.fromkeys(
+                {"variance", "batches", "mask", "frozen", "bytes"}
+                & make_weights(self.traits, 0).keys(),
+                "constant",
+            )
         return (
             {
                 "variance": "statistic",

@@ -16,6 +16,7 @@ from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.ledger import read_ledger
 from fedcore.protocol.messages import ClientSums, PrivacyPlan
 from fedcore.simulation import runner
+from fedcore.simulation.rejections import describe_rejections
 from fedcore.tasks import Evaluated, Trained
 from support.clients import options, train, welcome
 
@@ -112,7 +113,7 @@ def test_empty_and_rejected_clients_cost_only_their_own_contribution(tmp_path):
 
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
-def test_rejections_are_logged(tmp_path, capfd, monkeypatch, log_format):
+def test_rejections_are_counted_and_logged(tmp_path, capfd, monkeypatch, log_format):
     class Diverging(Simulated):
         def samples(self):
             return 1 + self.index
@@ -120,11 +121,25 @@ def test_rejections_are_logged(tmp_path, capfd, monkeypatch, log_format):
         def train(self, weights, work):
             return Trained({"w": weights["w"] + (np.nan if self.index else 1)}, 1)
 
+    def warnings(clients):
+        train(simulate(Diverging, tmp_path, max_samples=3, clip=1.0), ZERO, clients=clients)
+        return describe_rejections(tmp_path)
+
     monkeypatch.setenv("FEDCORE_LOG_FORMAT", log_format)
     monkeypatch.setenv("FEDCORE_LOG_LEVEL", "warning")
-    train(simulate(Diverging, tmp_path, max_samples=3), ZERO, clients="0-3")
+    assert warnings("0") == []
+    [warning] = warnings("0-3")
+    assert "3 rejections of simulated clients" in warning
     log = capfd.readouterr().err
     assert (log.count("update_rejected"), log.count("client_refused")) == (2, 1)
+    [after_restart] = warnings("0-3")
+    assert "6 rejections of simulated clients" in after_restart
+
+
+def test_a_damaged_tally_of_rejections_is_ignored(tmp_path):
+    (tmp_path / ".fedcore").mkdir()
+    (tmp_path / ".fedcore/rejections-0.json").write_text('{"rejections": "many"}')
+    assert describe_rejections(tmp_path) == []
 
 
 def test_a_metric_is_weighted_by_the_clients_that_report_it(tmp_path):

@@ -15,6 +15,7 @@ ONE_SITE = {
     "workers": {"replicas": 2, "sites": [{"name": "a", "indexes": "0"}]},
     "security": {"secureAggregation": {"mode": "off"}},
 }
+CLIENT_LEVEL = {"privacy": {"unit": "client", "epsilon": 1.0}}
 TRAINS = {"strategy": {"entrypoint": "a:b"}}
 COUNTS = {"strategy": {"entrypoint": "a:b", "methods": ["train", "counts"]}}
 NEED_UPDATES = [
@@ -61,6 +62,10 @@ def test_options_that_work_together(parts):
             "fedadam has trim, group, learningRate",
         ),
         ({"aggregation": TRIMMED, "quorum": {"percent": 50}}, "needs 9 updates"),
+        (
+            {**CLIENT_LEVEL, "security": {"secureAggregation": {"mode": "required"}}},
+            "client cannot be used with secure aggregation",
+        ),
         *(
             (
                 {"evaluation": {"everyRounds": 0, "metric": "loss", name: 1}},
@@ -68,6 +73,7 @@ def test_options_that_work_together(parts):
             )
             for name in ("target", "patience")
         ),
+        ({**TRAINS, **CLIENT_LEVEL}, "client cannot be used with strategy"),
         (
             {**TRAINS, "aggregation": {"algorithm": "trimmedmean"}},
             "other than fedavg cannot be used with strategy",
@@ -80,6 +86,12 @@ def test_options_that_work_together(parts):
             {**COUNTS, "privacy": {"epsilon": 1.0}},
             "privacy cannot be used with strategy.methods other than train",
         ),
+        ({**CLIENT_LEVEL, "aggregation": TRIMMED}, "it needs the sum of the updates"),
+        (
+            {**CLIENT_LEVEL, "aggregation": {"compareUpdates": True}},
+            "publishes only the noisy mean",
+        ),
+        ({**CLIENT_LEVEL, "quorum": {"workersPerRound": 3}}, "needs a secret sample"),
     ],
 )
 def test_an_option_that_would_have_no_effect_is_refused(parts, message):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from fedcore.coordinator.metrics import catalogue as m
 from fedcore.coordinator.metrics.counters import WorkerHistory
+from fedcore.privacy.client_level.rounds import ClientPrivateRounds
 from fedcore.privacy.rounds import PrivateRounds
 from fedcore.spec.main_metric import leading_metric
 
@@ -112,8 +113,10 @@ def job_series(engine: Engine, history: MetricsState, *, resumes: int) -> Iterat
 
 
 def _privacy(engine: Engine) -> Iterator[Series]:
-    private = engine.feature(PrivateRounds)
-    if private is not None and engine.spec.privacy is not None:
+    if engine.spec.privacy is None:
+        return
+    private = engine.feature(PrivateRounds) or engine.feature(ClientPrivateRounds)
+    if private is not None:
         yield m.EPSILON_SPENT, (), private.epsilon or 0.0
         yield m.EPSILON_BUDGET, (), engine.spec.privacy.epsilon
 

@@ -164,7 +164,7 @@ class BucketStorage(RunStorage):
             )
 
     def _commit_events(self) -> None:
-        """Commit the event log.
+        """Commit the logs.
 
         Nothing depends on this commit, so an outage is only logged: it may be over before the next
         checkpoint.

@@ -34,6 +34,9 @@ def weights_by_samples(spec: Spec) -> bool:
     # A strategy without `train` fits its model from sums or statistics.
     if spec.strategy is not None and "train" not in spec.strategy.methods:
         return False
+    # With client-level privacy, all clients have the same weight.
+    if spec.client_privacy is not None:
+        return False
     return ALGORITHMS[spec.aggregation.algorithm].weights_by_samples
 
 

@@ -79,7 +79,7 @@ def _take_over(
 def _check_without_client_state(job: FederatedJob, url: str, messenger: Messenger) -> None:
     """Warn that the workers lose their state, which a bucket does not contain."""
     # Workers without their ledgers would spend their privacy budgets a second time.
-    if job.spec.privacy is not None:
+    if job.spec.privacy_plan is not None:
         raise BucketError(
             f"the workers' privacy ledgers are not in {url}; pass the run's original "
             "directory to `fedcore resume`"

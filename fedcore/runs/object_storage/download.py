@@ -14,6 +14,7 @@ from fedcore.protocol.run_files import (
     BEST_MODEL,
     EVENTS,
     JOB,
+    LEDGER,
     MODEL,
     RESULTS,
     SUMMARY,
@@ -91,12 +92,13 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
     Equal files are not downloaded.
 
     Damaged checkpoints, sums and events are restored as they are, so that they are handled like
-    those of a local run. Damaged results are left out.
+    those of a local run. Damaged results are left out. A local privacy ledger keeps charges that
+    have not reached the bucket: a budget is never refunded.
 
     Raises
     ------
     BucketError
-        A request has failed.
+        The privacy ledger is damaged, or a request has failed.
     OSError
         The directory cannot be written.
     """
@@ -108,6 +110,11 @@ def restore(bucket: Bucket, manifest: Manifest, run_dir: Path) -> list[str]:
         path.unlink(missing_ok=True)
 
     damaged = _restore_files(bucket, manifest, run_dir)
+    if LEDGER in damaged:
+        raise BucketError(
+            f"{damaged[LEDGER]}, a part of the privacy ledger, is missing or damaged; restore it "
+            "from a backup"
+        )
     for name in damaged:
         # The entry of a file is the first component of its path in the run directory.
         if entry_of(name) in {SUMMARY, RESULTS}:
@@ -129,7 +136,8 @@ def _restore_files(bucket: Bucket, manifest: Manifest, run_dir: Path) -> dict[st
     damaged = {}
     for name, parts in sorted(manifest.files.items()):
         path = run_dir / name
-        if _is_up_to_date(path, parts):
+        # A local ledger may have further charges that have not reached the bucket, and keeps them.
+        if _is_up_to_date(path, parts, may_be_longer=name == LEDGER):
             restored[parts] = path
             continue
         if parts and parts in restored:
@@ -146,10 +154,10 @@ def _restore_files(bucket: Bucket, manifest: Manifest, run_dir: Path) -> dict[st
     return damaged
 
 
-def _is_up_to_date(path: Path, parts: tuple[ObjectPart, ...]) -> bool:
+def _is_up_to_date(path: Path, parts: tuple[ObjectPart, ...], *, may_be_longer: bool) -> bool:
     if not path.is_file():
         return False
-    if path.stat().st_size != size_of(parts):
+    if not may_be_longer and path.stat().st_size != size_of(parts):
         return False
     return leading_parts(path, parts) == parts
 

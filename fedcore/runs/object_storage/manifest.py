@@ -19,6 +19,7 @@ from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore.protocol.run_files import (
     EVENTS,
     JOB,
+    LEDGER,
     RESULTS,
     RETAINED,
     SUM,
@@ -37,12 +38,14 @@ MANIFEST = "checkpoints/manifest.json"
 PARTS = "checkpoints/parts"
 PROBES = "checkpoints/probes"
 
-STORED = (JOB, EVENTS, SUMMARY, VERSIONS, SUM, RESULTS)
+LOGS = (EVENTS, LEDGER)
+"""Files that only grow while a coordinator runs."""
+STORED = (JOB, *LOGS, SUMMARY, VERSIONS, SUM, RESULTS)
 """Files and folders of a run directory that are kept in the bucket. Models and tables are generated
 from them."""
 _NAME = "|".join(
     [
-        *map(re.escape, (JOB, EVENTS, SUMMARY)),
+        *map(re.escape, (JOB, *LOGS, SUMMARY)),
         rf"{VERSIONS}/({RETAINED}/)?\d+\.(json|safetensors|optimizer)",
         rf"({SUM}|{RESULTS})/[^./][^/]*",
     ]

@@ -44,6 +44,7 @@ from fedcore.runs.object_storage.errors import (
     SupersededError,
 )
 from fedcore.runs.object_storage.manifest import (
+    LOGS,
     MANIFEST,
     PARTS,
     PROBES,
@@ -324,15 +325,15 @@ class WorkingCopy:
         uploads: Mapping[str, FileUpload] | None = None,
         **fields: Any,
     ) -> None:
-        """Make the event log and these files and folders durable, all at once.
+        """Make the logs and these files and folders durable, all at once.
 
         Only what has changed is sent.
 
         Parameters
         ----------
         entries : sequence of str
-            Names in the run directory. No other thread may change them meanwhile. The event log
-            may grow; it is checked for other changes only if it is listed.
+            Names in the run directory. No other thread may change them meanwhile. The logs may
+            grow; they are checked for other changes only if they are listed.
         uploads : mapping, optional
             Files that were uploaded while they were written, by their path in the run directory.
         **fields
@@ -340,7 +341,7 @@ class WorkingCopy:
         """
         with self._lock:
             before = self.manifest
-            scope = list({*entries, EVENTS})
+            scope = list({*entries, *LOGS})
 
             # Start an upload for each file, unless its content is in the bucket or on its way.
             pending = dict(uploads or {})
@@ -360,7 +361,7 @@ class WorkingCopy:
                     pending[name] = upload_by_identity[identity]
                 elif name not in pending:
                     # A log that the caller has not listed is assumed to have only been appended to.
-                    has_only_grown = name == EVENTS and name not in entries
+                    has_only_grown = name in LOGS and name not in entries
                     pending[name] = self._upload(name, has_only_grown=has_only_grown)
                 if identity is not None:
                     upload_by_identity[identity] = pending[name]
@@ -397,7 +398,7 @@ class WorkingCopy:
 
             # Upload a log only up to its last complete line, so that the loss of a part does not
             # damage the lines of other parts.
-            if name == EVENTS:
+            if name in LOGS:
                 file.seek(start)
                 added = file.read(end - start)
                 end = start + added.rfind(b"\n") + 1

@@ -41,24 +41,27 @@ class PrivateMetric(Model):
 
 
 class Privacy(Model):
-    """Differential privacy: noise ensures that the model reveals little about any single record
-    or patient.
+    """Differential privacy: noise ensures that the model reveals little about any single record,
+    patient or client.
     """
 
-    unit: Literal["record", "patient"] = "record"
+    unit: Literal["record", "patient", "client"] = "record"
     """The unit of privacy. ``record``: one sample of one worker, which adds the noise itself.
-    ``patient``: likewise, all of its samples that belong to one person.
+    ``patient``: likewise, all of its samples that belong to one person. ``client``: all data of one
+    worker or simulated client. The coordinator then adds the noise, and has to be trusted.
     """
     epsilon: float = Field(gt=0, le=MAX_EPSILON)
-    """Each worker's budget for the whole job; smaller is more private.
+    """Each worker's or client's budget for the whole job; smaller is more private.
 
-    The noise is calibrated from it, the rounds, the epochs and the batch size.
+    The noise is calibrated from it and the rounds, and from epochs and batch size or from the
+    fraction of clients that a round samples.
     """
     delta: float = Field(DEFAULT_DELTA, ge=MIN_DELTA, le=MAX_DELTA)
     """The delta of (epsilon, delta)-differential privacy. Choose it well below 1/n for a worker
-    with n samples."""
+    with n samples, or a job with n clients."""
     clip: float = Field(1.0, ge=1e-6, le=1e6)
-    """Clipping norm: the maximum L2 norm of a per-sample gradient."""
+    """Clipping norm: the maximum L2 norm of a per-sample gradient or, with the unit ``client``, of
+    a client's delta in one round."""
     metrics: tuple[PrivateMetric, ...] = Field(
         (),
         max_length=MAX_METRICS,
@@ -67,6 +70,11 @@ class Privacy(Model):
     )
     """Validation metrics that workers send with noise, within the same budget. By default, they
     send none."""
+    reveal_metrics: bool = False
+    """With the unit ``client``: evaluate the global model on the workers' validation data.
+
+    No noise is added to these metrics, so validation records are not protected.
+    """
 
     @model_validator(mode="after")
     def _check_metric_names(self) -> Self:

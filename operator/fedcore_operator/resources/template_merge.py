@@ -81,12 +81,12 @@ def template_problems(spec: Spec) -> list[str]:
     )
 
     # A privacy ledger must outlive the pod that writes it.
+    forgets = "spec.privacy: a new pod would forget the budget already spent"
+    if spec.client_privacy is not None and checkpoint.ephemeral:
+        problems.append(f"{forgets}; remove coordinator.checkpoint.ephemeral")
     keeps_state = workers.state_claim_template is not None or workers.state_claim_name
-    if spec.privacy is not None and workers.own_slots and not keeps_state:
-        problems.append(
-            "spec.privacy: a new pod would forget the budget already spent; set "
-            "workers.stateClaimTemplate or stateClaimName"
-        )
+    if spec.privacy_plan is not None and workers.own_slots and not keeps_state:
+        problems.append(f"{forgets}; set workers.stateClaimTemplate or stateClaimName")
     return problems
 
 

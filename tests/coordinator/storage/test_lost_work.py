@@ -73,6 +73,7 @@ def test_a_run_that_has_stopped_early_continues_only_without_the_cause(tmp_path,
 @pytest.mark.slow
 def test_a_privacy_budget_is_not_stretched_over_more_rounds(tmp_path):
     options = {
+        "privacy.unit": "client",
         "privacy.epsilon": 8,
         "aggregation.serverOptimizer": None,
         "rounds": 1,

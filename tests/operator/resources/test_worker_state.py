@@ -53,6 +53,22 @@ def test_a_private_job_needs_a_claim_for_its_ledgers():
     )
 
 
+def test_client_level_privacy_needs_a_claim_for_the_coordinators_ledger():
+    private = {"privacy": {"unit": "client", "epsilon": 3}, "workers.stateClaimName": "state"}
+    (problem,) = template_problems(
+        make_job(private | {"coordinator": {"checkpoint": {"ephemeral": True}}}).spec
+    )
+    assert "remove coordinator.checkpoint.ephemeral" in problem
+    assert (
+        template_problems(
+            make_job(
+                {"privacy": private["privacy"], "coordinator": {"checkpoint": {"claimName": "run"}}}
+            ).spec
+        )
+        == []
+    )
+
+
 def test_each_attempt_finds_the_ledger_of_its_worker_on_the_claim():
     job = make_job({"privacy": {"epsilon": 3}, "workers.stateClaimName": "shared"})
 

@@ -10,7 +10,7 @@ import pytest
 from obstore.exceptions import GenericError
 
 from fedcore.jobs.local.bucket import open_working_copy
-from fedcore.protocol.run_files import EVENTS, JOB, MODEL, STATE, SUMMARY, VERSIONS
+from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, MODEL, STATE, SUMMARY, VERSIONS
 from fedcore.runs.directory import RunDirectoryError
 from fedcore.runs.object_storage import working_copy
 from fedcore.runs.object_storage.bucket import Bucket
@@ -134,7 +134,7 @@ def lose_response(send):
 
 def test_a_new_machine_gets_all_that_was_committed_and_nothing_else(machine):
     old = machine("old").start()
-    for name in ("masked-sum/words", "results/table.csv", f"{VERSIONS}/000001.optimizer"):
+    for name in (LEDGER, "masked-sum/words", "results/table.csv", f"{VERSIONS}/000001.optimizer"):
         old.write(name, name.encode() * 20 + b"\n")
     old.write("results/empty.txt", b"")
     old.write("spool/upload", b"an update")
@@ -145,7 +145,7 @@ def test_a_new_machine_gets_all_that_was_committed_and_nothing_else(machine):
     old.append(EVENTS, event_line("worker_left", worker="late"))
     new = machine("new").start()
     assert new.files == committed
-    assert len(committed) == 8
+    assert len(committed) == 9
     assert not (new.folder / "spool").exists()
 
 
@@ -161,6 +161,15 @@ def test_a_stale_directory_is_replaced_by_the_bucket(machine):
     first.write(f"{VERSIONS}/000002.step", b"a delta to the wrong model")
     assert machine("first").start().files == second.files
     assert not list(first.folder.rglob("*.step"))
+
+
+def test_a_local_charge_is_not_refunded(machine):
+    old = machine("old").start()
+    old.write(LEDGER, b"first\n")
+    old.close_round(1)
+    old.append(LEDGER, b"second\n")
+    machine("old").start()
+    assert machine("new").start().files[LEDGER] == b"first\nsecond\n"
 
 
 def test_a_predecessor_can_neither_commit_nor_publish_nor_delete(machine):
@@ -349,9 +358,10 @@ def test_a_store_that_ignores_a_condition_is_refused(machine, monkeypatch, ignor
     assert objects() == {}
 
 
-@pytest.mark.parametrize("name", [JOB, MANIFEST])
+@pytest.mark.parametrize("name", [JOB, LEDGER, MANIFEST])
 def test_damage_that_no_older_checkpoint_makes_up_for_is_refused(machine, name):
     old = machine("old").start()
+    old.write(LEDGER, b"a charge\n")
     old.close_round(1)
     key = MANIFEST if name == MANIFEST else f"{PARTS}/{old.copy.manifest.files[name][0].key}"
     old.bucket.put(key, objects()[key].replace(b"a", b"b", 1))

@@ -1,0 +1,114 @@
+"""Measure client-level differential privacy with 1,000 simulated MNIST clients:
+``python -m bench client-privacy``.
+
+It needs the full dataset, from the folder ``FEDCORE_DATA`` or from a download.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from bench.figures import machine, spread, tell
+from bench.job import FEDCORE
+from bench.privacy import opacus_epsilon
+from fedcore.privacy.ledger import read_ledger
+from fedcore.protocol.messages import DEFAULT_DELTA
+from fedcore.protocol.run_files import LEDGER
+from fedcore.spec.models import API_VERSION, KIND
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+_CLIENTS, _PER_ROUND, _ROUNDS, _CLIP = 1000, 200, 60, 0.3
+_PARAMETERS = {
+    "dataset": "full",
+    "partition": "iid",
+    "batchSize": "15",
+    "learningRate": "0.1",
+    "momentum": "0.5",
+}
+
+
+def measure_client_privacy(epsilons: Sequence[float], seeds: int) -> dict[str, Any]:
+    """Train the numpy perceptron with each budget.
+
+    The control is the same job without ``privacy``: no clipping and no noise.
+    """
+    budgets = []
+    for epsilon in epsilons:
+        runs = [_train(epsilon, seed) for seed in range(seeds)]
+        accounting = {
+            name: round(max(run[name] for run in runs), 4)
+            for name in ("epsilon", "opacus_epsilon", "noise_multiplier")
+        }
+        budgets.append(
+            {
+                "budget": epsilon,
+                **spread("accuracy", [run["accuracy"] for run in runs]),
+                **accounting,
+            }
+        )
+    return {
+        "bench": "client-privacy",
+        "clients": _CLIENTS,
+        "clients_per_round": _PER_ROUND,
+        "rounds": _ROUNDS,
+        "delta": DEFAULT_DELTA,
+        "seeds": seeds,
+        "budgets": budgets,
+        **spread("control_accuracy", [_train(None, seed)["accuracy"] for seed in range(seeds)]),
+        **machine(),
+    }
+
+
+def _train(epsilon: float | None, seed: int) -> dict[str, float]:
+    spec = {
+        "rounds": _ROUNDS,
+        "seed": seed,
+        "task": {"entrypoint": "fedcore.tasks.mnist:numpy_task", "parameters": _PARAMETERS},
+        "workers": {"replicas": _CLIENTS},
+        "quorum": {"workersPerRound": _PER_ROUND},
+        "evaluation": {"everyRounds": 0},
+    }
+    if epsilon is not None:  # the test images are public
+        spec["privacy"] = {
+            "unit": "client",
+            "epsilon": epsilon,
+            "clip": _CLIP,
+            "revealMetrics": True,
+        }
+    with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
+        job, run_dir = Path(folder, "job.json"), Path(folder, "run")
+        job.write_text(
+            json.dumps(
+                {
+                    "apiVersion": API_VERSION,
+                    "kind": KIND,
+                    "metadata": {"name": "client-privacy"},
+                    "spec": spec,
+                }
+            )
+        )
+        words = ["run", str(job), "--simulate", f"--run-dir={run_dir}", "--no-report", "--json"]
+        summary = json.loads(
+            subprocess.run([*FEDCORE, *words], check=True, capture_output=True).stdout
+        )
+        charges = [] if epsilon is None else read_ledger(run_dir / LEDGER)
+    result = {"accuracy": summary["metrics"]["accuracy"]}
+    tell(
+        f"client-privacy: epsilon {epsilon}, seed {seed}: accuracy {result['accuracy']:.4f} after "
+        f"{summary['rounds_completed']} rounds"
+    )
+    if not charges:
+        return result
+    opacus = opacus_epsilon(charges, DEFAULT_DELTA)
+    return {
+        **result,
+        "epsilon": summary["epsilon"],
+        "opacus_epsilon": opacus,
+        "noise_multiplier": charges[0].noise_multiplier,
+    }

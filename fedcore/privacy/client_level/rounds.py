@@ -1,0 +1,120 @@
+"""The engine's side of client-level differential privacy.
+
+It spends the budget round by round, and publishes nothing else about a client.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from fedcore.engine.round_protocol import PlainRounds
+from fedcore.metrics.statistic import reveals_scores
+from fedcore.privacy.client_level.curator import expected_clients
+from fedcore.privacy.rounds import out_of_budget
+from fedcore.protocol.messages import ReportContent, TaskKind, TaskOrder
+from fedcore.protocol.reasons import Result
+
+if TYPE_CHECKING:
+    from fedcore.engine.exchange import Conclusion
+    from fedcore.engine.inputs_and_effects import SubmitUpdate
+    from fedcore.engine.membership import Worker
+    from fedcore.engine.report_kinds import ReportKind
+    from fedcore.engine.round import Round
+    from fedcore.engine.state import EndRequest, SharedState
+    from fedcore.privacy.client_level.curator import Curator
+    from fedcore.protocol.messages import Hello
+    from fedcore.protocol.reasons import Outcome
+
+_METRIC_FIELDS = ("metrics", "failed_metrics", "eval_samples", "metric_samples", "eval_clients")
+
+
+class ClientPrivateRounds(PlainRounds):
+    """Plain rounds whose mean gets noise from the `Curator`.
+
+    Sample counts, losses and metrics are removed before the engine sees them, so no event, table or
+    Prometheus metric can contain them.
+    """
+
+    def __init__(self, state: SharedState, curator: Curator) -> None:
+        super().__init__(state)
+        self._curator = curator
+        self._reveals_metrics = curator.privacy.reveal_metrics
+        self.epsilon = curator.epsilon
+        """The budget that is spent, including a round that is being written."""
+
+    def redact_hello(self, hello: Hello) -> Hello:
+        """Reduce the worker's sample counts to 0 or 1.
+
+        The validation count is kept if the job reveals metrics.
+        """
+        eval_samples = hello.eval_samples if self._reveals_metrics else min(hello.eval_samples, 1)
+        return hello.model_copy(
+            update={"samples": min(hello.samples, 1), "eval_samples": eval_samples}
+        )
+
+    def screen(self, worker: Worker, submission: SubmitUpdate) -> SubmitUpdate:
+        """Remove the private content of a report, and then check it as usual."""
+        redacted = replace(submission, content=self._redact(submission.content))
+        return super().screen(worker, redacted)
+
+    def _redact(self, content: ReportContent) -> ReportContent:
+        """Return only the listed fields, so that any that are added in the future stay private."""
+        # Every update has the weight 1, even the empty sum of a process with no sampled client.
+        public: dict[str, Any] = {"base": content.base, "samples": 1}
+        # In a simulation, the training time is a sum over the secret sample, and reveals its size.
+        if self.state.spec.simulation is None:
+            public["seconds"] = content.seconds
+        if self._reveals_metrics:
+            public |= {name: getattr(content, name) for name in _METRIC_FIELDS}
+            public["statistics"] = {
+                name: text for name, text in content.statistics.items() if not reveals_scores(text)
+            }
+        return ReportContent(**public)
+
+    def on_open(self, current: Round) -> None:
+        """Skip an evaluation whose result would be withheld."""
+        if not self._reveals_metrics:
+            current.evaluate_base = False
+
+    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:  # noqa: ARG002 - the signature of the hook
+        """Let no one train for a round that `check_open` is about to end."""
+        if order.kind is TaskKind.TRAIN and not self._curator.has_budget:
+            return TaskOrder(kind=TaskKind.WAIT)
+        return order
+
+    def judge(self, worker: Worker, kind: ReportKind | None) -> Result | None:  # noqa: ARG002 - as above
+        """Refuse a sum of simulated clients that was ordered before a restart.
+
+        Its sample may have been used with other noise.
+        """
+        if self.state.spec.simulation is None:
+            return None
+        assert self.state.round is not None
+        participant = self.state.round.participants.get(worker.index)
+        if participant is None or participant.sent_at is None:
+            return Result.STALE
+        return None
+
+    def check_open(self, current: Round) -> EndRequest | None:
+        """Stop training if the privacy budget does not cover this round."""
+        curator = self._curator
+        if curator.has_budget:
+            return None
+        message = (
+            f"round {current.number} would exceed the privacy budget: "
+            f"epsilon {curator.next_epsilon:.4g} of {curator.privacy.epsilon:g}"
+        )
+        return out_of_budget(self.state, message)
+
+    def conclude(self, current: Round, outcome: Outcome) -> Conclusion:
+        """Close the round. A client without an update counts as a delta of zero."""
+        self.epsilon = self._curator.next_epsilon
+        self._curator.authorize(current.number, expected_clients(self.state.spec))
+        return super().conclude(current, outcome)
+
+    def summary(self) -> dict[str, Any]:
+        """Return the spent budget. An aborted round draws no noise, and spends none."""
+        if self.state.early_success is not None:
+            self.epsilon = self._curator.epsilon
+        return {"epsilon": self.epsilon, "redacted": True}
