@@ -438,6 +438,11 @@ spec:
                         default: 1.0
                         minimum: 0
                         exclusiveMinimum: true
+                      steps:
+                        description: Maximum number of steps in a round. If unset, no job may use ``workload.steps``.
+                        type: integer
+                        minimum: 1
+                        maximum: 1000000
                       privacy:
                         description: One privacy budget for the whole study.
                         type: object
@@ -746,6 +751,7 @@ spec:
                 default:
                   policy: fixed
                   epochs: 1.0
+                  proximalMu: 0.0
                 properties:
                   policy:
                     description: '``fixed``: every worker trains ``epochs``, and a round waits for the slowest. ``balanced``: slow workers stop early and scale up their updates, so that a round takes about as long as the median worker needs.'
@@ -763,9 +769,22 @@ spec:
                     type: number
                     minimum: 0.01
                     maximum: 1000
+                  steps:
+                    description: Optimizer steps per round, in place of ``epochs``. Each round continues where the last one has stopped in the shuffled data. It needs a task that counts steps, such as ``TorchTask``.
+                    type: integer
+                    minimum: 1
+                    maximum: 1000000
+                  proximalMu:
+                    description: 'If positive, use FedProx: each step adds the gradient of mu/2 times the squared distance from the global model. It works with ``TorchTask``, and with PyTorch scripts and trainers.'
+                    type: number
+                    minimum: 0
+                    maximum: 1000000
+                    default: 0.0
                 x-kubernetes-validations:
                 - message: minEpochs must not be greater than epochs
                   rule: '!has(self.minEpochs) || self.minEpochs <= self.epochs'
+                - message: steps replaces epochs and minEpochs; remove those
+                  rule: '!has(self.steps) || self.epochs == 1.0 && !has(self.minEpochs)'
               evaluation:
                 description: When the global model is evaluated, which one is the best, and when training stops early.
                 type: object
@@ -816,13 +835,19 @@ spec:
                 type: object
                 default:
                   algorithm: fedavg
+                  weighting: samples
                   parameters: {}
                 properties:
                   algorithm:
-                    description: '``fedavg``: the mean of the updates, weighted by samples. ``trimmedmean``: the mean without the smallest and largest values, which is robust to a few bad updates. The result does not depend on the order of arrival.'
+                    description: '``fedavg``: the weighted mean of the updates. ``trimmedmean``: the mean without the smallest and largest values, which is robust to a few bad updates. The result does not depend on the order of arrival.'
                     type: string
                     enum: [fedavg, trimmedmean]
                     default: fedavg
+                  weighting:
+                    description: 'The weight of an update in the mean, also with a strategy: its number of samples, or 1. Metrics are weighted by samples either way. ``trimmedmean`` and client-level privacy always use equal weights.'
+                    type: string
+                    enum: [samples, equal]
+                    default: samples
                   serverOptimizer:
                     description: Optimizer that steps from the global model towards the result of ``algorithm``. Without one, that result is the next model.
                     type: string
@@ -1164,6 +1189,8 @@ spec:
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'privacy cannot be used with strategy.methods other than train: it needs all replies to come from train, but other methods add no noise; remove one of the two'
               rule: '!(has(self.privacy) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
+            - message: 'aggregation.weighting equal cannot be used with strategy.methods other than train: it needs to choose the weight of each reply, but the statistics of other methods need the true weights; remove one of the two'
+              rule: '!(has(self.aggregation.weighting) && self.aggregation.weighting in [''equal''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'aggregation.clipNorm cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
               rule: '!(has(self.aggregation.clipNorm) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'transport.compression cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; remove one of the two'
@@ -1184,10 +1211,16 @@ spec:
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.privacy))'
             - message: 'task.script cannot be used with privacy: it currently needs to train and evaluate without noise, but the privacy budget does not cover that; write the script as a task (task.entrypoint)'
               rule: '!(has(self.task.script) && has(self.privacy))'
+            - message: 'strategy.entrypoint fedcore.strategy:Scaffold cannot be used with privacy: it needs to train and evaluate without noise, but the privacy budget does not cover that; remove one of the two'
+              rule: '!(has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''] && has(self.privacy))'
             - message: 'evaluation.target cannot be used with evaluation.everyRounds 0: it needs to stop training after an evaluation, but only the final model is evaluated; remove one of the two'
               rule: '!(has(self.evaluation.target) && has(self.evaluation.everyRounds) && self.evaluation.everyRounds in [0])'
             - message: 'evaluation.patience cannot be used with evaluation.everyRounds 0: it needs to stop training after an evaluation, but only the final model is evaluated; remove one of the two'
               rule: '!(has(self.evaluation.patience) && has(self.evaluation.everyRounds) && self.evaluation.everyRounds in [0])'
+            - message: 'workload.steps cannot be used with task.script: it needs to end a round after a number of steps, but a script has its own loop; remove it; a script can call fedcore.sync after any number of steps'
+              rule: '!(has(self.workload.steps) && has(self.task.script))'
+            - message: 'workload.policy balanced cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs slow workers to stop early and scale up their updates, but control variates assume the full work; set workload.policy to fixed'
+              rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
           status:
             description: State of the job, written by the operator.
             type: object

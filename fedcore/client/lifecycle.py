@@ -68,7 +68,7 @@ class UploadSettings:
         Maximum L2 norm of the update's delta.
     codec : Codec
     weight : callable (samples) -> int
-        Returns the weight of an update, which is the sample count that the site reveals.
+        Returns the weight of an update: by default, the sample count that the site reveals.
     """
 
     clip_norm: float | None = None
@@ -88,6 +88,8 @@ class UploadSettings:
         """
         limits = [limit for limit in (welcome.clip_norm, own_clip_norm) if limit is not None]
         codec = Quantization() if welcome.compression else PLAIN
+        if welcome.equal_weights:
+            weight = _equal_weight
         return cls(min(limits, default=None), codec, weight)
 
     @property
@@ -267,6 +269,10 @@ class Client:
         for name, value in _select_prefix(_TASK_PREFIX, snapshot).items():
             self._state[name] = read_array(value)
         return _select_prefix(_CODEC_PREFIX, snapshot)
+
+
+def _equal_weight(_samples: int) -> int:
+    return 1
 
 
 def last_counted(order: TaskOrder) -> int:

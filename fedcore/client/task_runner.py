@@ -35,6 +35,7 @@ from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.causes import Decline
 from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
+from fedcore.tasks.batches import scale_steps
 from fedcore.tasks.client_methods import call_method, find_methods, prefer_in_place
 from fedcore.tasks.context import Context, creating_task
 from fedcore.tasks.errors import (
@@ -76,6 +77,9 @@ class TaskProfile:
     """Batch size of the task's steps with differential privacy; 0 if it makes none."""
     partial_work: bool = False
     """Whether it is known which arrays to scale up if the task stops early."""
+    counts_steps: bool = False
+    adds_proximal_term: bool = False
+    """Whether the task heeds `Work.steps` and `Context.proximal_mu`."""
 
 
 class TaskRunner:
@@ -125,6 +129,7 @@ class TaskRunner:
         self._parameters = welcome.parameters
         self._has_strategy = welcome.methods is not None
         self._trains = welcome.evaluator is None
+        self._local_steps = welcome.local_steps
         self._job_seed = welcome.seed
         self._worker_index = welcome.index
         self._task_index = welcome.index
@@ -147,6 +152,7 @@ class TaskRunner:
 
         # 2. Refuse a task that does not fit the job.
         self._check_samples(profile)
+        _check_workload(welcome, profile)
         # The check of the privacy settings also gives the sample counts to tell the coordinator.
         samples, eval_samples = self._admit_privacy(welcome, options, profile, rounded)
         if self._trains and welcome.methods is not None:
@@ -192,6 +198,7 @@ class TaskRunner:
             data_dir=options.data_dir,
             job_dir=options.job_dir,
             planned_epochs=welcome.planned_epochs,
+            proximal_mu=welcome.proximal_mu or 0.0,
             is_baseline=is_baseline,
             state_dir=state_dir,
             dataset=options.dataset,
@@ -389,6 +396,7 @@ class TaskRunner:
             extra=extra,
             config=config,
             time_is_up=None if cutoff is None else cutoff.is_reached,
+            steps=self._local_steps and scale_steps(self._local_steps, epochs),
         )
 
         began = time.monotonic()
@@ -514,6 +522,22 @@ class TaskRunner:
             raise WorkerExitError(explain_failure(action, error, self._parameters)) from error
 
 
+def _check_workload(welcome: Welcome, profile: TaskProfile) -> None:
+    """Raise `WorkerExitError` if the task would ignore a field of ``spec.workload``."""
+    # A private task takes as many steps as `Work.private` has.
+    counts_steps = profile.counts_steps or profile.private_batch_size
+    if welcome.local_steps and not counts_steps:
+        raise WorkerExitError.invalid(
+            "this task cannot count workload.steps; use workload.epochs or a TorchTask, or see "
+            "docs/guides/algorithms.md"
+        )
+    if welcome.proximal_mu and not profile.adds_proximal_term:
+        raise WorkerExitError.invalid(
+            "this task would ignore workload.proximalMu; remove it, use a TorchTask, or see "
+            "docs/guides/algorithms.md"
+        )
+
+
 def explain_failure(action: str, error: BaseException, parameters: Mapping[str, str]) -> ExitStatus:
     """Return the exit status for an exception from user code.
 
@@ -571,6 +595,8 @@ def read_profile(task: Any, *, trains: bool) -> TaskProfile:
         private_batch_size=batch_size,
         # The task of a script always has roles, and says whether they are complete.
         partial_work=getattr(task, "partial_work", hasattr(task, "roles")) is True,
+        counts_steps=getattr(task, "counts_steps", False) is True,
+        adds_proximal_term=getattr(task, "adds_proximal_term", False) is True,
     )
 
 

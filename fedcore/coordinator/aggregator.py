@@ -113,6 +113,7 @@ class Aggregator:
         self._groups = spec.groups
         self._compresses_downloads = spec.compresses_downloads
         self._keeps_state = spec.aggregation.rule.keeps_state
+        self._has_equal_weights = spec.aggregation.has_equal_weights
         self._versions = versions
         self._release = release
         self._held_sums = held
@@ -207,7 +208,7 @@ class Aggregator:
             upload.checked,
             upload.file.readinto_at,
             worker,
-            samples,
+            self._weight(samples),
             index,
             memory=upload.file.memory,
         )
@@ -224,6 +225,9 @@ class Aggregator:
         # or one has failed, whose error `finish` has to raise.
         if self._adding is None or (self._adding.done() and self._adding.exception() is None):
             self._adding = asyncio.get_running_loop().create_task(self._drain_queue())
+
+    def _weight(self, samples: int) -> int:
+        return 1 if self._has_equal_weights else samples
 
     def _take_queue(self) -> list[_AcceptedUpdate]:
         updates = self._queue
@@ -442,7 +446,8 @@ class Aggregator:
         """Continue with the stored sum, given the index and samples of each worker in it."""
         assert self._held_sums is not None
         assert self._masked is not None
-        self._masked.load(open_reader(self._held_sums.words), updates)
+        weights = [(index, self._weight(samples)) for index, samples in updates]
+        self._masked.load(open_reader(self._held_sums.words), weights)
 
     def _unmask(self, version: int, masked: SecureSum) -> PrecisionLost | None:
         """Remove the masks from each group's sum. Return an event if tensors lost precision."""

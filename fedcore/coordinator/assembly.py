@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.engine.engine import Engine
 from fedcore.engine.evaluation_job import EvaluationJob
+from fedcore.engine.features.algorithm_terms import AlgorithmTerms, algorithm_fields
 from fedcore.engine.features.balancing import Balancing, BalancingAdvice
 from fedcore.engine.features.client_states import ClientStates
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
@@ -108,6 +109,8 @@ def _select_features(
     features: list[Feature] = []
     if not spec.only_evaluates:
         features.append(ModelSelection(state))
+    if algorithm_fields(spec):
+        features.append(AlgorithmTerms(state))
     if spec.strategy is not None:
         features.append(StrategyRounds(state))
     if spec.workload.policy == "balanced":
@@ -117,21 +120,23 @@ def _select_features(
         features.append(BalancingAdvice(state))
     if spec.evaluation.baselines:
         features.append(BaselineComparison(state))
-
-    # Only a job with real clients needs the checks of samples and client states here, because a
-    # simulation makes these checks in its workers.
-    if spec.simulation is None:
-        features += [SampleLimits(state), ClientStates(state)]
-        if weights_by_samples(spec):
-            features.append(SampleRatio(state))
-    elif curator is None:  # a simulation without client-level privacy
-        features.append(SimulatedRounds(state))
-    else:
-        features.append(SecretlySampledRounds(state, curator))
-
+    features += _client_features(state, curator)
     if spec.privacy_plan is not None:
         features.append(PrivateRounds(state, protocol))
     return features
+
+
+def _client_features(state: SharedState, curator: Curator | None) -> list[Feature]:
+    """Return the features that depend on whether the clients are real or simulated."""
+    if state.spec.simulation is not None:
+        return [
+            SimulatedRounds(state) if curator is None else SecretlySampledRounds(state, curator)
+        ]
+    # A simulation makes these checks in its workers.
+    checks = [SampleLimits(state), ClientStates(state)]
+    if weights_by_samples(state.spec):
+        checks.append(SampleRatio(state))
+    return checks
 
 
 def workers_with_state(engine: Engine) -> int:

@@ -71,8 +71,7 @@ class Sessions:
         fault = _screen_hello(features, hello)
         if fault is not None:
             return fault
-        for feature in features:
-            hello = feature.redact_hello(hello)
+        hello = _redact_hello(features, hello)
         registration = state.members.register(hello, request.session, now)
         if isinstance(registration, msg.Fault):
             return registration
@@ -286,3 +285,9 @@ def _screen_hello(features: Sequence[Feature], hello: Hello) -> msg.Fault | None
         if fault.code is not FaultCode.BUSY:
             return fault
     return faults[0] if faults else None
+
+
+def _redact_hello(features: Sequence[Feature], hello: Hello) -> Hello:
+    for feature in features:
+        hello = feature.redact_hello(hello)
+    return hello

@@ -397,7 +397,7 @@ class SharedState:
             return {"epochs": None}
         fraction = participant.fraction if result is Result.ACCEPTED else participant.plan.fraction
         return {
-            "epochs": fraction * self.spec.workload.epochs,
+            **self.spec.workload.amount(fraction),
             "wait_s": rounded_or_none(participant.wait_seconds),
         }
 

@@ -166,7 +166,7 @@ class TrainingRounds:
                 round=current.number,
                 worker=worker.name,
                 attempt=worker.attempt,
-                epochs=participant.plan.fraction * epochs,
+                **state.spec.workload.amount(participant.plan.fraction),
                 evaluate=evaluate,
             )
         )

@@ -58,6 +58,9 @@ def make_welcome(
         "encoding": spec.encoding,
         "masking": spec.masking,
         "privacy": spec.privacy_plan,
+        "local_steps": spec.workload.steps,
+        "proximal_mu": spec.workload.proximal_mu or None,
+        "equal_weights": spec.aggregation.has_equal_weights or None,
         "baselines": spec.evaluation.baselines or None,
     }
     return welcome.model_copy(update=training)

@@ -26,7 +26,7 @@ from fedcore.protocol.auth.keys import show_fingerprint
 from fedcore.protocol.cohort import NOBODY, ORGANIZER
 from fedcore.protocol.disclosure import DATASET_NAME
 from fedcore.protocol.groups import SumMembers, decide_members
-from fedcore.protocol.messages import MAX_WORKERS, PrivacyPlan
+from fedcore.protocol.messages import MAX_STEPS, MAX_WORKERS, PrivacyPlan
 from fedcore.protocol.run_files import REPORT
 from fedcore.protocol.strategy import FILE_NAME
 from fedcore.spec import StudySpec
@@ -255,6 +255,8 @@ class Offer(_Message):
     rounds: int = Field(ge=0, lt=2**31)
     epochs: float = Field(gt=0)
     """Maximum number of epochs per round."""
+    steps: int | None = Field(None, ge=1, le=MAX_STEPS)
+    """If set, the number of steps per round, in place of ``epochs``."""
     algorithm: str = Field(max_length=64)
     """How the updates are combined (``spec.aggregation.algorithm`` with any server optimizer, or
     ``strategy``)."""
@@ -412,6 +414,7 @@ class Offer(_Message):
             per_round=spec.quorum.workers_per_round,
             rounds=spec.rounds,
             epochs=spec.workload.epochs,
+            steps=spec.workload.steps if trains else None,
             algorithm=spec.algorithm_name,
             methods=spec.strategy.methods if trains and spec.strategy is not None else (),
             masked=trains and spec.masking is not None,

@@ -113,6 +113,7 @@ def find_excess(
     limited = {
         "rounds": (offer.rounds, terms.rounds),
         "epochs": (offer.epochs, terms.epochs),
+        "steps": (offer.steps or 0, terms.steps or 0),
         "workersPerSite": (len(offer.indexes), terms.workers_per_site),
         "workers": (workers, len(sites) * terms.workers_per_site),
     }

@@ -18,6 +18,7 @@ from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.privacy.metrics import ROC_AUC, noisy_metrics
 from fedcore.privacy.noise import GaussianMechanism
+from fedcore.tasks.batches import scale_steps
 from fedcore.tasks.private_steps import PrivateSteps
 
 if TYPE_CHECKING:
@@ -309,6 +310,8 @@ class PrivacyBudget:
         return True
 
     def _count_steps(self, epochs: float) -> int:
+        if self._plan.steps is not None:
+            return scale_steps(self._plan.steps, epochs)
         return max(1, math.ceil(epochs / self._sampling_rate - _STEPS_TOLERANCE))
 
     def _remaining_reserve(self, charges: list[Charge]) -> tuple[GaussianSteps, ...]:

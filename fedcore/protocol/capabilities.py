@@ -32,6 +32,8 @@ class Capability(Enum):
     PRIVATE_STEPS = "a task that FedCore can add noise to"
     EARLY_STOP = "to stop training after an evaluation"
     PARTIAL_WORK = "slow workers to stop early and scale up their updates"
+    COUNTED_STEPS = "to end a round after a number of steps"
+    ANY_WEIGHTS = "to choose the weight of each reply"
     LOCAL_NOISE = "workers that add noise themselves"
     EXACT_METRICS = "to publish exact metrics"
 

@@ -87,7 +87,10 @@ STRATEGY = Option(
 OTHER_METHODS = Option(
     "strategy.methods",
     name="strategy.methods other than train",
-    removes={Capability.TRAIN_ONLY: "other methods add no noise"},
+    removes={
+        Capability.TRAIN_ONLY: "other methods add no noise",
+        Capability.ANY_WEIGHTS: "the statistics of other methods need the true weights",
+    },
 )
 OTHER_REPLIES = Option(
     "strategy.methods",
@@ -123,7 +126,20 @@ SCRIPT = Option(
     "task.script",
     needs={Capability.OWN_WORKER, Capability.DELTA},
     needs_for_now={Capability.EXACT_TRAINING},
+    removes={Capability.COUNTED_STEPS: "a script has its own loop"},
     advice="write the script as a task (task.entrypoint)",
+)
+STEPS = Option(
+    "workload.steps",
+    needs={Capability.COUNTED_STEPS},
+    advice="remove it; a script can call fedcore.sync after any number of steps",
+)
+EQUAL_WEIGHTS = Option("aggregation.weighting", ("equal",), needs={Capability.ANY_WEIGHTS})
+SCAFFOLD = Option(
+    "strategy.entrypoint",
+    ("fedcore.strategy:Scaffold",),
+    needs={Capability.EXACT_TRAINING},
+    removes={Capability.PARTIAL_WORK: "control variates assume the full work"},
 )
 
 # Requests of a strategy
@@ -150,6 +166,8 @@ FLOWER_APP = Option(
     removes={
         Capability.PRIVATE_STEPS: "a ClientApp has its own training loop",
         Capability.PARTIAL_WORK: "a ClientApp decides how much it trains",
+        Capability.COUNTED_STEPS: "a ClientApp decides how much it trains",
+        Capability.ANY_WEIGHTS: "the ServerApp weights the replies",
         Capability.EARLY_STOP: "the ServerApp must reach its end",
         Capability.REPEATABLE: "a ClientApp only answers the messages of its ServerApp",
     },

@@ -322,12 +322,16 @@ class RoundProgressed(Event):
 class TaskSent(Event):
     """A training task was sent to a worker."""
 
+    omitted_if_none = frozenset({"steps"})
+
     event: Literal["task_sent"] = "task_sent"
     round: int
     worker: str
     attempt: int = 1
-    epochs: float
+    epochs: float | None
     """Assigned work, in epochs over the worker's data."""
+    steps: int | None = None
+    """With ``workload.steps``, the assigned steps instead."""
     evaluate: bool = False
     """Whether the worker also evaluates the global model that it starts from."""
 
@@ -346,7 +350,7 @@ class TaskSuperseded(Event):
 class UpdateReceived(Event):
     """A worker submitted an update. One row of updates.csv."""
 
-    omitted_if_none = frozenset({"detail", "epsilon", "train_metrics", "wait_s"})
+    omitted_if_none = frozenset({"detail", "epsilon", "steps", "train_metrics", "wait_s"})
 
     event: Literal["update"] = "update"
     round: int
@@ -364,8 +368,10 @@ class UpdateReceived(Event):
     """With secure aggregation: the part of the round trip spent waiting for others to train."""
     epochs: float | None = None
     """Epochs that the worker has trained; if the update was not accepted, those assigned to it."""
+    steps: int | None = None
+    """With ``workload.steps``, the steps instead."""
     samples: int | None = None
-    """Number of training samples, which is the update's weight in the mean."""
+    """Number of training samples, which by default is the update's weight in the mean."""
     bytes: int = 0
     """Size of the uploaded file."""
     staleness_rounds: int = 0

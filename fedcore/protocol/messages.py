@@ -71,6 +71,8 @@ MAX_SAMPLES = 2**29 - 1
 """Maximum sample count of one update. Up to this limit, ``samples * value`` is exact in float64 for
 a float32 value (29 + 24 bits)."""
 MAX_WORKERS = 100_000
+MAX_STEPS = 1_000_000
+"""Maximum number of optimizer steps in a round."""
 MAX_TRAIN_SECONDS = 366 * 86_400.0
 """Maximum training time that a report may claim: one year. Dividing it by the smallest number of
 epochs cannot overflow."""
@@ -217,6 +219,9 @@ class Hello(Message):
     whole numbers."""
     partial_work: bool = False
     """Whether the worker can stop early and make up for it; see `WorkOrder.fraction`."""
+    algorithm_terms: bool = False
+    """Whether the worker follows or refuses ``local_steps``, ``proximal_mu`` and ``equal_weights``
+    in a `Welcome`. A job that depends on them admits no other worker."""
     client: str = Field("", max_length=128)
     token: str = Field("", max_length=4096, repr=False)
     tasks: frozenset[TaskKind] = frozenset({TaskKind.TRAIN})
@@ -300,6 +305,8 @@ class PrivacyPlan(Message):
     rounds: int = Field(ge=1)
     epochs: float = Field(gt=0, le=1000)
     """Maximum number of epochs per round."""
+    steps: int | None = Field(None, ge=1, le=MAX_STEPS)
+    """If set, the number of steps per round, in place of ``epochs``."""
     unit: Literal["record", "patient"] = "record"
     metrics: tuple[MetricBounds, ...] = Field((), max_length=MAX_METRICS)
 
@@ -380,6 +387,12 @@ class Welcome(Message):
     planned_epochs: float | None = Field(None, gt=0)
     """Set if the task is a script: the rounds times the epochs per round, for learning rate
     schedules."""
+    local_steps: int | None = Field(None, ge=1, le=MAX_STEPS)
+    """``workload.steps``. An order's ``epochs`` is then the fraction of these steps to take."""
+    proximal_mu: float | None = Field(None, gt=0)
+    """``workload.proximalMu``, if the job uses FedProx."""
+    equal_weights: bool | None = None
+    """True if each update has the weight 1. It matters to a worker that masks or sums updates."""
 
     @property
     def terms(self) -> dict[str, Any]:

@@ -12,6 +12,8 @@ ORDER = "strategy_order"
 """Key of a checkpoint under which the engine passes a `StepOrder`."""
 NOTES = "strategy"
 """Key of a stored checkpoint that has the resulting `RoundNotes`."""
+CONTROL_PREFIX = "scaffold.control/"
+"""Prefix of SCAFFOLD's control variates in requests, replies and the client state."""
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,99}")
 """Names of result files."""
 FLOWER_ENTRYPOINTS = "fedcore.integrations.flower."
@@ -38,6 +40,7 @@ class StepOrder:
     timeout_seconds: float = 600.0
     has_sites: bool = False
     has_baselines: bool = False
+    has_equal_weights: bool = False
     seed_secret: str = field(default="", repr=False)
     """For secret seeds (`fedcore.tasks.seeds`). The coordinator adds it to each message, and never
     stores it with a checkpoint."""

@@ -217,7 +217,9 @@ def _participation(summary: RunSummary) -> Table:
             f"{worker.seconds[activity] / total:.0%}" if total else "" for activity in activities
         ]
         rounds = f"{worker.rounds_counted} of {worker.rounds_selected}"
-        rows.append((name, f"{worker.data_share:.1%}", rounds, number(worker.epochs), *times))
+        counts_steps = worker.rounds_counted and not worker.epochs
+        epochs = "" if counts_steps else number(worker.epochs)
+        rows.append((name, f"{worker.data_share:.1%}", rounds, epochs, *times))
     head = ("worker", "share of the data", "rounds counted", "epochs counted", *activities)
     return Table("Participation", head, rows, note)
 

@@ -300,7 +300,7 @@ class Tables:
                 self._count_traffic(event)
                 return self._open_round(event)
             case TaskSent():
-                if event.round in self._rounds:
+                if event.round in self._rounds and event.epochs is not None:
                     self._rounds[event.round].epochs[event.worker] = event.epochs
             case UpdateReceived():
                 return [self._receive_update(event)]

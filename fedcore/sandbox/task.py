@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.context import Context
 
 _NO_WORK = Work(epochs=0, seed=0, round=0)
+_ORDER_FIELDS = ("epochs", "steps", "seed", "round", "config")
 _PRIVATE_FIELDS = ("samples", "batch_size", "sampling_rate", "steps", "clip", "noise_multiplier")
 
 
@@ -140,7 +141,7 @@ class IsolatedTask:
             private = {field: getattr(steps, field) for field in _PRIVATE_FIELDS}
             if steps.patients is not None:
                 groups["private"] = {"patients": steps.patients}
-        order = {field: getattr(work, field) for field in ("epochs", "seed", "round", "config")}
+        order = {field: getattr(work, field) for field in _ORDER_FIELDS}
         answer, arrays = self._call(
             "train",
             groups,

@@ -90,7 +90,8 @@ class RunningSum:
 
         checked = self._clip_after_decoding(checked, body)
         reader = memory_reader(body)
-        update = UpdateFile(checked, reader, f"client-{index}", report.samples, index, memory=body)
+        weight = self._upload.weight(report.samples)
+        update = UpdateFile(checked, reader, f"client-{index}", weight, index, memory=body)
         self._accepted.append(update)
         return None
 

@@ -53,6 +53,9 @@ JOB_OPTIONS = (
     conflicts.BALANCED,
     conflicts.SITES,
     conflicts.SCRIPT,
+    conflicts.STEPS,
+    conflicts.EQUAL_WEIGHTS,
+    conflicts.SCAFFOLD,
 )
 REQUEST_OPTIONS = (conflicts.EACH_REPLY, conflicts.EXTRA_ARRAYS)
 

@@ -321,6 +321,7 @@ class Spec(Model):
             refused_requests=refused_requests(self),
             timeout_seconds=self.strategy.timeout_seconds,
             has_sites=bool(self.workers.sites),
+            has_equal_weights=self.aggregation.has_equal_weights,
             has_baselines=self.evaluation.baselines,
         )
 
@@ -340,6 +341,7 @@ class Spec(Model):
             **self.privacy.model_dump(exclude={"reveal_metrics"}),
             rounds=self.rounds,
             epochs=self.workload.epochs,
+            steps=self.workload.steps,
         )
 
     # -- secure aggregation ------------------------------------------------------------------------

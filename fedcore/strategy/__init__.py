@@ -12,6 +12,7 @@ See docs/guides/strategies.md.
 - `StrategyContext`: parameters, and where to put metrics and result files
 - `StrategyError`: ends the job with a message for the user
 - `FedAvg`: federated averaging, to subclass or to use in a chain
+- `Scaffold`: SCAFFOLD, for a `fedcore.tasks.TorchTask` with plain SGD
 - `chain`: runs strategies in sequence
 - `run_in_process`: runs a strategy with a list of tasks, for its unit tests
 """
@@ -19,6 +20,7 @@ See docs/guides/strategies.md.
 from fedcore.strategy.errors import StrategyError
 from fedcore.strategy.in_process import run_in_process
 from fedcore.strategy.library import FedAvg, chain
+from fedcore.strategy.scaffold import Scaffold
 from fedcore.strategy.strategy import Done, Replies, Request, Strategy, StrategyContext
 
 __all__ = [
@@ -26,6 +28,7 @@ __all__ = [
     "FedAvg",
     "Replies",
     "Request",
+    "Scaffold",
     "Strategy",
     "StrategyContext",
     "StrategyError",

@@ -196,6 +196,7 @@ def _next_state(
             client_samples=order.client_samples or None,
             metrics=order.metrics,
             client_metrics=order.client_metrics or None,
+            weight=order.count if order.has_equal_weights else order.samples,
         )
         method = strategy.update
         state = strategy.update(decode_state(state_file, model), reduced)

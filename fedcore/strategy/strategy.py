@@ -124,6 +124,9 @@ class Replies(Mapping[str, NDArray[Any]]):
     client_metrics : sequence of mappings, or None
         The training metrics of each client, as far as its policy reveals them. None in a simulation
         and with secure aggregation.
+    weight : int, default 0
+        The total weight behind each mean: ``samples``, or ``count`` with
+        ``aggregation.weighting: equal``.
     """
 
     tensors: Weights
@@ -133,6 +136,7 @@ class Replies(Mapping[str, NDArray[Any]]):
     client_samples: Sequence[int] | None = None
     metrics: Mapping[str, float] = field(default_factory=dict)
     client_metrics: Sequence[Mapping[str, float]] | None = None
+    weight: int = 0
 
     def __getitem__(self, name: str) -> NDArray[Any]:
         return self.tensors[name]

@@ -1,4 +1,4 @@
-"""Divide a worker's samples into batches, for any number of epochs, including fractions."""
+"""Divide a worker's samples into batches, for a number of epochs or of steps."""
 
 from __future__ import annotations
 
@@ -13,7 +13,11 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    from fedcore.tasks.task import Weights
 
+
+_POSITION = "batches/position"
+"""The entry of the client state with the seed of the order, and the number of steps so far."""
 _IDLE_GENERATORS: list[np.random.RandomState] = []
 """Pool of idle generators. Reseeding one is much faster than creating it, which matters with
 thousands of simulated clients."""
@@ -44,10 +48,7 @@ class Batches:
     """
 
     def __init__(self, samples: int, batch_size: int, epochs: float, seed: int) -> None:
-        starts = list(range(0, samples, batch_size))
-        has_single_leftover = len(starts) > 1 and samples - starts[-1] == 1
-        if has_single_leftover and batch_size > 1:
-            starts.pop()
+        starts = _batch_starts(samples, batch_size)
         self._batch_starts = starts
         self._samples = samples
         self._seed = seed
@@ -77,3 +78,46 @@ class Batches:
                 yield order[start:stop]
             remaining -= len(self._batch_starts)
         _IDLE_GENERATORS.append(generator)
+
+
+class StepBatches:
+    """The next ``steps`` batches of an endless series of epochs, each shuffled anew.
+
+    The client ``state`` has the position in that series, and ``seed`` only starts a new one. The
+    batches are like those of `Batches`: int64 arrays of shape (batch,).
+    """
+
+    def __init__(
+        self, samples: int, batch_size: int, steps: int, seed: int, state: Weights
+    ) -> None:
+        self._bounds = [*_batch_starts(samples, batch_size), samples]
+        self._samples = samples
+        self._steps = steps
+        self._state = state
+        self._seed, self._first_step = map(int, state.get(_POSITION, (seed, 0)))
+
+    def __iter__(self) -> Iterator[NDArray[np.int64]]:
+        """Yield each batch's sample indices, an int64 array of shape (batch,)."""
+        steps_per_epoch = len(self._bounds) - 1
+        for step in range(self._first_step, self._first_step + self._steps):
+            epoch, batch = divmod(step, steps_per_epoch)
+            if batch == 0 or step == self._first_step:
+                order = np.random.default_rng([self._seed, epoch]).permutation(self._samples)
+            yield order[self._bounds[batch] : self._bounds[batch + 1]]
+
+    def save_position(self, steps_taken: int) -> None:
+        """Let the next round continue after this many of the batches."""
+        self._state[_POSITION] = np.array([self._seed, self._first_step + steps_taken], np.int64)
+
+
+def scale_steps(steps: int, fraction: float) -> int:
+    """Return a fraction of a round's steps: at least one, and at most all of them."""
+    return min(max(round(steps * fraction), 1), steps)
+
+
+def _batch_starts(samples: int, batch_size: int) -> list[int]:
+    starts = list(range(0, samples, batch_size))
+    has_single_leftover = len(starts) > 1 and samples - starts[-1] == 1
+    if has_single_leftover and batch_size > 1:
+        starts.pop()
+    return starts

@@ -62,6 +62,9 @@ class Context:
     planned_epochs : float or None
         For a script: the job's rounds times its maximum number of epochs per round, when this
         worker registered.
+    proximal_mu : float, default 0.0
+        ``workload.proximalMu``, the coefficient of FedProx. A task declares that it heeds this with
+        the attribute ``adds_proximal_term = True``.
     is_baseline : bool, default False
         Whether this task trains a baseline (``evaluation.baselines``) after the job's own task has
         finished. It has its own ``state_dir``, and should not overwrite the other task's files.
@@ -79,6 +82,7 @@ class Context:
     state: Weights = field(default_factory=dict)
     job_dir: Path | None = None
     planned_epochs: float | None = field(default=None, kw_only=True)
+    proximal_mu: float = field(default=0.0, kw_only=True)
     is_baseline: bool = field(default=False, kw_only=True)
 
     @property

@@ -281,6 +281,9 @@ class Work:
     time_is_up : callable () -> bool, or None
         With the policy ``balanced``: whether to return what has been trained so far, which then
         counts. `should_stop` includes this. None if the task has to do all the work.
+    steps : int or None
+        With ``workload.steps``: the number of optimizer steps, which replaces ``epochs``. A task
+        declares that it heeds this with the attribute ``counts_steps = True``.
     """
 
     epochs: float
@@ -292,6 +295,7 @@ class Work:
     extra: Weights = field(default_factory=dict)
     config: Mapping[str, Any] = field(default_factory=dict)
     time_is_up: Callable[[], bool] | None = None
+    steps: int | None = None
 
     def should_stop(self) -> bool:
         """Return whether to leave the training loop, and return the weights as they are.

@@ -31,6 +31,7 @@ _IDENTITY = {
     "client",
     "token",
     "sum_format",
+    "algorithm_terms",
     "stalled",
 }
 _COUNTS = {"samples", "eval_samples"}

@@ -66,6 +66,7 @@ def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
         conflicts.STRATEGY: welcome.methods is not None,
         conflicts.OTHER_METHODS: has_other_methods,
         conflicts.OTHER_REPLIES: has_other_methods,
+        conflicts.EQUAL_WEIGHTS: welcome.equal_weights,
         conflicts.BASELINES: welcome.baselines,
         conflicts.SITES: options.site,
         conflicts.SCRIPT: is_script(options.entrypoint),

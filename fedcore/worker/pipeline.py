@@ -314,11 +314,15 @@ class OrderPipeline:
         if answer is not None and not answer.report.declined:
             self._observer.task_ended(
                 "submitted",
-                epochs=answer.report.fraction * ordered_epochs(order),
+                epochs=answer.report.fraction * self._epochs(order),
                 seconds=answer.report.seconds,
                 loss=answer.report.train_loss,
             )
         return answer
+
+    def _epochs(self, order: TaskOrder) -> float:
+        """Return the epochs of an order; 0 if the job counts steps."""
+        return 0.0 if self._session.welcome.local_steps else ordered_epochs(order)
 
     def _finish(
         self, order: TaskOrder, model: WeightsFile, activity: Activity
@@ -367,7 +371,7 @@ class OrderPipeline:
             return
         log_event("superseded", round=order.round, done=activity.done)
         if order.kind is TaskKind.TRAIN:
-            self._observer.task_ended("superseded", epochs=activity.done * ordered_epochs(order))
+            self._observer.task_ended("superseded", epochs=activity.done * self._epochs(order))
         self._session.heartbeat(order.round, activity.done, wait=False)
 
     # -- 6. protect --------------------------------------------------------------------------------

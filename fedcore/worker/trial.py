@@ -56,6 +56,8 @@ def try_task(spec: Spec, job_dir: Path | None, data_dir: Path | None) -> bool:
         "seed": spec.seed,
         "parameters": spec.task_parameters,
         "privacy": None if spec.privacy_plan is None else spec.privacy_plan.to_wire(),
+        "local_steps": spec.workload.steps,
+        "proximal_mu": spec.workload.proximal_mu or None,
         "planned_epochs": spec.planned_epochs,
     }
     trial = {

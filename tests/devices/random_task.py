@@ -94,7 +94,6 @@ def task(context):
         schedule=choose([None, lambda rounds: 0.9**rounds]),
         keep_optimizer_state=choose([False, True]),
         clip_norm=choose([None, 0.5]),
-        proximal_mu=choose([0, 0.1]),
         metrics=choose([None, ["f1"], accuracy_by_numpy, {"hits": hits_by_numpy}]),
         device=device,
         **choose([{}, *map(batches_of, BATCH_TYPES)]),

@@ -58,6 +58,7 @@ def run(folder, seed, faults, **parameters):
         "workers.replicas": 2,
         "quorum.percent": 100,
         "task.entrypoint": "tests.devices.random_task:task",
+        "workload.proximalMu": [0.0, 0.1][seed % 2],
         "task.parameters": parameters,
     }
     folder.mkdir()
@@ -87,7 +88,7 @@ def test_a_random_task_without_dropout_equals_the_run_on_the_cpu(tmp_path, seed)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_ordinary_step_never_waits(seed):
     def waits(epochs):
-        context = Context(0, 1, seed)
+        context = Context(0, 1, seed, proximal_mu=[0.0, 0.1][seed % 2])
         with creating_task(context):
             task = random_task.task(context)
         with counting_traffic() as traffic:

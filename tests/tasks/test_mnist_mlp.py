@@ -94,12 +94,12 @@ def test_worker_without_held_out_images_evaluates_nothing():
 
 def test_proximal_term_keeps_the_weights_near_the_base():
     def distance(mu):
-        task = worker(proximalMu=mu)
+        task = numpy_task(Context(0, 5, 0, {"images": "2000"}, proximal_mu=mu))
         base = task.initial_weights(0)
         new = task.train({name: value.copy() for name, value in base.items()}, work()).weights
         return sum(float(((new[name] - base[name]) ** 2).sum()) for name in base)
 
-    assert distance("1") < 0.5 * distance("0")
+    assert distance(1) < 0.5 * distance(0)
 
 
 def test_rounds_of_five_workers_reach_ninety_percent():
@@ -132,7 +132,6 @@ def test_rounds_of_five_workers_reach_ninety_percent():
         pytest.param("images", "many", "a whole number", id="not a number"),
         pytest.param("learningRate", "-1", "a number above 0", id="rate"),
         pytest.param("momentum", "1", "below 1", id="momentum"),
-        pytest.param("proximalMu", "-1", "of at least 0", id="mu"),
         pytest.param("batchSize", "0", "of at least 1", id="batch"),
         pytest.param("partition", "uneven", "dirichlet", id="partition"),
         pytest.param("partition", "shards(20000)", "cannot be cut", id="shards"),

@@ -164,6 +164,8 @@ class MetricsState:
 
     def _on_task_sent(self, event: TaskSent) -> list[Increment]:
         worker = self._worker(event.worker)
+        if event.epochs is None:  # the job counts steps
+            return []
         added = [Increment(m.ASSIGNED_EPOCHS, value=event.epochs)]
         # A task that is sent again within a round is no adjustment.
         is_new_round = worker.task_round < event.round

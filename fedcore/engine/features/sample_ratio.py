@@ -35,7 +35,7 @@ def weights_by_samples(spec: Spec) -> bool:
     if spec.strategy is not None and "train" not in spec.strategy.methods:
         return False
     # With client-level privacy, all clients have the same weight.
-    if spec.client_privacy is not None:
+    if spec.client_privacy is not None or spec.aggregation.has_equal_weights:
         return False
     return ALGORITHMS[spec.aggregation.algorithm].weights_by_samples
 

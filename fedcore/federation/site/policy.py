@@ -49,6 +49,9 @@ class WorkLimits(Model):
     """Maximum number of epochs per round."""
     min_epochs: float = Field(0.0, ge=0)
     """Minimum number of epochs per round."""
+    steps: int | None = Field(None, ge=0)
+    """Maximum number of steps per round, for a job with ``workload.steps``. If unset, such a job is
+    allowed only if the epochs have no limits."""
     rounds: int = Field(2**53, ge=0)
     """Maximum number of rounds."""
     reply_bytes: int = Field(2**53, ge=1)
@@ -63,6 +66,17 @@ class WorkLimits(Model):
             yield f"{asked}, at least {count(self.min_epochs, 'is', 'are')} required"
         if last_round > self.rounds:
             yield f"round {last_round}, at most {count(self.rounds, 'is', 'are')} allowed"
+
+    def check_steps(self, steps: int | None) -> Iterator[str]:
+        """Yield the violation in ``workload.steps``, if there is one."""
+        if steps is None:
+            return
+        asked = f"{count(steps, 'step')} in one round"
+        limits_epochs = self.epochs < sys.float_info.max or self.min_epochs > 0
+        if self.steps is None and limits_epochs:
+            yield f"{asked}, but the policy counts epochs, and has no limits.steps"
+        if self.steps is not None and steps > self.steps:
+            yield f"{asked}, at most {count(self.steps, 'is', 'are')} allowed"
 
     def check_reply(self, method: str, size_bytes: int) -> Iterator[str]:
         """Yield the violation in the size of a reply, if there is one."""

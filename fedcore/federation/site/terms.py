@@ -90,7 +90,8 @@ def _describe_work(offer: Offer, disclosure: Disclosure) -> dict[str, str | None
     evaluations = f"up to {offer.rounds + 1} evaluations" if offer.rounds else "one model"
     if offer.evaluate_only:
         return {"work": f"evaluation only; {evaluations}", "visibility": "this site's metrics"}
-    training = f"{count(offer.rounds, 'round')}, up to {count(offer.epochs, 'epoch')} in each"
+    work = count(offer.epochs, "epoch") if offer.steps is None else count(offer.steps, "step")
+    training = f"{count(offer.rounds, 'round')}, up to {work} in each"
     if disclosure.is_built_in:
         training = f"up to {count(offer.rounds, 'answer')}"
     return {

@@ -162,10 +162,9 @@ class Loop:
             )
         self.job = _process.job
         self.model = wrap_model(model, share, objects)
+        self.model.use_proximal_term(self.job.proximal_mu)
         self.objects = objects
-        if samples is None:
-            samples = site_samples(objects, self.job.processes)
-        self.samples = samples
+        self.samples = site_samples(objects, self.job.processes) if samples is None else samples
         self.evaluate = evaluate
         self.share = share
         self.agree = agree

@@ -34,6 +34,7 @@ class ScriptJob:
     """See `fedcore.tasks.Context.planned_epochs`."""
     files: str
     """The folder of the `fedcore.integrations.scripts.files.ScriptFiles`."""
+    proximal_mu: float = 0.0
     passes_epochs: bool = False
     """Whether the script gets `epochs` among its arguments."""
     uses_torchrun: bool = False

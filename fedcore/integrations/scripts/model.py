@@ -37,6 +37,14 @@ class ScriptModel:
         """Whether all other arrays are known to be trained. A tree may hold running statistics."""
         self.fingerprint: str = model.fingerprint() if hasattr(model, "fingerprint") else ""
 
+    def use_proximal_term(self, mu: float) -> None:
+        """Train with FedProx unless ``mu`` is 0, or raise `TaskRefusedError`."""
+        if mu:
+            raise TaskRefusedError(
+                "workload.proximalMu needs a PyTorch module; remove it, and add the term to your "
+                "loss"
+            )
+
     def rebind(self, model: Any) -> None:
         """Accept the model of a later call of `fedcore.sync`, or raise `TaskRefusedError`."""
         if _identity(model) != _identity(self.value):

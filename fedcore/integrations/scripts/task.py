@@ -128,6 +128,7 @@ class ScriptTask:
         weakref.finalize(self, self._initial_weights.close)
         self.whole_epochs = self._description.whole_epochs
         """Whether the script cannot train a fraction of an epoch."""
+        self.adds_proximal_term = True  # or the script has refused the job
         self.partial_work = self._description.partial_work
         """Whether it can leave out the last epochs of a round."""
         self._buffers = ReplacedBuffers(context.state, self.roles())
@@ -353,6 +354,7 @@ def _describe_job(path: str, context: Context, files: Path) -> ScriptJob:
         processes=processes or 1,
         epochs=context.planned_epochs,
         files=str(files),
+        proximal_mu=context.proximal_mu,
         passes_epochs=any("{epochs}" in argument for argument in arguments),
         uses_torchrun=processes is not None,
     )

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from fedcore.integrations.scripts.checks import LoopChecks
+from fedcore.integrations.scripts.fedprox import ProximalHook
 from fedcore.integrations.scripts.model import ScriptModel
 from fedcore.integrations.scripts.opacus import is_from_opacus
 from fedcore.integrations.scripts.optimizers import AddedGroups, PendingGradients
@@ -61,6 +62,7 @@ class TorchModel(ScriptModel):
             name: tensors[name] for name in self._sharing.sent if name not in self.roles
         }
         self._checks = LoopChecks(module, objects, self._trained)
+        self._proximal: ProximalHook | None = None
         self._gradients = PendingGradients(module)
         optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
         self._groups = [AddedGroups(module, optimizer) for optimizer in optimizers]
@@ -73,6 +75,11 @@ class TorchModel(ScriptModel):
                 "mixed precision",
                 stacklevel=1,
             )
+
+    def use_proximal_term(self, mu: float) -> None:
+        """Train with FedProx unless ``mu`` is 0."""
+        if mu:
+            self._proximal = ProximalHook(self._trained.values(), mu)
 
     def must_change(self, rounds: int) -> bool:  # noqa: ARG002 - a warm-up may start at a rate of 0
         """Return whether an optimizer has stepped parameters that the script has not passed."""
@@ -101,10 +108,14 @@ class TorchModel(ScriptModel):
     def load(self, weights: Weights) -> None:
         """Copy arrays with the names, shapes and dtypes of `weights` into the module."""
         self._sharing.load(weights, {})
+        if self._proximal is not None:
+            self._proximal.after_load()
         self._checks.after_load()
 
     def before_send(self) -> list[str]:
         """Check a round's training, and return the names of the tensors that should change."""
+        if self._proximal is not None:
+            self._proximal.before_send()
         return self._checks.before_send()
 
     def has_local_average(self) -> bool:
@@ -166,6 +177,8 @@ class TorchModel(ScriptModel):
     def release(self) -> None:
         """Leave the model to the code after the loop."""
         self._checks.stop()
+        if self._proximal is not None:
+            self._proximal.remove()
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:

@@ -38,10 +38,14 @@ class Aggregation(Model):
     algorithm: Annotated[str, AfterValidator(_check_algorithm)] = Field(
         "fedavg", json_schema_extra={"enum": [*ALGORITHMS]}
     )
-    """``fedavg``: the mean of the updates, weighted by samples. ``trimmedmean``: the mean without
+    """``fedavg``: the weighted mean of the updates. ``trimmedmean``: the mean without
     the smallest and largest values, which is robust to a few bad updates. The result does not
     depend on the order of arrival.
     """
+    weighting: Literal["samples", "equal"] = "samples"
+    """The weight of an update in the mean, also with a strategy: its number of samples, or 1.
+    Metrics are weighted by samples either way. ``trimmedmean`` and client-level privacy always use
+    equal weights."""
     server_optimizer: Literal["fedavgm", "fedadagrad", "fedadam", "fedyogi"] | None = None
     """Optimizer that steps from the global model towards the result of ``algorithm``. Without one,
     that result is the next model."""
@@ -59,6 +63,11 @@ class Aggregation(Model):
     """
     clip_norm: float | None = Field(None, ge=1e-9, allow_inf_nan=False)
     """Clip each delta to this L2 norm, so that a larger update still counts."""
+
+    @property
+    def has_equal_weights(self) -> bool:
+        """Whether ``weighting`` is ``equal``."""
+        return self.weighting == "equal"
 
     @property
     def rule(self) -> Algorithm:

@@ -111,6 +111,8 @@ class StudyTerms(Model):
     """Maximum number of rounds in a job. The default is enough for statistics and regressions."""
     epochs: float = Field(1.0, gt=0)
     """Maximum number of epochs in a round."""
+    steps: int | None = Field(None, ge=1, le=10**6)
+    """Maximum number of steps in a round. If unset, no job may use ``workload.steps``."""
     privacy: StudyBudget | None = None
     """One privacy budget for the whole study."""
     until: Annotated[

@@ -9,7 +9,6 @@ Both take these parameters:
 - ``learningRate``: 0.05 by default, or 0.1 with numpy.
 - ``momentum``: at least 0 and below 1; 0.5 by default, or 0.9 with numpy.
 - ``batchSize``: 32 by default.
-- ``proximalMu``: 0 for FedAvg, the default, or above 0 for FedProx.
 - ``partition``: ``random``, the default, ``iid``, ``dirichlet(ALPHA)`` or ``shards(K)``; see
   `fedcore.tasks.parse_partition`.
 - ``dataset``: ``shipped``, the default, or ``full``.

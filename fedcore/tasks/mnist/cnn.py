@@ -57,7 +57,6 @@ def task(context: Context) -> TorchTask:
         train_data=_tensors(train),
         eval_data=_tensors(validation),
         batch_size=settings.batch_size,
-        proximal_mu=settings.proximal_mu,
     )
 
 

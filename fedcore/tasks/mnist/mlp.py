@@ -63,6 +63,8 @@ class DigitsPerceptron:
     and ``output.bias`` (10), all float32.
     """
 
+    adds_proximal_term = True
+
     def __init__(
         self, settings: MnistSettings, train: Digits, validation: Digits, *, private: bool = False
     ) -> None:
@@ -108,7 +110,7 @@ class DigitsPerceptron:
         return {}
 
     def train(self, weights: Weights, work: Work) -> Trained:
-        """Train with SGD and momentum, and with FedProx if ``proximalMu`` is above 0.
+        """Train with SGD and momentum, and with FedProx if ``workload.proximalMu`` is above 0.
 
         Shapes and dtypes are those of `initial_weights`.
         """

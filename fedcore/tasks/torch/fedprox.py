@@ -1,4 +1,10 @@
-"""The proximal term of FedProx, which keeps local training close to the global model."""
+"""The proximal term of FedProx, which keeps local training close to the global model.
+
+References
+----------
+Li, Sahu, Zaheer, Sanjabi, Talwalkar and Smith, Federated Optimization in Heterogeneous Networks,
+MLSys 2020, arXiv:1812.06127, section 3.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +13,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
+from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.torch.state import named_tensors
 
 if TYPE_CHECKING:
@@ -33,9 +40,14 @@ def proximal_anchors(
     return anchors
 
 
-def add_proximal_gradient(anchors: Iterable[tuple[nn.Parameter, Tensor]], mu: float) -> None:
+def add_proximal_gradient(anchors: Iterable[tuple[Tensor, Tensor]], mu: float) -> None:
     """Add the gradient of FedProx's term mu/2 * |w - w_global|^2."""
     with torch.no_grad():
         for parameter, global_value in anchors:
-            if parameter.grad is not None:
-                parameter.grad.add_(parameter - global_value, alpha=mu)
+            if parameter.grad is None:
+                continue
+            if parameter.grad.is_sparse:
+                raise TaskRefusedError(
+                    "workload.proximalMu needs dense gradients; set sparse=False"
+                )
+            parameter.grad.add_(parameter - global_value, alpha=mu)

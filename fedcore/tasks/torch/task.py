@@ -21,7 +21,7 @@ from torch.utils.data import ConcatDataset, DataLoader
 from fedcore._util.process.launcher import thread_count
 from fedcore._util.process.log import log_event
 from fedcore._util.process.notes import leave_note
-from fedcore.tasks.batches import Batches
+from fedcore.tasks.batches import Batches, StepBatches
 from fedcore.tasks.client_methods import in_place_variant_of
 from fedcore.tasks.context import Context, current_context
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError
@@ -43,6 +43,7 @@ from fedcore.tasks.torch.memory import (
 from fedcore.tasks.torch.metrics import BatchMetrics, MetricsOption
 from fedcore.tasks.torch.optimizer_state import restore_optimizer, save_optimizer
 from fedcore.tasks.torch.precision import MasterWeights
+from fedcore.tasks.torch.scaffold import ControlVariates, has_control_variates
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing
 from fedcore.tasks.torch.state import (
     for_training,
@@ -70,6 +71,8 @@ class TorchTask:
     Each round starts with a new optimizer, so only the weights are kept from round to round, unless
     ``keep_optimizer_state`` is set. For parameters in bfloat16 or float16, the optimizer updates
     float32 master weights, so that small steps are not rounded away.
+
+    The job selects local steps, FedProx and SCAFFOLD; see docs/guides/algorithms.md.
 
     Parameters
     ----------
@@ -118,9 +121,6 @@ class TorchTask:
         ``schedule``.
     clip_norm : float or None
         Clip each batch's gradient to this L2 norm.
-    proximal_mu : float
-        If positive, use FedProx: each step adds the gradient of mu/2 * |w - w_global|^2, which
-        keeps the weights near the global model.
     metrics : list of str, mapping, torchmetrics object, callable, or None
         What to evaluate besides the loss. Names such as ``["roc_auc", "f1"]`` select the pooled
         metrics of `fedcore.metrics`. A mapping gives each metric a name; its values are such names,
@@ -145,11 +145,6 @@ class TorchTask:
     --------
     PrivateTorchTask : The same with differential privacy.
 
-    References
-    ----------
-    Li, Sahu, Zaheer, Sanjabi, Talwalkar and Smith, Federated Optimization in Heterogeneous
-    Networks, MLSys 2020, arXiv:1812.06127, section 3.
-
     Examples
     --------
     >>> import torch
@@ -165,6 +160,9 @@ class TorchTask:
     >>> round(trained.weights["weight"].item(), 2)
     3.0
     """
+
+    counts_steps = True
+    adds_proximal_term = True
 
     def __init__(
         self,
@@ -182,7 +180,6 @@ class TorchTask:
         schedule: Callable[[float], float] | None = None,
         keep_optimizer_state: bool = False,
         clip_norm: float | None = None,
-        proximal_mu: float = 0.0,
         metrics: MetricsOption = None,
         device: str | None = None,
         loader_workers: int = 0,
@@ -214,7 +211,7 @@ class TorchTask:
         self._state: Weights = {} if context is None else context.state
         """The arrays that are kept from round to round, such as the optimizer's state."""
         self._clip_norm = clip_norm
-        self._proximal_mu = proximal_mu
+        self._proximal_mu = 0.0 if context is None else context.proximal_mu
         self._metrics = BatchMetrics(metrics, self._loss)
         self._loader_workers = loader_workers
 
@@ -339,13 +336,8 @@ class TorchTask:
     def _train(self, module: nn.Module, weights: Weights, work: Work) -> Trained:
         """Train a module into which ``weights`` have been loaded, for one round."""
         # 1. Seed the generators again. Creating the module draws random numbers in the first round
-        # only, which must not affect training. Use the worker's secret seed if it has one, except
-        # in private training, where ``work.seed`` is a secret already.
-        is_seeded = False
-        if work.private is None:
-            is_seeded = restore_secret_seed()
-        if not is_seeded:
-            seed_generators(work.seed)
+        # only, which must not affect training.
+        _seed_training(work)
 
         # 2. Create the optimizer. It updates float32 copies of half-precision parameters.
         masters = MasterWeights(module, weights)
@@ -361,6 +353,10 @@ class TorchTask:
         if self._keeps_optimizer:
             restore_optimizer(optimizer, self._state)
         initial_rates = [group["lr"] for group in initial_groups]
+        controls = None
+        if has_control_variates(work):
+            optimized = {name: masters.of(tensor) for name, tensor in named_tensors(module).items()}
+            controls = ControlVariates(optimized, optimizer, work, self._state)
 
         # 3. Take the steps. The iterator computes the gradients of each batch before it yields.
         step_count, backward_passes = self._steps(module, work)
@@ -377,6 +373,8 @@ class TorchTask:
                 add_proximal_gradient(anchors, self._proximal_mu)
             if self._clip_norm is not None:
                 nn.utils.clip_grad_norm_(trainable.values(), self._clip_norm)
+            if controls is not None:
+                controls.correct_gradients()
             optimizer.step()
             masters.update_module()
             optimizer.zero_grad(set_to_none=True)
@@ -397,7 +395,8 @@ class TorchTask:
             name: _trained_array(masters.of(tensors[name]), original)
             for name, original in weights.items()
         }
-        return Trained(trained, self.samples(), reported_loss)
+        control_changes = {} if controls is None else controls.finish()
+        return Trained(trained | control_changes, self.samples(), reported_loss)
 
     def _steps(
         self, module: nn.Module, work: Work
@@ -408,8 +407,19 @@ class TorchTask:
         """
         if work.private is not None:
             raise NotPrivateError("TorchTask adds no noise; use PrivateTorchTask")
+        if work.steps is not None:
+            return work.steps, self._backward_steps(module, work.steps, work.seed)
         batches = Batches(self.samples(), self._batch_size, work.epochs, work.seed)
         return len(batches), self._backward(module, batches, work.seed)
+
+    def _backward_steps(
+        self, module: nn.Module, steps: int, seed: int
+    ) -> Iterator[tuple[int, Tensor | float]]:
+        """Call `_backward` with the batches that follow those of the last round."""
+        batches = StepBatches(self.samples(), self._batch_size, steps, seed, self._state)
+        for steps_taken, backward_pass in enumerate(self._backward(module, batches, seed), 1):
+            batches.save_position(steps_taken)  # the training may stop after any step
+            yield backward_pass
 
     def _backward(
         self, module: nn.Module, batches: Iterable[Any], seed: int
@@ -562,6 +572,13 @@ class TorchTask:
         for indices, batch in zip(batches, loaded, strict=True):
             yield len(indices), to_device(batch, self._device)
             report_progress()
+
+
+def _seed_training(work: Work) -> None:
+    """Use the worker's secret seed if it has one. In private training, ``work.seed`` is secret."""
+    is_seeded = work.private is None and restore_secret_seed()
+    if not is_seeded:
+        seed_generators(work.seed)
 
 
 def _trained_array(tensor: Tensor, original: NDArray[Any]) -> NDArray[Any]:

@@ -167,7 +167,7 @@ def test_frozen_parameters_do_not_change():
         module[0].weight.requires_grad_(requires_grad=False)
         return module
 
-    task = make(module=frozen, proximal_mu=0.1)
+    task = make(module=frozen)
     weights = task.initial_weights(3)
     new = task.train(weights, work()).weights
     assert (new["0.weight"] == weights["0.weight"]).all()
@@ -190,40 +190,6 @@ def test_roles_are_those_of_parameters_and_buffers():
         "1.running_var": "statistic",
         "1.num_batches_tracked": "statistic",
     }
-
-
-def test_proximal_term_keeps_the_weights_near_the_base():
-    def distance(mu):
-        task = make(proximal_mu=mu)
-        base = task.initial_weights(3)
-        new = task.train(base, work(epochs=5)).weights
-        return sum(
-            float(((new[name] - base[name]) ** 2).sum()) for name in ("0.weight", "4.weight")
-        )
-
-    assert distance(5.0) < distance(0.5) < distance(0.0)
-
-
-def test_proximal_gradient_is_mu_times_the_distance_to_the_base():
-    # One weight, no data term: w' = w - lr * mu * (w - base) after the first step moved it by lr *
-    # 1.
-    def one():
-        return nn.Linear(1, 1, bias=False)
-
-    def loss(output, _target):
-        return output.mean()
-
-    task = TorchTask(
-        module=one,
-        optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1),
-        loss=loss,
-        train_data=(torch.ones(2, 1), torch.zeros(2)),
-        batch_size=1,
-        proximal_mu=3.0,
-        device="cpu",
-    )
-    new = task.train({"weight": np.array([[1.0]], np.float32)}, work()).weights
-    assert new["weight"].item() == pytest.approx(0.9 - 0.1 * (1 + 3.0 * (0.9 - 1.0)), rel=1e-6)
 
 
 def test_classifier_has_accuracy_and_loss():

@@ -1,0 +1,37 @@
+"""Refuse a worker that would ignore local steps, FedProx or equal weights.
+
+A worker in another language skips the members of a welcome that it does not know.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedcore.engine.feature import Feature, refuse
+
+if TYPE_CHECKING:
+    from fedcore.engine.inputs_and_effects import Fault
+    from fedcore.protocol.messages import Hello
+    from fedcore.spec import Spec
+
+
+def algorithm_fields(spec: Spec) -> list[str]:
+    """Return the job's fields that need `Hello.algorithm_terms`."""
+    workers_apply_weights = spec.masking is not None or spec.simulation is not None
+    used = {
+        "workload.steps": spec.workload.steps,
+        "workload.proximalMu": spec.workload.proximal_mu,
+        "aggregation.weighting": spec.aggregation.has_equal_weights and workers_apply_weights,
+    }
+    return [field for field, value in used.items() if value]
+
+
+class AlgorithmTerms(Feature):
+    """For a job that has any of the `algorithm_fields`."""
+
+    def admit(self, hello: Hello) -> Fault | None:
+        """Refuse a worker that does not know these terms."""
+        if hello.algorithm_terms:
+            return None
+        fields = ", ".join(algorithm_fields(self.state.spec))
+        return refuse(f"this worker would ignore {fields}; see algorithm_terms in the protocol")
