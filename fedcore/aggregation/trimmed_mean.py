@@ -62,7 +62,7 @@ class TrimmedMean(WeightedMean):
         return Option(
             "aggregation.algorithm",
             (self.name,),
-            needs={Capability.EACH_UPDATE, Capability.OWN_WORKER},
+            needs={Capability.EACH_UPDATE},
             removes={Capability.SUM: "the trimmed mean drops values depending on the others"},
         )
 

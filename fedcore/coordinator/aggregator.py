@@ -15,6 +15,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
@@ -22,6 +23,7 @@ from fedcore._util.process.memory import keep_freed_memory
 from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.codecs.quantization import StepRounder
 from fedcore.aggregation.exact_mean import Workspace
+from fedcore.aggregation.reply_bundle import read_bundle
 from fedcore.aggregation.tensors.model_file import (
     BaseVersion,
     CheckedLayout,
@@ -76,10 +78,12 @@ class CheckpointResult:
 
 @dataclass(frozen=True, slots=True)
 class _AcceptedUpdate:
-    """An accepted update: the upload that owns its storage, and the file that the reducer reads."""
+    """An accepted update: the upload that owns its storage, and the file that it has."""
 
     upload: Upload
     file: UpdateFile
+    replies: Sequence[UpdateFile] = ()
+    """Once it has been added: that file after clipping, or the replies that it bundles."""
 
 
 class Aggregator:
@@ -244,10 +248,15 @@ class Aggregator:
                 self._release_all(added)
 
     def _add_batch(self, batch: Sequence[_AcceptedUpdate]) -> list[_AcceptedUpdate]:
-        clipped = [replace(update, file=self._clip(update)) for update in batch]
+        prepared = [self._prepare(update) for update in batch]
         if not self.plan.concatenates:
-            self.plan.reducer.add(*(update.file for update in clipped))
-        return clipped
+            self.plan.reducer.add(*_replies_of(prepared))
+        return prepared
+
+    def _prepare(self, update: _AcceptedUpdate) -> _AcceptedUpdate:
+        if self.plan.has_bundles:
+            return replace(update, replies=list(read_bundle(update.file, self.plan.base)))
+        return replace(update, replies=[self._clip(update)])
 
     def _clip(self, update: _AcceptedUpdate) -> UpdateFile:
         """Clip an update in its file, because the coordinator cannot rely on the worker to."""
@@ -323,7 +332,7 @@ class Aggregator:
         queued = self._take_queue()
 
         def write() -> CheckpointResult:
-            last_files = [self._clip(update) for update in queued]
+            last_files = _replies_of([self._prepare(update) for update in queued])
             return self._write_version(version, state, last_files, sync, masked)
 
         async def write_and_begin_next() -> CheckpointResult:
@@ -368,7 +377,7 @@ class Aggregator:
         )
 
     def _retained_files(self) -> list[UpdateFile]:
-        return [update.file for update in self._retained]
+        return _replies_of(self._retained)
 
     def _reduce_and_commit(
         self,
@@ -480,6 +489,10 @@ class Aggregator:
         if len(calls) == 1:
             return calls[0]  # run it in the caller's thread, which is faster than a handoff
         return partial(wait_all, [self._lanes.submit(call) for call in calls])
+
+
+def _replies_of(updates: Sequence[_AcceptedUpdate]) -> list[UpdateFile]:
+    return list(chain.from_iterable(update.replies for update in updates))
 
 
 def _map(stored: StoredVersion) -> ModelBytes:

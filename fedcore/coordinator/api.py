@@ -561,6 +561,9 @@ class Api:
         if report.upload:
             upload = self._runtime.uploads.find(session, report.upload, round_number)
         rejection, detail = self._check_report(report, upload, round_number)
+        # A simulation has measured the updates in its sum. Any other worker is not trusted to.
+        if self._runtime.engine.spec.simulation is None:
+            report = report.model_copy(update={"norm": upload and upload.checked.norm})
         size_bytes = 0 if upload is None else upload.size_bytes
         received_at = None if upload is None else upload.received_at
         reply = await self._runtime.call(

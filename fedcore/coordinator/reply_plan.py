@@ -98,6 +98,8 @@ class ReplyPlan:
     """Adds up the replies, and computes the result of the round."""
     keeps_replies: bool
     """Whether the file of each reply is needed until the round is finished."""
+    has_bundles: bool
+    """Whether each upload has the single replies of several simulated clients."""
     is_model_update: bool
     """Whether the round takes the mean of trained models. Only those can be compressed."""
 
@@ -149,16 +151,19 @@ class ReplyPlanner:
             base = _blank_reply(request)
 
         strategy_needs_each_reply = request is not None and not request.call.is_additive
+        keeps_replies = self._algorithm.keeps_updates or strategy_needs_each_reply
+        has_bundles = keeps_replies and self._spec.simulation is not None
         # A masked update or a sum of updates cannot be clipped.
         clip_norm = None if self._codec.additive else self._spec.aggregation.clip_norm
         return ReplyPlan(
             base=base,
-            formats=self._formats(base),
+            formats=self._bundle_formats(base) if has_bundles else self._formats(base),
             codec=self._codec,
             clip_norm=clip_norm,
             budget=self._budget(base),
             reducer=self._reducer(base, stored),
-            keeps_replies=self._algorithm.keeps_updates or strategy_needs_each_reply,
+            keeps_replies=keeps_replies,
+            has_bundles=has_bundles,
             is_model_update=request is None or request.is_model_update,
         )
 
@@ -178,6 +183,12 @@ class ReplyPlanner:
         if codec.compression:
             formats[codec.compression] = self._format(base, codec)
         return formats
+
+    def _bundle_formats(self, base: BaseVersion) -> dict[str, ReplyFormat]:
+        single = self._format(base, PLAIN)
+        max_bytes = self._spec.clients * single.max_bytes
+        limit_text = f"{single.limit_text} for each client"
+        return {_UNCOMPRESSED: ReplyFormat(base, max_bytes, limit_text, self._codec)}
 
     def _format(self, base: BaseVersion, codec: Codec) -> ReplyFormat:
         """Return the format of replies in this codec, with the size limit that follows from it."""

@@ -21,6 +21,7 @@ from fedcore._util.files.sync import sync_directory, write_atomically
 from fedcore._util.process.frames import receive_frame, send_frame
 from fedcore._util.process.memory import keep_freed_memory
 from fedcore._util.text import first_names
+from fedcore.aggregation.reply_bundle import ClientReply
 from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.model_file import CheckedLayout, memory_reader, read_exactly
@@ -262,6 +263,8 @@ class StrategyAggregator(Aggregator):
         replies = []
         if plan.keeps_replies:
             replies = sorted(self._retained_files() + last_files, key=lambda reply: reply.index)
+        if plan.has_bundles:
+            state = {**state, ORDER: state[ORDER] | _describe_clients(replies)}
         # Release both views afterwards, or the buffer could not grow in a later round.
         with (
             self._aggregate_buffer.getbuffer() as buffer,
@@ -368,6 +371,16 @@ class StrategyAggregator(Aggregator):
             f"secure aggregation would round the sum of {names} from {request.call.method}(); "
             f"start a new run with a transport.exactBytes of at least {needed_bytes}"
         )
+
+
+def _describe_clients(files: Sequence[UpdateFile]) -> dict[str, Any]:
+    """Return the fields of a `StepOrder` that only the bundles of a simulation reveal."""
+    replies = [file for file in files if isinstance(file, ClientReply)]
+    return {
+        "clients": [reply.index for reply in replies],
+        "client_samples": [reply.reported_samples for reply in replies],
+        "client_metrics": [reply.metrics for reply in replies],
+    }
 
 
 def _parse_answer(header: Mapping[str, Any], files: Sequence[bytearray]) -> _StepAnswer:

@@ -132,6 +132,8 @@ class SharedState:
         self.needed: Sequence[int] | None = None
         """If set, the indexes of the workers that the next round needs, all of them. This overrides
         sampling and the quorum."""
+        self.requested_clients: Sequence[int] | None = None
+        """The simulated clients that a strategy has named for that round, if it has."""
         self.evaluation: VersionEvaluated | None = None
         """The latest evaluation, unless it is older than the checkpoint from which this process has
         resumed."""
@@ -413,6 +415,7 @@ def _reported_fields(content: ReportContent | None) -> dict[str, Any]:
         "train_loss": content.train_loss,
         "train_metrics": dict(content.train_metrics) or None,
         "epsilon": content.epsilon,
+        "norm": content.norm and float(f"{content.norm:.4g}"),
         "eval_samples": content.eval_samples,
         "metrics": dict(content.metrics),
     }

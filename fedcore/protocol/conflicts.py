@@ -27,7 +27,7 @@ SECURE_AGGREGATION = Option(
 SIMULATION = Option(
     "simulation",
     removes={
-        Capability.OWN_WORKER: "a worker trains many clients and sends only their sum",
+        Capability.OWN_WORKER: "a worker trains many clients",
         Capability.PARTIAL_WORK: "a simulation does not model speed",
     },
 )
@@ -144,11 +144,7 @@ SCAFFOLD = Option(
 
 # Requests of a strategy
 
-EACH_REPLY = Option(
-    name="a strategy that needs each reply",
-    needs={Capability.EACH_UPDATE, Capability.OWN_WORKER},
-    advice="run it without simulation",
-)
+EACH_REPLY = Option(name="a strategy that needs each reply", needs={Capability.EACH_UPDATE})
 EXTRA_ARRAYS = Option(
     name="a request with extra",
     removes={

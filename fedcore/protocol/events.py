@@ -12,7 +12,15 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
-from pydantic import BaseModel, ConfigDict, Field, PlainSerializer, TypeAdapter, ValidationError
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    FiniteFloat,
+    PlainSerializer,
+    TypeAdapter,
+    ValidationError,
+)
 
 from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - as above
 from fedcore.protocol.reasons import (  # noqa: TC001 - as above
@@ -350,7 +358,7 @@ class TaskSuperseded(Event):
 class UpdateReceived(Event):
     """A worker submitted an update. One row of updates.csv."""
 
-    omitted_if_none = frozenset({"detail", "epsilon", "steps", "train_metrics", "wait_s"})
+    omitted_if_none = frozenset({"detail", "epsilon", "norm", "steps", "train_metrics", "wait_s"})
 
     event: Literal["update"] = "update"
     round: int
@@ -374,6 +382,9 @@ class UpdateReceived(Event):
     """Number of training samples, which by default is the update's weight in the mean."""
     bytes: int = 0
     """Size of the uploaded file."""
+    norm: float | None = None
+    """L2 norm of its delta from the global model, after any clipping by the worker. In a
+    simulation, the median among the process's clients. Not with masks or client-level privacy."""
     staleness_rounds: int = 0
     """How many rounds late it came."""
     base_version: int = 0
@@ -532,6 +543,19 @@ class RoundClosed(Event):
     policy, only the slow ones."""
     redacted: bool | None = None
     """True with client-level privacy. Each worker's samples are then recorded as 1."""
+
+
+ClientResult = tuple[int, int, dict[str, FiniteFloat]]
+
+
+class ClientsEvaluated(Event):
+    """The simulated clients of one process have evaluated the final model."""
+
+    event: Literal["clients_evaluated"] = "clients_evaluated"
+    version: int
+    worker: str
+    results: list[ClientResult]
+    """The index, the validation samples and the metrics of each client."""
 
 
 class VersionEvaluated(Event):
@@ -814,6 +838,7 @@ LogEvent: TypeAlias = (
     | SumBlocked
     | PrecisionLost
     | RoundClosed
+    | ClientsEvaluated
     | VersionEvaluated
     | SiteEvaluated
     | BaselineMissing

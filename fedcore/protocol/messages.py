@@ -322,6 +322,9 @@ class ClientSums(Message):
     max_samples: int | None = None
     """``spec.workers.maxSamples``: the worker rejects a client that has more training or validation
     samples."""
+    each: bool | None = None
+    """True if the algorithm needs each update. The worker then sends a bundle instead of a sum, as
+    for a request that is not additive (`fedcore.aggregation.reply_bundle`)."""
     clip: float | None = Field(None, gt=0)
     """With client-level privacy: the worker sends the sum of deltas instead, each clipped to this
     L2 norm (docs/reference/protocol.md)."""
@@ -671,6 +674,12 @@ class ReportContent(Message):
     """Duration of the training by the worker's clock, without transfers and evaluation."""
     fraction: float = Field(1.0, ge=0, le=1)
     """The fraction of the ordered epochs that the worker has trained; see `WorkOrder.fraction`."""
+    norm: float | None = Field(None, ge=0)
+    """From a simulation: the median L2 norm of the clients' deltas. For any other update, the
+    coordinator measures it."""
+    client_results: str = Field("", max_length=INLINE_LIMIT_BYTES)
+    """From a simulation, in the answer to ``evaluate``: a JSON array with the index, the validation
+    samples and the metrics of each client. As XML, that would be many times larger."""
     clients: int = Field(0, ge=0, lt=2**31)
     """Number of simulated clients behind this report, in a job that has some. If it is 0, the
     worker uploads an empty sum."""

@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import csv
+import io
 from contextlib import ExitStack, suppress
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.files.sync import write_atomically
 from fedcore.protocol.events import (
     Event,
     format_time,
 )
 from fedcore.protocol.run_files import (
+    CLIENTS,
     EVENTS,
     ROUNDS,
     UPDATES,
 )
+from fedcore.runs.client_results import ClientResults
 from fedcore.runs.csv_tables import ROUND_COLUMNS, UPDATE_COLUMNS, TableRow, Tables
 from fedcore.runs.event_reader import read_events
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
     from pathlib import Path
     from types import TracebackType
     from typing import Self, TextIO
@@ -124,8 +128,21 @@ class TableFiles:
 
 
 def rebuild_tables(run_dir: Path) -> None:
-    """Rewrite both tables from events.jsonl."""
-    TableFiles(run_dir, read_events(run_dir / EVENTS)).close()
+    """Rewrite both tables from events.jsonl, and the clients.csv of a finished simulation."""
+    clients = ClientResults()
+
+    def events() -> Iterator[Event]:
+        for event in read_events(run_dir / EVENTS):
+            clients.feed(event)
+            yield event
+
+    TableFiles(run_dir, events()).close()
+    if not clients.by_client:
+        (run_dir / CLIENTS).unlink(missing_ok=True)
+        return
+    text = io.StringIO()
+    csv.writer(text, lineterminator="\n").writerows(clients.rows())
+    write_atomically(run_dir / CLIENTS, text.getvalue())
 
 
 def _write_rows(file: TextIO, rows: Iterable[Sequence[str]]) -> None:

@@ -89,6 +89,7 @@ UPDATE_COLUMNS = (
     "eval_accuracy",
     "eval_loss",
     "epsilon",
+    "norm",
 )
 _COUNT_COLUMN_BY_RESULT = {
     Result.STALE: "late",

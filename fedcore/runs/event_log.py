@@ -12,6 +12,7 @@ from fedcore._util.files.sync import sync_file
 from fedcore._util.process.log import log_event
 from fedcore.protocol.events import (
     CheckpointWritten,
+    ClientsEvaluated,
     ClockJumped,
     TaskSent,
     TaskSuperseded,
@@ -31,7 +32,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.events import Event
 
 
-_NOT_LOGGED = (TaskSent, TaskSuperseded, CheckpointWritten)
+_NOT_LOGGED = (TaskSent, TaskSuperseded, CheckpointWritten, ClientsEvaluated)
 """Events that go to the file but not to stderr, because they occur for every worker in every round,
 or duplicate another event."""
 _MIN_JUMP_SECONDS = 10.0

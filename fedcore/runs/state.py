@@ -50,6 +50,7 @@ from fedcore.protocol.reasons import (
     Uncompressed,
 )
 from fedcore.protocol.run_files import worker_name
+from fedcore.runs.client_results import ClientResults
 from fedcore.runs.participation import Participation
 
 if TYPE_CHECKING:
@@ -166,6 +167,7 @@ class RunState:
     slow_transfer_percent: int | None = None
     uncompressed: set[Uncompressed] = field(default_factory=set)
     outweighed: set[str] = field(default_factory=set)
+    client_results: ClientResults = field(default_factory=ClientResults)
     participation: Participation = field(default_factory=Participation)
     balancing_saves_s: float = 0.0
     full_work: dict[str, FullWork] = field(default_factory=dict)
@@ -273,6 +275,7 @@ class RunState:
         self._count_restarts(event)
         self.last = event
         self.participation.feed(event)
+        self.client_results.feed(event)
         match event:
             case RoundOpened():
                 self._open_round(event)

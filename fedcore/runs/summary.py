@@ -23,7 +23,7 @@ from fedcore.protocol.reasons import (
 )
 from fedcore.protocol.run_files import worker_name
 from fedcore.runs.state import RunState
-from fedcore.spec.main_metric import TEST_PREFIX
+from fedcore.spec.main_metric import MODES, TEST_PREFIX
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -146,6 +146,8 @@ class RunSummary(_SummaryModel):
     """The samples that a metric covers, and all evaluated samples, where these differ."""
     metrics_resolution: dict[str, float] = {}
     metrics_clients: int | None = None
+    client_metrics: dict[str, dict[str, float]] = {}
+    """By metric: the unweighted ``mean`` of the simulated clients' values, and the ``worst``."""
 
     initial_metrics: dict[str, float] | None = None
     main_metric: str | None = None
@@ -248,6 +250,7 @@ def summarize(
     if state.evaluated is not None:
         _add_metrics(summary, state, state.evaluated)
         _add_metric_sources(summary, state.evaluated)
+        _add_client_metrics(summary, state, state.evaluated)
         _add_gaps_in_metrics(summary, state)
         _add_model_selection(summary, state, state.evaluated)
         _add_target(summary, state, state.evaluated)
@@ -327,6 +330,17 @@ def _add_metric_sources(summary: RunSummary, last: VersionEvaluated) -> None:
         summary.metrics_server = last.server
     if last.clients is not None:
         summary.metrics_clients = last.clients
+
+
+def _add_client_metrics(summary: RunSummary, state: RunState, last: VersionEvaluated) -> None:
+    """Add the mean and the worst of the clients, unless the results of some are missing."""
+    if not last.clients or len(state.client_results.by_client) < last.clients:
+        return
+    summary.client_metrics = {}
+    for name in summary.metrics or ():
+        mode = last.mode if name == last.main_metric else MODES.get(name)
+        if described := state.client_results.describe(name, mode):
+            summary.client_metrics[name] = described
 
 
 def _add_gaps_in_metrics(summary: RunSummary, state: RunState) -> None:

@@ -6,13 +6,16 @@ Each worker is a process that trains many clients and reports their sum.
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
+
+from pydantic import TypeAdapter, ValidationError
 
 from fedcore._util.text import count
 from fedcore.engine.feature import Feature
-from fedcore.engine.state import EndRequest, rounded
+from fedcore.engine.state import EndRequest, Stage, rounded
 from fedcore.privacy.rounds import out_of_budget
-from fedcore.protocol.events import RoundProgressed
+from fedcore.protocol.events import ClientResult, ClientsEvaluated, RoundProgressed
 from fedcore.protocol.messages import ClientSums, TaskKind
 from fedcore.protocol.reasons import EndReason
 from fedcore.simulation.assignment import among, assigned_clients, sample_clients
@@ -54,17 +57,18 @@ class SimulatedRounds(Feature):
             max_norm=spec.aggregation.max_norm,
             clients=format_indexes(assigned_clients(spec, welcome.index)),
             max_samples=spec.workers.max_samples,
+            each=spec.aggregation.rule.keeps_updates or None,
             clip=clip,
         )
         return welcome.model_copy(update={"client_sums": sums})
 
     def on_open(self, current: Round) -> None:
-        """Sample the round's clients, unless a strategy's request needs all of them."""
+        """Sample the round's clients, unless a strategy's request names some or needs all."""
         spec = self.state.spec
         if self.state.needed is None:
             self._sampled = sample_clients(spec, current.number)
         else:
-            self._sampled = range(spec.clients)
+            self._sampled = self.state.requested_clients or range(spec.clients)
         self._counts = Counter()
         self._progress_at = current.opened_at
 
@@ -81,6 +85,18 @@ class SimulatedRounds(Feature):
         if now - self._progress_at >= _PROGRESS_SECONDS:
             self._progress_at = now
             self.state.record(RoundProgressed(round=current.number, done=rounded(current.done)))
+
+    def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:
+        """Record the results by client in an evaluation of the final model."""
+        state = self.state
+        is_final = state.stage is Stage.EVALUATING and round_number == state.current_round
+        if not is_final or not content.client_results:
+            return
+        with suppress(ValidationError):  # the summary then has no results by client
+            results = TypeAdapter(list[ClientResult]).validate_json(content.client_results)
+            state.record(
+                ClientsEvaluated(version=round_number, worker=worker.name, results=results)
+            )
 
     def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:  # noqa: ARG002 - the signature of the hook
         """Count the clients behind an update."""
@@ -100,16 +116,20 @@ class SimulatedRounds(Feature):
         return out_of_budget(self.state, message)
 
     def check_close(self, current: Round) -> EndRequest | None:
-        """Fail a round to which no client has contributed."""
-        if current.samples:
+        """Fail a round to which too few clients have contributed."""
+        aggregation = self.state.spec.aggregation
+        needed = aggregation.rule.min_updates(aggregation.parameters)
+        # Client-level privacy hides the number of clients, and needs only one.
+        if current.samples and max(self._counts["clients"], 1) >= needed:
             return None
+        who = "no simulated client" if needed == 1 else f"fewer than {needed} simulated clients"
         clients = (
             f"{self._counts['clients_rejected']} were rejected and "
             f"{self._counts['clients_empty']} have no training samples"
         )
         return EndRequest(
             EndReason.UPDATES_REJECTED,
-            f"no simulated client contributed to round {current.number}: {clients}",
+            f"{who} contributed to round {current.number}: {clients}",
         )
 
     def summary(self) -> dict[str, Any]:

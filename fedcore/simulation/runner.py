@@ -9,11 +9,13 @@ client.
 from __future__ import annotations
 
 import gc
+import json
 import math
 from collections import OrderedDict
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import psutil
@@ -26,12 +28,13 @@ from fedcore.client.activity import Abilities, Activity
 from fedcore.client.errors import EmptyClientError, WorkerExitError
 from fedcore.client.lifecycle import Client, Contribution, last_counted
 from fedcore.client.state import StateStore
-from fedcore.client.task_runner import base_id
+from fedcore.client.task_runner import base_id, log_task_line
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol.causes import Decline
 from fedcore.protocol.messages import (
     BUDGET_SPENT,
+    INLINE_LIMIT_BYTES,
     MAX_REASON_CHARS,
     MAX_SAMPLES,
     TaskKind,
@@ -175,7 +178,10 @@ class SimulatedClients:
         # 2. Train one client after the other. `results` collects a group of their updates, and
         # `add_group` adds that group to the running sum.
         sampled = _parse_indexes(order.clients)
-        running_sum = RunningSum(file, self._upload, self._sums, self._workspace)
+        sums = self._sums
+        if request is not None and not request.call.is_additive:
+            sums = sums.model_copy(update={"each": True})
+        running_sum = RunningSum(file, self._upload, sums, self._workspace)
         results = _RoundResults(running_sum, file.body.nbytes, partial(self._reject, order))
         done = 0
         for index, client in self._usable_clients(sampled):
@@ -251,13 +257,16 @@ class SimulatedClients:
             "clients_spent": results.spent,
             "clients_rejected": len(sampled) - empty - results.spent - len(results.reports),
             **evaluation,
+            "norm": results.median_norm,
             "epsilon": max(results.epsilons, default=None),
         }
         return _merge_reports(order, results.reports).model_copy(update=fields)
 
     def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file`` on the validation data of the clients."""
-        return _merge_reports(order, self.evaluate_each(order, file).values())
+        reports = self.evaluate_each(order, file)
+        merged = _merge_reports(order, reports.values())
+        return merged.model_copy(update={"client_results": _encode_results(reports)})
 
     def evaluate_each(self, order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:
         """Return the evaluation of each client, by index."""
@@ -407,6 +416,11 @@ class _RoundResults:
         """Whether it is time for `add_group`."""
         return len(self._group) == self._group_size
 
+    @property
+    def median_norm(self) -> float | None:
+        """The median L2 norm of the accepted deltas, if there are any."""
+        return median(self._sum.norms) if self._sum.norms else None
+
     def copy_model(self) -> WeightsFile:
         """Return a copy of the global model, if possible in the memory of an earlier update."""
         buffer = self._free_buffers.pop() if self._free_buffers else None
@@ -451,6 +465,20 @@ def _naming_client(index: int) -> Iterator[None]:
     except WorkerExitError as error:
         status = replace(error.status, message=f"client {index}: {error.status.message}")
         raise WorkerExitError(status) from error.__cause__
+
+
+def _encode_results(reports: dict[int, UpdateReport]) -> str:
+    """Return `UpdateReport.client_results`, given the evaluation of each client by index."""
+    results = [
+        (index, report.eval_samples, report.metrics)
+        for index, report in reports.items()
+        if report.eval_samples
+    ]
+    text = json.dumps(results, separators=(",", ":")) if results else ""
+    if len(text) <= INLINE_LIMIT_BYTES:
+        return text
+    log_task_line("warning: the results by client are too large to send; report fewer metrics")
+    return ""
 
 
 def _decline_for_all(order: TaskOrder, problems: dict[int, str]) -> UpdateReport:

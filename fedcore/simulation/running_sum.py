@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.exact_mean import ExactMean, Workspace
 from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.aggregation.partial_sum import write_partial_sum
+from fedcore.aggregation.reply_bundle import ClientReply, ReplyBundle
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.model_file import (
     BaseVersion,
     CheckedLayout,
-    UpdateFile,
     memory_reader,
 )
 from fedcore.aggregation.tensors.update import ModelBytes
 from fedcore.aggregation.tensors.validation import Rejected, check_file
+from fedcore.metrics.pooling import ClientMetrics
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
 
 if TYPE_CHECKING:
@@ -26,7 +28,10 @@ if TYPE_CHECKING:
 
 
 class RunningSum:
-    """The exact sum of the updates that this worker's clients make in one round."""
+    """The exact sum of the updates that this worker's clients make in one round.
+
+    With ``sums.each``, they are collected instead.
+    """
 
     def __init__(
         self, base: WeightsFile, upload: UploadSettings, sums: ClientSums, workspace: Workspace
@@ -34,26 +39,32 @@ class RunningSum:
         """Start an empty sum of updates to the global model ``base``."""
         self._upload = upload
         self._sums = sums
-        self._accepted: list[UpdateFile] = []
+        self._accepted: list[ClientReply] = []
+        self.norms: list[float] = []
+        """The L2 norms of the accepted deltas."""
         # Adding a small model is several times faster if its tensors are joined into one. That is
-        # not possible with a codec or with clipping, which need the separate tensors.
+        # not possible with a codec, clipping or single replies.
         file = base
         self._blocks_by_tensor: dict[str, slice] = {}
         """Where each original tensor is in the joined one; empty if they are not joined."""
-        has_codec_or_clipping = upload.needs_base or sums.clip
-        if not has_codec_or_clipping:
+        needs_separate_tensors = upload.needs_base or sums.clip or sums.each
+        if not needs_separate_tensors:
             file, self._blocks_by_tensor = base.joined()
         self.file = file
         """The global model to train from."""
         checked = check_file(memory_reader(file.body), len(file.body), any_values=True)
         if isinstance(checked, Rejected):
             raise WeightsFormatError(f"cannot use the downloaded weights: {checked.detail}")
+        if file.layout.any_length:  # which the file's header does not say
+            checked = replace(checked, layout=file.layout)
         self._base = BaseVersion(checked, memory_reader(file.body), memory=file.body)
-        self._accumulator: ExactMean | ClippedSum
+        self._accumulator: ExactMean | ClippedSum | ReplyBundle
         self._memory_budget: MemoryBudget | None = None
+        if sums.each:
+            self._accumulator = ReplyBundle()
         # Only client-level privacy sets ``clip``, and needs a sum of clipped deltas instead of a
         # mean.
-        if sums.clip is None:
+        elif sums.clip is None:
             self._accumulator = ExactMean(self._base, workspace)
             self._memory_budget = MemoryBudget(checked)
         else:
@@ -88,10 +99,18 @@ class RunningSum:
                 return refusal
             self._memory_budget.add(checked)
 
-        checked = self._clip_after_decoding(checked, body)
-        reader = memory_reader(body)
-        weight = self._upload.weight(report.samples)
-        update = UpdateFile(checked, reader, f"client-{index}", weight, index, memory=body)
+        if checked.norm is not None:
+            self.norms.append(checked.norm)
+        update = ClientReply(
+            self._clip_after_decoding(checked, body),
+            memory_reader(body),
+            worker=f"client-{index}",
+            samples=self._upload.weight(report.samples),
+            index=index,
+            reported_samples=report.samples,
+            metrics=ClientMetrics.of_training(report).values_or_nan,
+            memory=body,
+        )
         self._accepted.append(update)
         return None
 
@@ -119,7 +138,7 @@ class RunningSum:
 
     def encode(self) -> memoryview:
         """Return the body of the upload."""
-        if isinstance(self._accumulator, ClippedSum):
+        if not isinstance(self._accumulator, ExactMean):
             return self._accumulator.encode()
         body = bytearray()
         write_partial_sum(self._accumulator, body.extend, self._blocks_by_tensor)

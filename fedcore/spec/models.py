@@ -681,8 +681,14 @@ class Spec(Model):
 
         # A round that closes with its quorum must have enough updates for the algorithm.
         needed = self.aggregation.rule.min_updates(self.aggregation.parameters)
+        if self.simulation is not None and self.simulation.sample_size < needed:
+            raise broken_rule(
+                "aggregation.algorithm",
+                f"{self.aggregation.algorithm} needs {needed} updates, but a round has only "
+                f"{count(self.simulation.sample_size, 'simulated client')}",
+            )
         quorum_size = required(quorum, trainers)
-        if quorum_size < needed:
+        if self.simulation is None and quorum_size < needed:
             raise broken_rule(
                 "aggregation.algorithm",
                 f"{self.aggregation.algorithm} needs {needed} updates, "

@@ -75,7 +75,7 @@ class Request:
     reduce : str or mapping of str to str, default "mean"
         How replies are combined, for all arrays or by name. ``mean`` is weighted by samples and
         keeps the dtype. ``sum`` gives float64 or int64. Both are exact, and work with secure
-        aggregation and simulation. ``min``, ``max``, ``concat`` (along the first axis, of any
+        aggregation. ``min``, ``max``, ``concat`` (along the first axis, of any
         length) and ``each`` (stacked along a new first axis) need every single reply, and must be
         declared in `Strategy.needs_each_reply`.
     clients : sequence of int, or None
@@ -115,15 +115,15 @@ class Replies(Mapping[str, NDArray[Any]]):
         Number of those clients.
     clients : sequence of int, or None
         Their indexes, in ascending order, which is the order of ``concat`` and ``each``. None in a
-        simulation.
+        simulation if the request has only means and sums.
     client_samples : sequence of int, or None
         The number of training samples of each of them, in the same order.
     metrics : mapping of str to float
         Means of their training loss, as ``loss``, and of their other training metrics. NaN if a
         metric is not finite at some client.
     client_metrics : sequence of mappings, or None
-        The training metrics of each client, as far as its policy reveals them. None in a simulation
-        and with secure aggregation.
+        The training metrics of each client, as far as its policy reveals them. None if ``clients``
+        is, and with secure aggregation.
     weight : int, default 0
         The total weight behind each mean: ``samples``, or ``count`` with
         ``aggregation.weighting: equal``.

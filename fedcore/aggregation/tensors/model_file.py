@@ -74,10 +74,13 @@ class CheckedLayout:
         Tensors of the file.
     exponents : tuple of ndarray
         See `Exponents`; one array for each tensor of ``layout.tensors``.
+    norm : float or None
+        For an update with trained tensors: the L2 norm of their delta from the global model.
     """
 
     layout: Layout
     exponents: tuple[Exponents, ...] = field(compare=False)
+    norm: float | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)

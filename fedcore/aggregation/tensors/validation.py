@@ -89,8 +89,9 @@ class UpdateValidator:
         self._any_values = any_values or (base is not None and base.layout.any_length)
         self._size_bytes = size_bytes
         self._max_norm = None if base is None else max_norm
-        self._squared_norm = 0.0
-        """The squared L2 norm of the delta so far."""
+        self._measures_norm = base is not None and not self._any_values
+        self._squared_norm: float | None = None
+        """The squared L2 norm of the delta so far; None before the first trained value."""
         # Parsed JSON takes about fifty times the memory of its text, so the header may not be much
         # longer than the global model's.
         self._max_header_bytes = MAX_HEADER_BYTES
@@ -136,7 +137,7 @@ class UpdateValidator:
             )
         if self._received != self._layout.file_bytes:
             return self._wrong_length(self._received, self._layout)
-        norm = math.sqrt(self._squared_norm)
+        norm = math.sqrt(self._squared_norm or 0.0)
         if self._max_norm is not None and norm > self._max_norm:
             return Rejected(
                 Rejection.NORM,
@@ -145,7 +146,8 @@ class UpdateValidator:
                     f"{self._max_norm:g}"
                 ),
             )
-        return CheckedLayout(self._layout, self._exponents)
+        has_norm = self._squared_norm is not None and math.isfinite(norm)
+        return CheckedLayout(self._layout, self._exponents, norm if has_norm else None)
 
     def _feed_header(self, view: memoryview) -> memoryview:
         """Collect the header, parse it when it is complete, and return the bytes after it."""
@@ -263,7 +265,7 @@ class UpdateValidator:
                 "diverged?"
             )
             self._reject(Rejection.OUT_OF_RANGE, problem)
-        if self._max_norm is not None and self._rejected is None:
+        if self._measures_norm and self._rejected is None:
             self._add_squares(raw, first)
 
     def _exponent_limit(self) -> int:
@@ -300,12 +302,15 @@ class UpdateValidator:
         assert self._base is not None
         if self._base.layout.role(self._tensor.name) is not TensorRole.TRAINED:
             return
-        dtype = self._dtypes[self._index]
-        new = dtype.doubles(raw)[0]
-        old = dtype.doubles(self._base.copy_values(self._tensor, first, raw.size))[0]
+        old = self._base.copy_values(self._tensor, first, raw.size)
+        squares = math.nan
         with np.errstate(over="ignore", invalid="ignore"):
-            delta = np.where(new == old, 0.0, new - old)  # equal infinities would differ by NaN
-            self._squared_norm += float(delta @ delta)
+            # A norm that is only recorded needs few digits, and float32 is several times faster.
+            if self._max_norm is None and self._tensor.dtype == "F32":
+                squares = _float32_squares(raw, old)
+            if not math.isfinite(squares):
+                squares = _float64_squares(self._dtypes[self._index], raw, old)
+        self._squared_norm = (self._squared_norm or 0.0) + squares
 
     @property
     def _tensor(self) -> Tensor:
@@ -324,6 +329,19 @@ class UpdateValidator:
             Rejection.LENGTH,
             f"the file has {size_bytes} bytes, expected {layout.file_bytes} by its header",
         )
+
+
+def _float32_squares(new: Raw, old: Raw) -> float:
+    delta = new.view(np.float32) - old.view(np.float32)
+    return float(delta @ delta)
+
+
+def _float64_squares(dtype: Dtype, new: Raw, old: Raw) -> float:
+    new_values = dtype.doubles(new)[0]
+    old_values = dtype.doubles(old)[0]
+    # Equal infinities would differ by NaN.
+    delta = np.where(new == old, 0.0, new_values - old_values)
+    return float(delta @ delta)
 
 
 def assume_zeros(layout: Layout) -> CheckedLayout:

@@ -70,7 +70,9 @@ class StrategyRounds(Feature):
 
         trainers = state.spec.workers.trainers
         # `needed` lists the workers that must all reply; with None, the job's quorum applies.
-        state.needed = range(trainers) if notes.needs_all else notes.clients
+        state.requested_clients = notes.clients if state.spec.simulation is not None else None
+        needs_all_workers = notes.needs_all or state.requested_clients
+        state.needed = range(trainers) if needs_all_workers else notes.clients
         if notes.done is not None:
             state.early_success = EndRequest(EndReason.COMPLETED, notes.done)
             return
@@ -140,6 +142,13 @@ class StrategyRounds(Feature):
     def check_close(self, current: Round) -> EndRequest | None:
         """Fail the job if a request to all clients has missed some, or their data has changed."""
         method = self._notes.method
+        requested = self.state.requested_clients or ()
+        if self._simulated_replies < len(requested):
+            message = (
+                f"{method}() in round {current.number} names {count(len(requested), 'client')}, "
+                f"but has {self._simulated_replies} of their replies; see the workers' logs"
+            )
+            return EndRequest(EndReason.STRATEGY_FAILED, message)
         if not self._notes.needs_all:
             return None
         if self._left_out:
@@ -208,7 +217,7 @@ class StrategyRounds(Feature):
             clients = sorted(current.counted)
             reply_count = len(clients)
         else:
-            # The workers are only processes, and report nothing about single clients.
+            # The workers are only processes. The aggregator describes any single replies.
             clients = []
             reply_count = self._simulated_replies
         results = [current.results[index] for index in clients]

@@ -22,7 +22,6 @@ from fedcore.protocol.conflicts import (
     EACH_REPLY,
     FLOWER_APP,
     SECURE_AGGREGATION,
-    SIMULATION,
     find_conflicts,
 )
 from fedcore.protocol.messages import MAX_SAMPLES
@@ -127,7 +126,7 @@ def _complete(draft: Draft, project: FlowerProject, *, simulated: bool) -> None:
     if settings.is_stock:
         _check_options_for_stock_fedavg(spec, settings, nodes)
     else:
-        _check_options_for_each_reply(spec, settings.each_reply_reason, simulated=simulated)
+        _check_options_for_each_reply(spec, settings.each_reply_reason)
     for field, value in _derive_fields(settings, nodes).items():
         _set_default(spec, field.split(":"), value)
 
@@ -200,7 +199,7 @@ def _check_options_for_stock_fedavg(
         )
 
 
-def _check_options_for_each_reply(spec: Mapping[str, Any], why: str, *, simulated: bool) -> None:
+def _check_options_for_each_reply(spec: Mapping[str, Any], why: str) -> None:
     """Raise `FlowerAppError` if the options do not suit a strategy that needs each reply.
 
     ``why`` says why it needs them.
@@ -208,8 +207,6 @@ def _check_options_for_each_reply(spec: Mapping[str, Any], why: str, *, simulate
     options = [EACH_REPLY]
     if _is_secure(spec):
         options.append(SECURE_AGGREGATION)
-    if simulated:
-        options.append(SIMULATION)
     for conflict in find_conflicts(options):
         if conflict.option is EACH_REPLY:
             raise FlowerAppError(f"{why}, and {conflict.message}")
@@ -284,7 +281,8 @@ def _print_notes(
             f"{settings.each_reply_reason}, so the ServerApp sees each update, and the run cannot "
             "resume after a restart"
         )
-    if settings.metrics_functions and (simulated or _is_secure(spec)):
+    sums_replies = simulated and not settings.each_reply_reason
+    if settings.metrics_functions and (sums_replies or _is_secure(spec)):
         _note(settings.hidden_replies_note)
     has_more_rounds_than_app = spec["rounds"] > settings.rounds
     if has_more_rounds_than_app:

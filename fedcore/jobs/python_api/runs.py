@@ -75,6 +75,7 @@ def run(
     quorum: int | None = None,
     seed: int | None = None,
     parameters: Mapping[str, object] | None = None,
+    simulate: bool = False,
     on: PlaceName = "local",
     sites: Sequence[str] = (),
     validation_sites: Sequence[str] = (),
@@ -113,6 +114,8 @@ def run(
         Random seed.
     parameters : mapping, optional
         Parameters of the task. It receives them as strings.
+    simulate : bool, default False
+        Whether to train the workers as simulated clients, with one process for each core.
     on : {"local", "hub", "kubernetes"}, default "local"
         Where the job runs. A hub or a cluster gets the folder of the job file. Without one, it gets
         the task's module, the modules of the current folder that this imports, and that folder's
@@ -168,8 +171,9 @@ def run(
     if on == "local" and (sites or validation_sites):
         argument = "sites" if sites else "validation_sites"
         raise RunError(f'{argument} needs on="hub" or on="kubernetes"')
-    if on != "local" and run_dir is not None:
-        raise RunError('run_dir needs on="local"')
+    if on != "local" and (simulate or run_dir is not None):
+        argument = "simulate" if simulate else "run_dir"
+        raise RunError(f'{argument} needs on="local"')
 
     # Turn the arguments into fields of the job, and the notebook's code into files.
     files: dict[str, bytes] = {}
@@ -194,7 +198,9 @@ def run(
 
     connection = _Connection(on, namespace, context)
     if on == "local":
-        handle = submit_locally(project, Path(run_dir) if run_dir else None, report=report)
+        handle = submit_locally(
+            project, Path(run_dir) if run_dir else None, report=report, simulated=simulate
+        )
     else:
         handle = submit_elsewhere(project, connection.backend, sites, validation_sites)
     started = _wrap(handle, connection)

@@ -20,6 +20,7 @@ from fedcore.integrations.flower.detection import is_flower_app
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.local.backend import LocalBackend
+from fedcore.jobs.local.plan import usable_cores
 from fedcore.jobs.local.runs import RUNS
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.jobs.preparation import check_not_run_directory
@@ -28,6 +29,7 @@ from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, JOB, TASK_CHECKSUM
 from fedcore.runs.directory import open_run_directory
 from fedcore.runs.event_reader import read_end
+from fedcore.simulation.job import simulate
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import Draft, InvalidJobError, apply, check_draft, dump_yaml, read_job
 from fedcore.tasks.code_digest import hash_code, hash_imported_code
@@ -71,10 +73,14 @@ class PythonProject:
         return read_job(self.job)
 
 
-def submit_locally(project: PythonProject, run_dir: Path | None, *, report: bool) -> JobHandle:
+def submit_locally(
+    project: PythonProject, run_dir: Path | None, *, report: bool, simulated: bool
+) -> JobHandle:
     """Write the job and its generated files to a run directory, and start it there."""
     draft = project.read()
     apply(draft, project.assignments)
+    if simulated:
+        simulate(draft, usable_cores())
     job = check_draft(draft)
     # A relative path would start at the job file, which will be in the run directory.
     if job.spec.task.initial_weights is not None:

@@ -11,6 +11,7 @@ from fedcore.protocol.events import SiteEvaluated
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import (
     BEST_MODEL,
+    CLIENTS,
     EVENTS,
     LOGS,
     MODEL,
@@ -68,6 +69,7 @@ def final_lines(
     if summary.run_dir:
         lines += _findings(summary)
         lines += _sources(summary)
+        lines += _clients(summary)
         lines += _intervals(summary)
         lines += _files(summary, page)
     else:
@@ -125,7 +127,8 @@ def _files(summary: RunSummary, page: Path | None) -> list[str]:
     if (run_dir / MODEL).exists():
         lines.append(f"  Model   {short(run_dir / MODEL)}")
     lines += _best_model(summary)
-    data = [name for name in (ROUNDS, UPDATES, EVENTS, SUMMARY) if (run_dir / name).exists()]
+    names = (ROUNDS, UPDATES, CLIENTS, EVENTS, SUMMARY)
+    data = [name for name in names if (run_dir / name).exists()]
     lines.append(f"  Data    {short(run_dir)}/  {'  '.join(data)}")
     # A copy from a cluster or a bucket has no logs.
     if summary.phase != Phase.SUCCEEDED and (run_dir / LOGS).exists():
@@ -212,6 +215,16 @@ def _validation(run_dir: Path) -> list[str]:
     if table is None:
         return []
     return ["", *_table_lines(table), f"  {table.note}", ""]
+
+
+def _clients(summary: RunSummary) -> list[str]:
+    """Return the unweighted mean and the worst of the simulated clients, for the first metric."""
+    if not summary.client_metrics:
+        return []
+    name = main_first(summary.client_metrics, summary.main_metric)[0]
+    values = summary.client_metrics[name]
+    worst = f", worst {values['worst']:.4g}" if "worst" in values else ""
+    return [f"  Clients {printable(name)}: unweighted mean {values['mean']:.4g}{worst}"]
 
 
 def _sources(summary: RunSummary) -> list[str]:

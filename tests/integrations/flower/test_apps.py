@@ -359,7 +359,6 @@ DIRECT = """
                 "with secure"
             ),
         ),
-        (server("FedAdam()"), ["--simulate"], "run it without simulation"),
         (server("FedAdam()"), ["quorum.percent=50"], "every node that it selects must reply"),
         (server("FedAdam()"), ["workers.maxSamples=4"], "maxSamples would not limit that"),
         (
@@ -377,7 +376,6 @@ DIRECT = """
         "grid",
         "no strategy",
         "secure",
-        "simulated",
         "quorum",
         "sample limit",
         "too few nodes",
@@ -457,3 +455,8 @@ def test_adaptive_clipping_is_warned_of_as_long_as_it_moves_the_wrong_way(write_
     assert "moves the bound of adaptive clipping away" in result.output
     [[bound]] = result.notes("bound")
     assert bound < 0.1  # although each update has the norm 1
+
+
+def test_a_strategy_that_needs_each_reply_can_be_simulated(write_app):
+    app = write_app(server("FedAdam()"))
+    np.testing.assert_equal(run_app(app, "--simulate").weights, run_app(app).weights)
