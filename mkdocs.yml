@@ -46,6 +46,7 @@ nav:
           - Watch a run and read its report: guides/reports.md
           - Resume a run or add rounds: guides/continue.md
           - Simulate many clients with non-IID data: guides/simulation.md
+          - Choose an algorithm: guides/algorithms.md
           - Compare settings: guides/sweeps.md
           - Write your own algorithm: guides/strategies.md
           - Add differential privacy: guides/differential-privacy.md

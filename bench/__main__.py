@@ -256,6 +256,9 @@ def parser() -> argparse.ArgumentParser:
         "--threads", type=int, default=1, help="number of PyTorch's threads on both sides (1)"
     )
 
+    sweep = benches.add_parser("sweep", help="30 small simulations, relative to a shell loop")
+    sweep.add_argument("--flower", type=Path, help="a Python that has flwr[simulation] and PyTorch")
+
     device = benches.add_parser(
         "private-device", help="how much of the noise a step of DP-SGD hides behind a device's work"
     )
@@ -572,6 +575,10 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             from bench.private_step import measure_private_step  # needs PyTorch and Opacus
 
             return measure_private_step(given.model, given.repeats, given.steps, given.threads)
+        case "sweep":
+            from bench.sweep import measure_sweep
+
+            return measure_sweep(given.flower)
         case "private-device":
             from bench.private_device import measure_private_device  # needs PyTorch
 

@@ -16,6 +16,7 @@ Everything else is private, and may change without notice.
 - `run`: trains a model on this computer, at a hub or on a cluster, from a notebook or a script
 - `Run`: one such job: its state, its rounds and its weights, and how to stop and resume it
 - `list_runs`: lists the jobs on this computer, at a hub or on a cluster
+- `sweep`: runs a job with several settings and seeds, and returns a table
 - `Study`: analyzes the tables of several sites as one, from a notebook
 - `RunError`: raised if a run cannot start, or fails
 - `epochs`: lets the loop of a training script take part in a job
@@ -41,6 +42,7 @@ __all__ = [
     "list_runs",
     "log",
     "run",
+    "sweep",
     "sync",
 ]
 
@@ -52,6 +54,7 @@ if TYPE_CHECKING:
     from fedcore.integrations.scripts.trainers import federate
     from fedcore.jobs.python_api.errors import RunError
     from fedcore.jobs.python_api.runs import Run, list_runs, run
+    from fedcore.jobs.python_api.sweep import sweep
     from fedcore.jobs.study.session import Study
 
     __version__ = _build_version()
@@ -66,6 +69,10 @@ else:
             from fedcore.jobs.python_api import runs
 
             return getattr(runs, name)
+        if name == "sweep":
+            from fedcore.jobs.python_api.sweep import sweep
+
+            return sweep
         if name == "Study":
             from fedcore.jobs.study.session import Study
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 import typer
 
 from fedcore.cli import hub, site
-from fedcore.cli.commands import advanced, inspection, models, organizations, train
+from fedcore.cli.commands import advanced, experiments, inspection, models, organizations, train
 from fedcore.cli.hints import HintingGroup
 from fedcore.version import build_version
 
@@ -22,7 +22,7 @@ _STARTED_OFTEN = {"run", "coordinator", "worker", "strategy"}
 
 class _FedcoreGroup(HintingGroup):
     sections: ClassVar = {
-        "Train": ("init", "validate", "run", "stop", "resume"),
+        "Train": ("init", "validate", "run", "sweep", "stop", "resume"),
         "Inspect": ("list", "watch", "why", "logs", "report"),
         "Use a model": ("predict", "evaluate", "export"),
         "Several organizations": (
@@ -82,7 +82,7 @@ app = create_app(
     "Start a project: [bold]fedcore init my-project && fedcore run my-project[/bold]\n\n"
     "Run it on Kubernetes: [bold]fedcore run my-project --on kubernetes[/bold]",
 )
-for section in (train, inspection, models, organizations, advanced):
+for section in (train, experiments, inspection, models, organizations, advanced):
     app.registered_commands += section.app.registered_commands
 app.add_typer(hub.app, name="hub")
 app.add_typer(site.app, name="site")

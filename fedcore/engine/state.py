@@ -99,6 +99,9 @@ class SharedState:
     All times are monotonic seconds.
     """
 
+    requested_clients: Sequence[int] | None = None
+    """The simulated clients that a strategy has named for the next round, if it has."""
+
     def __init__(self, spec: Spec, run_id: str, now: float) -> None:
         """Create the state of a job that is starting, without workers or a global model."""
         self.spec = spec
@@ -132,8 +135,6 @@ class SharedState:
         self.needed: Sequence[int] | None = None
         """If set, the indexes of the workers that the next round needs, all of them. This overrides
         sampling and the quorum."""
-        self.requested_clients: Sequence[int] | None = None
-        """The simulated clients that a strategy has named for that round, if it has."""
         self.evaluation: VersionEvaluated | None = None
         """The latest evaluation, unless it is older than the checkpoint from which this process has
         resumed."""

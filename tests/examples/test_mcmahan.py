@@ -43,7 +43,7 @@ def test_a_step_equals_that_of_pytorch():
 
 @pytest.mark.long
 def test_shards_need_more_rounds_than_iid_data(tmp_path):
-    """The loop of the documentation, on the subset in the package and with a lower target."""
+    """The sweep of the documentation, on the subset in the package and with a lower target."""
     rounds = {}
     for partition in ("iid", "shards(2)"):
         options = [

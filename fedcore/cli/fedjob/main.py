@@ -17,7 +17,7 @@ _PROGRAM = "kubectl fedjob"
 
 class _FedjobGroup(CliGroup):
     sections: ClassVar = {
-        "Train": ("submit", "stop", "resume", "evaluate"),
+        "Train": ("submit", "sweep", "stop", "resume", "evaluate"),
         "Inspect": ("list", "watch", "why", "logs", "report"),
         "Several organizations": ("sites", "invite", "admit", "revoke"),
     }

@@ -77,10 +77,8 @@ def open_plan(
     JobError
         The job or an option is invalid, or a port or the directory cannot be used.
     """
-    if job_dir is not None:
-        launcher.keep_visible(job_dir)
     try:
-        job = _load_job(file, job_dir, options, launcher)
+        job = load_local_job(file, job_dir, options, launcher)
     except InvalidJobError as error:
         message = f"{count(len(error.problems), 'problem')} in {file}; nothing was started"
         raise JobError(message, problems=error.problems) from None
@@ -123,7 +121,7 @@ def open_plan(
         )
 
 
-def _load_job(
+def load_local_job(
     path: Path, job_dir: Path | None, options: RunOptions, launcher: Launcher
 ) -> FederatedJob:
     """Read a job, apply the options, and check it and its task for a run on this machine.
@@ -133,6 +131,8 @@ def _load_job(
     InvalidJobError
         The job is invalid, or its task cannot be created.
     """
+    if job_dir is not None:
+        launcher.keep_visible(job_dir)
     draft = read_project(path, options.overrides, simulated=options.simulate)
     if options.simulate:
         simulate(draft, usable_cores())

@@ -1,0 +1,161 @@
+"""Check all runs of a sweep before the first one starts, and give each a directory.
+
+The name of that directory has a digest of everything that decides the result, so a run is reused
+exactly as long as that stays the same.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from fedcore._util.files.fingerprint import hash_file
+from fedcore._util.files.project import walk_project
+from fedcore._util.files.sync import write_atomically
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.local.runs import RUNS
+from fedcore.jobs.sweep.settings import MAX_RUNS, SETTINGS_FILE
+from fedcore.protocol.reasons import EndReason
+from fedcore.protocol.run_files import SUMMARY
+from fedcore.runs.summary import RunSummary
+from fedcore.spec.loading import InvalidJobError
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from pathlib import Path
+
+    from fedcore.jobs.sweep.runners import Assignments, Runner
+    from fedcore.jobs.sweep.settings import Setting
+    from fedcore.spec import FederatedJob
+
+PROJECT_RECORD = "project.json"
+_DOCUMENTS = {".ipynb", ".md"}
+"""Endings of files that no job reads. A notebook changes whenever it is run."""
+_DIGEST_CHARS = 10
+_MAX_NAME_CHARS = 60
+_MAX_SEED = 2**31 - 1
+
+
+@dataclass(frozen=True, slots=True)
+class SweepRequest:
+    """What the user has asked for."""
+
+    file: Path
+    """The job file. Its folder is the project."""
+    settings: Sequence[Setting]
+    seeds: Sequence[int] = ()
+    """If empty, each setting runs once, with the seed of its job."""
+    shared: Assignments = ()
+    """Changes for all runs. Those of a setting take precedence."""
+    folder: Path | None = None
+    settings_file: Path | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SweepRun:
+    """One setting with one seed."""
+
+    setting: str
+    seed: int
+    job: FederatedJob
+    """The setting's job, which may have another seed."""
+    assignments: Assignments
+    digest: str
+    directory: Path
+
+    def result(self) -> RunSummary | None:
+        """Return the summary if the run has succeeded or failed, and otherwise None."""
+        try:
+            summary = RunSummary.from_json(json.loads((self.directory / SUMMARY).read_bytes()))
+        except (OSError, ValueError):
+            return None
+        is_final = summary.has_ended and summary.reason != EndReason.INTERRUPTED
+        return summary if is_final else None
+
+
+class SweepPlan:
+    """The runs of a sweep, and its folder. Raises `JobError` if any setting is invalid."""
+
+    def __init__(self, request: SweepRequest, runner: Runner) -> None:
+        _check_seeds(request)
+        self._request = request
+        self._project = request.file.resolve().parent
+        jobs = [_check_setting(request, setting, runner) for setting in request.settings]
+        self.folder = request.folder or RUNS / f"sweep-{jobs[0].name}"
+        self._job_hash = hash_file(request.file)
+        self._hashes = self._hash_project()
+        inputs = [self._hashes, runner.describe_data()]
+
+        self.runs: list[SweepRun] = []
+        for setting, job in zip(request.settings, jobs, strict=True):
+            # The number of cores does not change the result of a simulation.
+            ignored = {"seed": True, "workers": {"replicas"} if job.spec.simulation else set()}
+            spec = job.spec.model_dump(mode="json", exclude=ignored)  # type: ignore[arg-type]
+            for seed in request.seeds or [job.spec.seed]:
+                identity = json.dumps([setting.name, spec, seed, inputs], sort_keys=True)
+                digest = hashlib.sha256(identity.encode()).hexdigest()[:_DIGEST_CHARS]
+                self.runs.append(self._make_run(setting, job, seed, digest))
+
+    def _make_run(self, setting: Setting, job: FederatedJob, seed: int, digest: str) -> SweepRun:
+        label = re.sub(r"[^\w.]+", "-", setting.name)[:_MAX_NAME_CHARS].strip("-.")
+        name = f"{label or 'run'}-seed-{seed}-{digest}"
+        assignments = [*self._request.shared, *setting.assignments, ("spec.seed", str(seed))]
+        # A location in a bucket holds only one run.
+        url = job.spec.coordinator.checkpoint.url
+        if url is not None:
+            assignments.append(("spec.coordinator.checkpoint.url", f"{url.rstrip('/')}/{digest}"))
+        return SweepRun(setting.name, seed, job, tuple(assignments), digest, self.folder / name)
+
+    def _hash_project(self) -> dict[str, str]:
+        """Return the digest of each file that a run may depend on, by its relative path."""
+        request = self._request
+        # The resolved spec stands for these.
+        left_out = {request.file, request.settings_file, self._project / SETTINGS_FILE}
+        resolved = {path.resolve() for path in left_out if path is not None}
+        return {
+            str(path.relative_to(self._project)): hash_file(path)
+            for path in walk_project(self._project, ignored_code=True)
+            if path.suffix not in _DOCUMENTS and path.resolve() not in resolved
+        }
+
+    def record_project(self) -> list[str]:
+        """Note the project's files in the sweep's folder. Return those that have changed since."""
+        record = self.folder / PROJECT_RECORD
+        earlier = json.loads(record.read_bytes()) if record.exists() else self._hashes
+        write_atomically(record, json.dumps(self._hashes, indent=1))
+        return sorted({name for name, _ in earlier.items() ^ self._hashes.items()})
+
+    def check_unchanged(self) -> None:
+        """Raise `JobError` if the job or its code was edited, which would mix results."""
+        code = {name: digest for name, digest in self._hashes.items() if name.endswith(".py")}
+        code[self._request.file.resolve().name] = self._job_hash
+        for name, digest in code.items():
+            file = self._project / name
+            if not file.exists() or hash_file(file) != digest:
+                raise JobError(f"{name} has changed during the sweep; start it again")
+
+
+def _check_seeds(request: SweepRequest) -> None:
+    runs = len(request.settings) * max(len(request.seeds), 1)
+    if runs > MAX_RUNS:
+        raise JobError(f"these are {runs} runs; a sweep may have {MAX_RUNS}")
+    if max(request.seeds, default=0) > _MAX_SEED:
+        raise JobError(f"a seed must not be above {_MAX_SEED}")
+    for setting in request.settings:
+        if request.seeds and "spec.seed" in dict(request.shared + setting.assignments):
+            raise JobError(
+                "spec.seed would be ignored, because seeds are given; remove one of them"
+            )
+
+
+def _check_setting(request: SweepRequest, setting: Setting, runner: Runner) -> FederatedJob:
+    try:
+        return runner.check(request.shared + setting.assignments)
+    except (InvalidJobError, JobError) as error:
+        if not error.problems:
+            raise
+        message = f'the setting "{setting.name}" is invalid; nothing was started'
+        raise JobError(message, problems=error.problems) from None

@@ -1,0 +1,154 @@
+"""Carry out the runs of a sweep, on this machine or on a cluster."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol, TypeAlias
+
+from fedcore.jobs.errors import UNREACHABLE, JobError
+from fedcore.jobs.interface import RunRequest
+from fedcore.jobs.local.plan import RunOptions, load_local_job, open_plan
+from fedcore.jobs.local.runner import run_job
+from fedcore.jobs.local.validation import data_directory
+from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.reporting.views.choose_view import ViewOptions, open_view
+from fedcore.runs.summary import RunSummary
+from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
+from fedcore.spec.loading import load_job
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from pathlib import Path
+
+    from fedcore._util.process.launcher import Launcher
+    from fedcore.jobs.interface import Messenger
+    from fedcore.jobs.kubernetes.backend import KubernetesBackend, KubernetesJob
+    from fedcore.jobs.sweep.plan import SweepRun
+    from fedcore.spec import FederatedJob
+
+Assignments: TypeAlias = tuple[tuple[str, str], ...]
+_POLL_SECONDS = 2.0
+
+
+class Runner(Protocol):
+    """A place where the runs of one job file are carried out."""
+
+    def check(self, assignments: Assignments) -> FederatedJob:
+        """Return the job with these changes, or raise `InvalidJobError` or `JobError`."""
+
+    def describe_data(self) -> object:
+        """Return JSON values that change if the runs would get other data."""
+
+    def run(self, runs: Iterator[SweepRun]) -> Iterator[tuple[SweepRun, RunSummary]]:
+        """Start or continue the runs, and yield each when it has ended."""
+
+
+@dataclass(frozen=True, slots=True)
+class LocalRunner:
+    """Runs one job at a time. All processes are new forks of one server, which has the imports."""
+
+    file: Path
+    launcher: Launcher
+    messenger: Messenger
+    simulate: bool
+
+    def check(self, assignments: Assignments) -> FederatedJob:
+        """Validate the job, and import its code."""
+        options = RunOptions(assignments, simulate=self.simulate)
+        return load_local_job(self.file, self.file.resolve().parent, options, self.launcher)
+
+    def describe_data(self) -> object:
+        """Return the paths, sizes and modification times of the files in ``FEDCORE_DATA``."""
+        data = data_directory()
+        if data is None:
+            return None
+        paths = sorted([data.resolve(), *data.resolve().rglob("*")])
+        stats = {str(path): path.stat() for path in paths if path.is_file()}
+        return {name: (stat.st_size, stat.st_mtime_ns) for name, stat in stats.items()}
+
+    def run(self, runs: Iterator[SweepRun]) -> Iterator[tuple[SweepRun, RunSummary]]:
+        """Carry out the runs in turn. Raise KeyboardInterrupt if one is stopped."""
+        project = self.file.resolve().parent
+        for run in runs:
+            options = RunOptions(run.assignments, run.directory, simulate=self.simulate)
+            with (
+                open_plan(self.file, project, options, self.launcher, self.messenger) as plan,
+                open_view(plan.job, ViewOptions(quiet=True), "") as view,
+            ):
+                summary = run_job(plan, view, self.launcher)
+            if summary.reason == EndReason.INTERRUPTED:
+                raise KeyboardInterrupt
+            yield run, summary
+
+
+@dataclass(frozen=True, slots=True)
+class KubernetesRunner:
+    """Keeps up to ``parallel`` FederatedJobs going, and copies each one's files when it ends."""
+
+    file: Path
+    backend: KubernetesBackend
+    parallel: int
+
+    def check(self, assignments: Assignments) -> FederatedJob:
+        """Validate the job. Its code may need packages that only the cluster has."""
+        job = load_job(self.file, assignments)
+        if job.spec.coordinator.checkpoint.ephemeral:
+            raise JobError("a sweep needs the files of its runs; remove checkpoint.ephemeral")
+        namespace = job.metadata.namespace
+        is_elsewhere = namespace not in {None, self.backend.kubectl.namespace}
+        if is_elsewhere and self.backend.kubectl.target.namespace is None:
+            raise JobError(f"the job is for another namespace; pass --namespace {namespace}")
+        return job
+
+    def describe_data(self) -> object:
+        """Return where the runs are, because the data there cannot be inspected."""
+        return [self.backend.kubectl.target.context, self.backend.kubectl.namespace]
+
+    def run(self, runs: Iterator[SweepRun]) -> Iterator[tuple[SweepRun, RunSummary]]:
+        """Submit the runs, or follow the jobs that an earlier start has submitted."""
+        existing = {job.name: job for job in self.backend.jobs()}
+        active: list[tuple[SweepRun, KubernetesJob]] = []
+        for run in runs:
+            prefix = run.job.name[: MAX_JOB_NAME_LENGTH - len(run.digest) - 1]
+            name = f"{prefix}-{run.digest}"
+            request = RunRequest(self.file, (*run.assignments, ("metadata.name", name)))
+            try:
+                active.append((run, existing.get(name) or self.backend.submit(request)))
+            except JobError as error:
+                yield run, _as_failure(error)
+            if len(active) == self.parallel:
+                yield _take_next_ended(active)
+        while active:
+            yield _take_next_ended(active)
+
+
+def _take_next_ended(active: list[tuple[SweepRun, KubernetesJob]]) -> tuple[SweepRun, RunSummary]:
+    while True:
+        for run, job in active:
+            try:
+                summary = _fetch_result(run, job)
+            except JobError as error:
+                summary = _as_failure(error)
+            if summary is not None:
+                active.remove((run, job))
+                return run, summary
+        time.sleep(_POLL_SECONDS)
+
+
+def _fetch_result(run: SweepRun, job: KubernetesJob) -> RunSummary | None:
+    """Copy the files of a job that has ended, and return its summary; None if it has not."""
+    status = job.summary()
+    if not status.has_ended:
+        return None
+    # A job that has failed at its start may have no files.
+    if status.phase == Phase.SUCCEEDED or status.rounds_completed:
+        job.files(run.directory)
+    return run.result() or status
+
+
+def _as_failure(error: JobError) -> RunSummary:
+    """Return the row for an error that concerns only one run, and raise any other."""
+    if error.exit_code == UNREACHABLE:
+        raise error
+    return RunSummary(phase=Phase.FAILED, message=str(error))

@@ -1,0 +1,118 @@
+"""The table of a sweep: the mean and the standard deviation of each setting's runs."""
+
+from __future__ import annotations
+
+import csv
+import io
+from html import escape
+from statistics import fmean, stdev
+from typing import TYPE_CHECKING, Any
+
+from fedcore._util.text import printable
+from fedcore.protocol.reasons import Phase
+from fedcore.reporting.views.terminal import align
+from fedcore.spec.main_metric import main_first
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from fedcore.jobs.sweep.plan import SweepRun
+    from fedcore.runs.summary import RunSummary
+
+_RUN_COLUMNS = ("setting", "seed", "phase", "message", "run_dir")
+_MAX_METRICS = 4
+_ALWAYS_SHOWN = ("target_round", "epsilon")
+
+
+def describe_run(run: SweepRun, summary: RunSummary) -> dict[str, Any]:
+    """Return a row of runs.csv. A run that has not succeeded has no figures."""
+    cells = (run.setting, run.seed, str(summary.phase), summary.message, str(run.directory))
+    row: dict[str, Any] = dict(zip(_RUN_COLUMNS, cells, strict=True))
+    if summary.phase != Phase.SUCCEEDED:
+        return row
+    metrics = summary.metrics or {}
+    for name in main_first(metrics, summary.main_metric):
+        column = f"eval_{name}" if name in _RUN_COLUMNS else name
+        row[column] = metrics[name]
+        for kind, value in summary.client_metrics.get(name, {}).items():
+            row[f"client_{kind}_{name}"] = value
+    if summary.target_round is not None:
+        row["target_round"] = summary.target_round
+    if summary.epsilon is not None:
+        row["epsilon"] = summary.epsilon
+    return row
+
+
+class SweepTable(list[dict[str, Any]]):
+    """One dict for each setting, which ``pandas.DataFrame`` accepts.
+
+    Each has ``setting``, the numbers of ``runs`` and of those that have ``failed``, and for each
+    figure its mean, ``NAME_std`` and ``NAME_runs``: the sample standard deviation, which is None
+    for a single value, and the number of values.
+
+    Attributes
+    ----------
+    runs : list of dict
+        The ``setting``, ``seed``, ``phase``, ``message``, ``run_dir`` and figures of each run.
+    figures : list of str
+        The names of the figures, starting with the main metric.
+    """
+
+    def __init__(self, runs: list[dict[str, Any]]) -> None:
+        self.runs = runs
+        self.figures = [name for name in _columns(runs) if name not in _RUN_COLUMNS]
+        settings = dict.fromkeys(run["setting"] for run in runs)
+        super().__init__(map(self._summarize, settings))
+
+    def _summarize(self, setting: str) -> dict[str, Any]:
+        runs = [run for run in self.runs if run["setting"] == setting]
+        failed = sum(run["phase"] != Phase.SUCCEEDED for run in runs)
+        row = {"setting": setting, "runs": len(runs), "failed": failed}
+        for name in self.figures:
+            values = [run[name] for run in runs if name in run]
+            row[name] = fmean(values) if values else None
+            row[f"{name}_std"] = stdev(values) if len(values) > 1 else None
+            row[f"{name}_runs"] = len(values)
+        return row
+
+    def __repr__(self) -> str:
+        shown = self.figures[:_MAX_METRICS]
+        shown += [name for name in self.figures[_MAX_METRICS:] if name in _ALWAYS_SHOWN]
+        lines = [["setting", "runs", *map(printable, shown)]]
+        for row in self:
+            runs = f"{row['failed']} of {row['runs']} FAILED" if row["failed"] else row["runs"]
+            lines.append([row["setting"], runs, *(_cell(row, name) for name in shown)])
+        return align(lines)
+
+    def _repr_html_(self) -> str:
+        return f"<pre>{escape(repr(self))}</pre>"
+
+
+def _cell(row: dict[str, Any], name: str) -> str:
+    mean = row[name]
+    if mean is None:
+        return "-"
+    style = ".3f" if mean == 0 or 0.01 <= abs(mean) < 10_000 else ".2e"
+    text = f"{mean:{style}}"
+    if row[f"{name}_std"] is not None:
+        text += f" ± {row[f'{name}_std']:{style}}"
+    # A mean without the runs that have diverged or missed their target looks too good.
+    if row[f"{name}_runs"] < row["runs"]:
+        text += f" (n={row[f'{name}_runs']})"
+    return text
+
+
+def to_csv(rows: Sequence[dict[str, Any]]) -> str:
+    """Return a table with the columns of all rows."""
+    text = io.StringIO()
+    writer = csv.DictWriter(text, _columns(rows), lineterminator="\n")
+    writer.writeheader()
+    writer.writerows(rows)
+    return text.getvalue()
+
+
+def _columns(rows: Sequence[dict[str, Any]]) -> list[str]:
+    columns: dict[str, Any] = {}
+    for row in rows:
+        columns |= row
+    return list(columns)
