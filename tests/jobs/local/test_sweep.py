@@ -1,0 +1,138 @@
+"""``fedcore sweep`` and ``fedcore.sweep`` on this machine."""
+
+import csv
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import fedcore
+from fedcore.jobs.errors import JobError
+from fedcore.jobs.sweep.settings import combine, format_axis, parse_axis, parse_seeds, read_settings
+from fedcore.jobs.sweep.table import SweepTable
+from support.limits import HANG_SECONDS
+from support.sweep_project import TASK, write_project
+from support.waiting import eventually
+
+SWEEP = [sys.executable, "-m", "fedcore.cli.main", "sweep"]
+STEP = "spec.task.parameters.step"
+FOLDER = Path("runs/sweep-count")
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(write_project(tmp_path / "project"))
+
+
+def sweep(*options, code=0):
+    done = subprocess.run(
+        [*SWEEP, *options], capture_output=True, text=True, timeout=HANG_SECONDS, check=False
+    )
+    assert done.returncode == code, done.stderr
+    return done.stdout + done.stderr
+
+
+def column(file, name):
+    return [row[name] for row in csv.DictReader(file.read_text().splitlines())]
+
+
+@pytest.mark.slow
+def test_the_table_has_means_and_deviations_and_marks_a_failing_setting():
+    table = fedcore.sweep(grid={STEP: [-1, 5]}, seeds=[0, 2], changes={"spec.rounds": 3})
+    failing, good = table
+    assert (failing["failed"], failing["loss"]) == (2, None)
+    assert (good["loss"], good["loss_std"]) == pytest.approx((16 + 8 / 6, 2**0.5))
+    assert (good["client_mean_loss"], good["client_worst_loss"]) == (17, 18)
+    assert "2 of 2 FAILED" in repr(table)
+    assert column(FOLDER / "table.csv", "setting") == ["step=-1", "step=5"]
+    assert (FOLDER / "curves.png").exists()
+    run_dir = Path(table.runs[-1]["run_dir"])
+    assert column(run_dir / "clients.csv", "eval_loss") == ["17.0", "18.0", "19.0"]
+    assert column(run_dir / "updates.csv", "norm") == ["5.0"] * 3
+    said = sweep(f"--grid={STEP}=-1,5", "--seeds=0,2", "--set=spec.rounds=3", code=1)
+    assert "4 runs, 4 of them done" in said
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_a_sweep_that_is_killed_repeats_and_loses_no_run(tmp_path, number):
+    environment = os.environ | {"HOLD": str(tmp_path / "held")}
+    with subprocess.Popen([*SWEEP, "--seeds=0-2"], env=environment) as process:
+        try:
+            eventually((tmp_path / "held").exists)
+            assert "another sweep is using" in sweep(code=2)
+        finally:
+            process.send_signal(number)
+    [finished, interrupted] = sorted(FOLDER.glob("*/events.jsonl"))
+    events = finished.read_bytes()
+
+    assert "3 runs, 1 of them done" in sweep("--seeds=0-2")
+    assert column(FOLDER / "runs.csv", "client_worst_loss") == ["4.0", "5.0", "6.0"]
+    assert finished.read_bytes() == events
+    assert column(interrupted.with_name("rounds.csv"), "resume") == ["0", "1"]
+
+
+@pytest.mark.slow
+def test_runs_are_kept_until_the_project_changes():
+    Path("sweep.yaml").write_text("plain:\n")
+    sweep()
+    Path("sweep.yaml").write_text(f"plain:\nlong: {{{STEP}: 2}}")
+    assert "2 runs, 1 of them done" in sweep()
+    Path("task.py").write_text(TASK.replace("+ self.step", "- self.step"))
+    assert "the project has changed (task.py)" in sweep()
+    assert column(FOLDER / "runs.csv", "client_worst_loss") == ["0.0", "-2.0"]
+
+
+@pytest.mark.slow
+def test_a_bad_setting_is_refused_before_any_run_starts():
+    with pytest.raises(fedcore.RunError, match='the setting "bad" is invalid'):
+        fedcore.sweep(settings={"good": {}, "bad": {"spec.workload.epoch": 2}})
+    assert not FOLDER.exists()
+
+
+@pytest.mark.slow
+def test_private_runs_with_one_seed_have_different_noise_and_their_budgets_add_up():
+    Path("sweep.yaml").write_text("first:\nsecond:\n")
+    assert "add up, to at most epsilon 1 " in sweep(
+        "--set=spec.privacy={unit: client, epsilon: 0.5}"
+    )
+    assert len({file.read_bytes() for file in FOLDER.glob("*/model.safetensors")}) == 2
+
+
+@pytest.mark.slow
+def test_run_can_simulate():
+    job = Path("job.yaml")
+    job.write_text(job.read_text().replace("  simulation: {clients: 3}\n", ""))
+    run = fedcore.run(job, workers=41, simulate=True, report=False)
+    assert run.summary["client_metrics"] == {"loss": {"mean": 22, "worst": 42}}
+
+
+def test_a_grid_has_all_combinations_and_keeps_its_values_as_written():
+    axes = [parse_axis("spec.a=1e-3,shards(2)"), parse_axis(format_axis("spec.b", ["x,y", [1, 2]]))]
+    assert [setting.name for setting in combine(axes)] == [
+        "a=1e-3 b=x,y",
+        "a=1e-3 b=[1, 2]",
+        "a=shards(2) b=x,y",
+        "a=shards(2) b=[1, 2]",
+    ]
+
+
+@pytest.mark.parametrize("text", ["", "- a", "a: 1", "a: {", "a:\na:", "a: {b: 1, b: 2}"])
+def test_a_malformed_file_is_refused(text):
+    Path("sweep.yaml").write_text(text)
+    with pytest.raises(JobError):
+        combine([read_settings(Path("sweep.yaml"))])
+
+
+@pytest.mark.parametrize("text", ["4-2", "-1", "a", "1,", "0-999999999"])
+def test_bad_seeds_are_refused(text):
+    with pytest.raises(ValueError, match="neither a seed"):
+        parse_seeds(text)
+
+
+def test_a_figure_that_some_runs_lack_says_so():
+    run = {"setting": "a", "phase": "Succeeded"}
+    assert "7.000 (n=1)" in repr(SweepTable([run | {"target_round": 7}, run]))
