@@ -561,9 +561,7 @@ class Api:
         if report.upload:
             upload = self._runtime.uploads.find(session, report.upload, round_number)
         rejection, detail = self._check_report(report, upload, round_number)
-        # A simulation has measured the updates in its sum. Any other worker is not trusted to.
-        if self._runtime.engine.spec.simulation is None:
-            report = report.model_copy(update={"norm": upload and upload.checked.norm})
+        report = report.model_copy(update={"norm": self._find_norm(report, upload)})
         size_bytes = 0 if upload is None else upload.size_bytes
         received_at = None if upload is None else upload.received_at
         reply = await self._runtime.call(
@@ -576,6 +574,16 @@ class Api:
             raise RpcFaultError(reply.code, reply.message)
         assert isinstance(reply, SubmitReply)
         return reply
+
+    def _find_norm(self, report: UpdateReport, upload: Upload | None) -> float | None:
+        """Return the L2 norm of an update's delta; None unless the upload is a trained model."""
+        if upload is None or upload.round == _INITIAL_ROUND:
+            return None
+        if not self._runtime.aggregator.plan.is_model_update:
+            return None
+        # A simulation has measured the updates in its sum. Any other worker is not trusted to.
+        is_simulation = self._runtime.engine.spec.simulation is not None
+        return report.norm if is_simulation else upload.checked.norm
 
     def _check_report(
         self, report: UpdateReport, upload: Upload | None, round_number: int

@@ -165,7 +165,8 @@ def _check_role(
         # A sum without one site, subtracted from a sum with it, is that site's own result.
         if set(offer.partners) < set(terms.sites):
             yield TermDifference("sites", list(offer.partners), list(terms.sites))
-        if disclosure.by_site:
+        # So may be the difference between two sums of the same updates with different weights.
+        if disclosure.by_site or "equal_weights" in offer.settings:
             yield TermDifference("resultsBySite", asked=True, agreed=False)
     yield from _check_masks(terms, offer)
     yield from _check_noise(terms, offer)

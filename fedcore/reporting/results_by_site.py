@@ -31,7 +31,7 @@ _MISSING = "n/a"
 _MAX_SITES = 100
 _COLUMN_MEANINGS = {
     "alone": (
-        "Alone: the model that the site trained on its own data, for the same number of epochs."
+        "Alone: the model that the site trained on its own data, for as many epochs or steps."
     ),
     "federated": "Federated: the final global model.",
     "pooled": "Pooled: a model trained on the data of all sites in one place.",

@@ -30,14 +30,18 @@ class ClientResults:
     def describe(self, metric: str, mode: str | None) -> dict[str, float]:
         """Return a metric's unweighted ``mean``, and its ``worst`` value if ``mode`` is known.
 
-        ``mode`` is ``max`` if higher values are better. Clients without a value are left out.
+        ``mode`` is ``max`` if higher values are better. If only some clients have a value, the
+        result also has their ``count``.
         """
         values = [metrics[metric] for _, metrics in self.by_client.values() if metric in metrics]
         if not values:
             return {}
-        if mode is None:
-            return {"mean": fmean(values)}
-        return {"mean": fmean(values), "worst": min(values) if mode == "max" else max(values)}
+        described = {"mean": fmean(values)}
+        if mode is not None:
+            described["worst"] = min(values) if mode == "max" else max(values)
+        if len(values) < len(self.by_client):
+            described["count"] = len(values)
+        return described
 
     def rows(self) -> Iterator[list[object]]:
         """Yield the header and the rows of clients.csv."""

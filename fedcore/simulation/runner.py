@@ -41,7 +41,7 @@ from fedcore.protocol.messages import (
     UpdateReport,
 )
 from fedcore.protocol.seeds import task_seed
-from fedcore.simulation.rejections import RejectionRecorder
+from fedcore.simulation.rejections import mark_rejection
 from fedcore.simulation.running_sum import RunningSum
 from fedcore.tasks.context import temporary_state_dir
 
@@ -119,12 +119,7 @@ class SimulatedClients:
         """The clients that have more samples than the job allows."""
         self._fingerprint: str | None = None
         self._trained_round: int | None = None
-        # With client-level privacy, no event may mention a single client. Rejected clients are then
-        # counted in a private file, which `fedcore run` reads after the run.
-        self._rejection_recorder = None
-        has_client_privacy = sums.clip is not None
-        if has_client_privacy:
-            self._rejection_recorder = RejectionRecorder(self._folder, welcome.index)
+        self._has_client_privacy = sums.clip is not None
         # Two thresholds for the resident memory (RSS) of this process limit the cache of clients;
         # see `_make_room`.
         self._process = psutil.Process()
@@ -239,8 +234,8 @@ class SimulatedClients:
     def _reject(self, order: TaskOrder, index: int, problem: str) -> None:
         """Record that a client's update is not in the sum, and roll its state back."""
         log_event("update_rejected", at="warning", round=order.round, client=index, reason=problem)
-        if self._rejection_recorder is not None:
-            self._rejection_recorder.record_rejection(index, problem)
+        if self._has_client_privacy:
+            mark_rejection(self._folder)
         StateStore(self._folder / f"client-{index}").discard_after(order.round - 1)
 
     def _report_round(
@@ -358,10 +353,8 @@ class SimulatedClients:
     def _refuse(self, index: int, samples: int) -> None:
         limit = "spec.workers.maxSamples"
         log_event("client_refused", at="warning", client=index, samples=samples, limit=limit)
-        if self._rejection_recorder is not None:
-            self._rejection_recorder.record_rejection(
-                index, f"its {samples} samples exceed {limit}"
-            )
+        if self._has_client_privacy:
+            mark_rejection(self._folder)
         self._refused_clients.add(index)
 
     def _check_fingerprint(self, fingerprint: str) -> None:

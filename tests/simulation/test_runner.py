@@ -113,7 +113,7 @@ def test_empty_and_rejected_clients_cost_only_their_own_contribution(tmp_path):
 
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
-def test_rejections_are_counted_and_logged(tmp_path, capfd, monkeypatch, log_format):
+def test_rejections_are_noted_and_logged(tmp_path, capfd, monkeypatch, log_format):
     class Diverging(Simulated):
         def samples(self):
             return 1 + self.index
@@ -129,17 +129,10 @@ def test_rejections_are_counted_and_logged(tmp_path, capfd, monkeypatch, log_for
     monkeypatch.setenv("FEDCORE_LOG_LEVEL", "warning")
     assert warnings("0") == []
     [warning] = warnings("0-3")
-    assert "3 rejections of simulated clients" in warning
+    assert "some simulated clients were rejected" in warning
     log = capfd.readouterr().err
     assert (log.count("update_rejected"), log.count("client_refused")) == (2, 1)
-    [after_restart] = warnings("0-3")
-    assert "6 rejections of simulated clients" in after_restart
-
-
-def test_a_damaged_tally_of_rejections_is_ignored(tmp_path):
-    (tmp_path / ".fedcore").mkdir()
-    (tmp_path / ".fedcore/rejections-0.json").write_text('{"rejections": "many"}')
-    assert describe_rejections(tmp_path) == []
+    assert warnings("0") == [warning]  # after a restart
 
 
 def test_a_metric_is_weighted_by_the_clients_that_report_it(tmp_path):

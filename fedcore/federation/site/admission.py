@@ -71,6 +71,8 @@ def admit_offer(policy: SitePolicy, hub: HubAddress | None, offer: Offer) -> Gra
     )
     problems = [*policy.limits.check_work(offer.epochs, offer.rounds)]
     problems += policy.limits.check_steps(offer.steps)
+    if offer.settings.get("local_steps", "null") != json.dumps(offer.steps):
+        problems.append("its terms contradict each other in the number of steps")
     if offer.masked != (offer.cohort is not None) or (offer.masked and offer.evaluate_only):
         problems.append("its terms contradict each other in secure aggregation")
     elif offer.cohort is not None:

@@ -51,7 +51,7 @@ class WorkLimits(Model):
     """Minimum number of epochs per round."""
     steps: int | None = Field(None, ge=0)
     """Maximum number of steps per round, for a job with ``workload.steps``. If unset, such a job is
-    allowed only if the epochs have no limits."""
+    allowed only if ``epochs`` is unset too. With ``minEpochs``, it is never allowed."""
     rounds: int = Field(2**53, ge=0)
     """Maximum number of rounds."""
     reply_bytes: int = Field(2**53, ge=1)
@@ -72,8 +72,9 @@ class WorkLimits(Model):
         if steps is None:
             return
         asked = f"{count(steps, 'step')} in one round"
-        limits_epochs = self.epochs < sys.float_info.max or self.min_epochs > 0
-        if self.steps is None and limits_epochs:
+        if self.min_epochs:
+            yield f"{asked}, which may be less than limits.minEpochs"
+        if self.steps is None and self.epochs < sys.float_info.max:
             yield f"{asked}, but the policy counts epochs, and has no limits.steps"
         if self.steps is not None and steps > self.steps:
             yield f"{asked}, at most {count(self.steps, 'is', 'are')} allowed"

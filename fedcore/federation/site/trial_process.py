@@ -145,6 +145,8 @@ class _SiteTrial:
             parameters=offer.parameters,
             methods=json.loads(offer.settings.get("methods", "null")),
             privacy=offer.privacy,
+            local_steps=offer.steps,
+            proximal_mu=json.loads(offer.settings.get("proximal_mu", "null")),
             evaluator=max(index - offer.replicas, 0) if offer.evaluate_only else None,
             trained_privately=json.loads(offer.settings.get("trained_privately", "null")),
         )

@@ -124,7 +124,9 @@ class WorkerPolicy(SitePolicy):
             )
         if grant.disclosure.pooled_thresholds and (welcome.masking is None or not trains):
             problems.append("pooled thresholds need secure aggregation")
-        problems += self.limits.check_steps(welcome.local_steps)
+        # The steps of an offer have been checked, and are among its settings.
+        if self.approved.settings is None:
+            problems += self.limits.check_steps(welcome.local_steps)
         if welcome.privacy is not None and welcome.privacy.steps != welcome.local_steps:
             problems.append("its terms contradict each other in the number of steps")
         refuse([*problems, *self._compare_with_offer(welcome, grant)])
@@ -227,7 +229,7 @@ def narrow(policy: SitePolicy, grant: Grant, offer: Offer, reveal: Reveal) -> Wo
     `fedcore.federation.site.job_folder.write_policy` adds the files that it needs.
     """
     dataset = grant.dataset
-    limits = {"epochs": offer.epochs, "steps": offer.steps, "rounds": offer.rounds}
+    limits = {"epochs": offer.epochs, "rounds": offer.rounds}
     rules: dict[str, Any] = {"allow": grant.disclosure.level, "evaluate_only": offer.evaluate_only}
     cohort = offer.cohort
     if cohort is not None:

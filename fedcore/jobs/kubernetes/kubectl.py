@@ -81,9 +81,14 @@ class Kubectl:
         return self._resolved.namespace or "default"
 
     @property
+    def context(self) -> str:
+        """Name of the kubeconfig context."""
+        return self._resolved.context or "in-cluster"
+
+    @property
     def http(self) -> Http:
         """Client for reading from the API server."""
-        return Http(self._proxy.socket, self._resolved.context or "in-cluster")
+        return Http(self._proxy.socket, self.context)
 
     def close(self) -> None:
         """Stop the proxy, if it runs. The next read starts another."""

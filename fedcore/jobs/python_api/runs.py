@@ -194,7 +194,7 @@ def run(
     job_name = hyphenated[:MAX_JOB_NAME_LENGTH].strip("-") or "python"
     if isinstance(job, (str, Path)):
         job = find_job_file(Path(job))
-    project = PythonProject(job or {}, job_name, to_assignments(fields), files)
+    project = PythonProject(job or {}, job_name, _to_assignments(fields), files)
 
     connection = _Connection(on, namespace, context)
     if on == "local":
@@ -352,7 +352,7 @@ class Run:
         RunError
             The run cannot continue in this way, or has failed.
         """
-        assignments = to_assignments(changes or {}) + to_assignments({"spec.rounds": rounds})
+        assignments = _to_assignments(changes or {}) + _to_assignments({"spec.rounds": rounds})
         folder = Path(project) if project else None
         files: dict[str, bytes] = {}
         entrypoints = {
@@ -362,7 +362,7 @@ class Run:
         if task is None and strategy is None:
             self._job.resume(project=folder, assignments=assignments)
         else:
-            resume_with_code(self._job, files, folder, assignments + to_assignments(entrypoints))
+            resume_with_code(self._job, files, folder, assignments + _to_assignments(entrypoints))
         return self.wait() if wait else self
 
     @_as_run_error()
@@ -546,7 +546,7 @@ def _make_importable(
     return entrypoint
 
 
-def to_assignments(fields: Mapping[str, object]) -> tuple[tuple[str, str], ...]:
+def _to_assignments(fields: Mapping[str, object]) -> tuple[tuple[str, str], ...]:
     """Return the values that are not None as the text that ``--set`` would get."""
     assignments = []
     for path, value in fields.items():

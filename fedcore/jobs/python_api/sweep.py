@@ -11,7 +11,6 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Literal
 
 from fedcore.jobs.python_api.errors import RunError
-from fedcore.jobs.python_api.runs import to_assignments
 from fedcore.jobs.sweep.settings import SETTINGS_FILE, format_axis
 from fedcore.jobs.sweep.table import SweepTable
 from fedcore.supervision.processes import COMMAND
@@ -90,7 +89,9 @@ def sweep(
         if isinstance(values, str):
             raise TypeError(f"the grid needs a list of values for {path}, not a string")
         arguments.append(f"--grid={format_axis(path, list(values))}")
-    arguments += [f"--set={path}={value}" for path, value in to_assignments(changes or {})]
+    for path, value in (changes or {}).items():
+        is_json = value is None or isinstance(value, (dict, list, tuple, bool))
+        arguments.append(f"--set={path}={json.dumps(value) if is_json else value}")
 
     with TemporaryDirectory() as folder:
         if settings is not None:

@@ -94,8 +94,12 @@ class SweepPlan:
             # The number of cores does not change the result of a simulation.
             ignored = {"seed": True, "workers": {"replicas"} if job.spec.simulation else set()}
             spec = job.spec.model_dump(mode="json", exclude=ignored)  # type: ignore[arg-type]
+            start_file = self._project / (job.spec.task.initial_weights or "")
+            start_hash = hash_file(start_file) if start_file.is_file() else None
             for seed in request.seeds or [job.spec.seed]:
-                identity = json.dumps([setting.name, spec, seed, inputs], sort_keys=True)
+                identity = json.dumps(
+                    [setting.name, spec, seed, start_hash, inputs], sort_keys=True
+                )
                 digest = hashlib.sha256(identity.encode()).hexdigest()[:_DIGEST_CHARS]
                 self.runs.append(self._make_run(setting, job, seed, digest))
 

@@ -103,7 +103,7 @@ class KubernetesRunner:
 
     def describe_data(self) -> object:
         """Return where the runs are, because the data there cannot be inspected."""
-        return [self.backend.kubectl.target.context, self.backend.kubectl.namespace]
+        return [self.backend.kubectl.context, self.backend.kubectl.namespace]
 
     def run(self, runs: Iterator[SweepRun]) -> Iterator[tuple[SweepRun, RunSummary]]:
         """Submit the runs, or follow the jobs that an earlier start has submitted."""

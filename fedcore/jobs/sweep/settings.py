@@ -60,7 +60,8 @@ def parse_axis(text: str) -> list[Setting]:
     path, _, listed = text.partition("=")
     sequence = f"[{listed}]"
     try:
-        nodes = yaml.compose(sequence, yaml.SafeLoader).value
+        root = yaml.compose(sequence, yaml.SafeLoader)
+        nodes = root.value if isinstance(root, yaml.SequenceNode) else []
     except yaml.YAMLError:
         nodes = []
     if not path or not nodes:

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import Hello
     from fedcore.protocol.reasons import Outcome
 
+_WORKER_FIELDS = ("seconds", "has_state", "lost_state")
 _METRIC_FIELDS = ("metrics", "failed_metrics", "eval_samples", "metric_samples", "eval_clients")
 
 
@@ -64,7 +65,7 @@ class ClientPrivateRounds(PlainRounds):
         public: dict[str, Any] = {"base": content.base, "samples": 1}
         # In a simulation, the training time is a sum over the secret sample, and reveals its size.
         if self.state.spec.simulation is None:
-            public["seconds"] = content.seconds
+            public |= {name: getattr(content, name) for name in _WORKER_FIELDS}
         if self._reveals_metrics:
             public |= {name: getattr(content, name) for name in _METRIC_FIELDS}
             public["statistics"] = {

@@ -224,7 +224,8 @@ def _clients(summary: RunSummary) -> list[str]:
     name = main_first(summary.client_metrics, summary.main_metric)[0]
     values = summary.client_metrics[name]
     worst = f", worst {values['worst']:.4g}" if "worst" in values else ""
-    return [f"  Clients {printable(name)}: unweighted mean {values['mean']:.4g}{worst}"]
+    coverage = f", among {values['count']:g} with a value" if "count" in values else ""
+    return [f"  Clients {printable(name)}: unweighted mean {values['mean']:.4g}{worst}{coverage}"]
 
 
 def _sources(summary: RunSummary) -> list[str]:

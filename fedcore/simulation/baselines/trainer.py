@@ -230,12 +230,16 @@ class BaselineTrainer:
             task.pool(others)  # type: ignore[attr-defined]  # checked by the caller
             return task
 
-        return self._create_runner(create_pooled, index, folder)
+        return self._create_runner(create_pooled, index, folder, clients=1 + len(others))
 
     def _create_runner(
-        self, create_task: Callable[[Context], Task], index: int, folder: Path
+        self, create_task: Callable[[Context], Task], index: int, folder: Path, clients: int = 1
     ) -> TaskRunner:
-        welcome = self._welcome.model_copy(update={"index": index})
+        # The pooled model takes as many steps as its clients together. FedProx would only slow
+        # down a model that is trained in one place.
+        steps = self._welcome.local_steps
+        terms = {"index": index, "local_steps": steps and clients * steps, "proximal_mu": None}
+        welcome = self._welcome.model_copy(update=terms)
         return TaskRunner(create_task, welcome, self._options, folder, is_baseline=True)
 
     def _train(

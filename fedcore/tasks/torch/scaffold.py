@@ -70,7 +70,7 @@ class ControlVariates:
         self._server_controls = {
             name: array for name, array in work.extra.items() if name.startswith(CONTROL_PREFIX)
         }
-        groups = {}
+        groups: dict[int, dict[str, Any]] = {}
         for group in optimizer.param_groups:
             groups |= dict.fromkeys(map(id, group["params"]), group)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from pathlib import PurePosixPath
 from typing import TYPE_CHECKING, Any
 
+from fedcore.protocol.conflicts import SCAFFOLD
 from fedcore_operator.api.names import LABEL_PREFIX, Role
 
 if TYPE_CHECKING:
@@ -87,6 +88,13 @@ def template_problems(spec: Spec) -> list[str]:
     keeps_state = workers.state_claim_template is not None or workers.state_claim_name
     if spec.privacy_plan is not None and workers.own_slots and not keeps_state:
         problems.append(f"{forgets}; set workers.stateClaimTemplate or stateClaimName")
+    # The server's control variate would keep the share of one that is lost, and bias all rounds.
+    is_scaffold = spec.strategy is not None and spec.strategy.entrypoint in SCAFFOLD.values
+    if is_scaffold and workers.own_slots and not keeps_state:
+        problems.append(
+            "spec.strategy: a new pod would forget SCAFFOLD's control variates; set "
+            "workers.stateClaimTemplate or stateClaimName"
+        )
     return problems
 
 

@@ -89,3 +89,10 @@ def test_each_attempt_finds_the_ledger_of_its_worker_on_the_claim():
         return path
 
     assert ledger(3, 1) == ledger(3, 2) != ledger(2, 1)
+
+
+def test_scaffold_needs_a_claim_for_its_control_variates():
+    scaffold = {"strategy": {"entrypoint": "fedcore.strategy:Scaffold"}}
+    [problem] = template_problems(make_job(scaffold).spec)
+    assert "control variates" in problem
+    assert not template_problems(make_job(scaffold | {"workers.stateClaimName": "shared"}).spec)

@@ -14,7 +14,7 @@ from fedcore.protocol.messages import Hello
 from fedcore.protocol.seeds import task_seed
 from fedcore.simulation.assignment import sample_clients
 from fedcore.spec import Spec
-from fedcore.tasks import Context, Work
+from fedcore.tasks import Context, TorchTask, Work
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 from tests.tasks.algorithms.skewed_task import BATCH_SIZE, RATE, records, task
@@ -143,6 +143,25 @@ def test_private_steps_are_calibrated_and_charged_by_their_number(tmp_path):
     assert "workers_with_state" not in record.summary
 
 
+def test_baselines_have_no_proximal_term_and_the_pooled_one_takes_all_steps(tmp_path, monkeypatch):
+    trainings = set()
+
+    def spy(self, module, work, steps=TorchTask._steps):
+        if self._context.is_baseline:
+            trainings.add((self.samples(), work.steps, self._proximal_mu))
+        return steps(self, module, work)
+
+    monkeypatch.setattr(TorchTask, "_steps", spy)
+    options = {"simulation.clients": 2, "evaluation.baselines": True}
+    run(tmp_path, ALGORITHMS["FedProx"] | SIMULATED | options)
+    assert trainings == {(6, 5, 0), (14, 5, 0), (20, 10, 0)}
+
+
+def test_client_level_privacy_still_tracks_the_client_state(tmp_path):
+    record = run(tmp_path, {"privacy.unit": "client", "privacy.epsilon": 0.5})
+    assert record.summary["workers_with_state"] == CLIENTS
+
+
 OWN_LOOP = {
     "task.entrypoint": "tests.reference.task:AwkwardTask",
     "task.parameters": {"traits": "", "odd": ""},
@@ -188,7 +207,7 @@ def test_a_worker_that_does_not_know_steps_is_refused():
         ({"steps": 100, "epochs": 2.0}, True),
         ({"steps": 99}, False),
         ({"epochs": 2.0}, False),
-        ({"minEpochs": 0.5}, False),
+        ({"minEpochs": 0.5, "steps": 100}, False),
     ],
 )
 def test_steps_do_not_get_around_a_sites_limits(limits, is_allowed):
