@@ -18,10 +18,11 @@ from fedcore.jobs.sweep.plan import SweepPlan
 from fedcore.jobs.sweep.runners import KubernetesRunner
 from fedcore.jobs.sweep.table import SweepTable, describe_run, to_csv
 from fedcore.protocol.reasons import Phase
-from fedcore.protocol.run_files import EVENTS, STATE
+from fedcore.protocol.run_files import EVENTS, LOGS, STATE
 from fedcore.reporting import write_report
 from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.views import terminal
+from fedcore.reporting.views.final_message import describe_task_error
 from fedcore.runs.locks import COORDINATOR_LOCK, RunDirectoryLockedError, lock_run_dir
 from fedcore.simulation.rejections import describe_rejections
 
@@ -41,6 +42,7 @@ def sweep(request: SweepRequest, runner: Runner, *, as_json: bool) -> int:
     """Return 0 if all runs have succeeded, and otherwise 1. Raises `JobError`."""
     plan = SweepPlan(request, runner)
     with _locked(plan.folder):
+        plan.version.save()
         _announce(plan)
         try:
             summaries = _complete(plan, runner)
@@ -77,7 +79,7 @@ def _locked(folder: Path) -> Iterator[None]:
 
 
 def _announce(plan: SweepPlan) -> None:
-    changed = plan.record_project()
+    changed = plan.version.changed
     if changed:
         _say(
             f"note: the project has changed ({first_names(changed, _MAX_NAMES)}), so the runs of "
@@ -116,6 +118,9 @@ def _complete(plan: SweepPlan, runner: Runner) -> dict[str, RunSummary]:
             progress.advance(bar)
             if not has_bar or summary.phase != Phase.SUCCEEDED:
                 _say(f"[{len(summaries)}/{total}] {run.setting}, seed {run.seed}: {summary.phase}")
+            if summary.phase != Phase.SUCCEEDED:
+                for line in describe_task_error(run.directory / LOGS) or [f"  {summary.message}"]:
+                    _say(line)
     return summaries
 
 

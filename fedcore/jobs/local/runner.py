@@ -55,7 +55,7 @@ from fedcore.supervision.supervisor import (
 from fedcore.tasks.code_digest import hash_code
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Sequence
     from pathlib import Path
 
     from fedcore._util.process.launcher import Launcher
@@ -146,16 +146,23 @@ _STOP_SECONDS = 5
 _STRATEGY = "strategy"
 
 
-def run_job(plan: Plan, view: View, launcher: Launcher) -> RunSummary:
+def run_job(
+    plan: Plan, view: View, launcher: Launcher, on_stop: Callable[[], None] = lambda: None
+) -> RunSummary:
     """Run a job until it and all its processes have ended.
 
-    Return the summary, which is also written to the run directory.
+    Return the summary, which is also written to the run directory. ``on_stop`` is called at the end
+    if a signal has asked to stop, even if it came too late to interrupt the job.
     """
     runner = _Runner(plan, view, launcher)
     try:
         with runner.monitor:
             runner.loop()
-            return runner.conclude()
+            summary = runner.conclude()
+            late_requests, _ = runner.monitor.wait(0)
+            if runner.stop_requests or late_requests:
+                on_stop()
+            return summary
     finally:
         runner.close()
 
@@ -188,6 +195,7 @@ class _Runner:
         self._in_bucket = spec.coordinator.checkpoint.url is not None
         """If so, the job has ended only when its coordinator has exited with a result. Until then,
         it may still be uploading."""
+        self.stop_requests = 0
         self._generation = 0
         self._code = _identify_code(plan)
         self._gone: Sequence[int] = ()
@@ -205,6 +213,7 @@ class _Runner:
         self._perform(self._supervisor.start(time.monotonic()))
         while not self._supervisor.done:
             stop_requests, exits = self.monitor.wait(self._timeout())
+            self.stop_requests += stop_requests
             for _ in range(stop_requests):
                 self._supervise(StopRequested())
             for _, exited in exits:

@@ -13,10 +13,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.fingerprint import hash_file
-from fedcore._util.files.project import walk_project
-from fedcore._util.files.sync import write_atomically
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.runs import RUNS
+from fedcore.jobs.sweep.project_version import ProjectVersion
 from fedcore.jobs.sweep.settings import MAX_RUNS, SETTINGS_FILE
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import SUMMARY
@@ -31,9 +30,6 @@ if TYPE_CHECKING:
     from fedcore.jobs.sweep.settings import Setting
     from fedcore.spec import FederatedJob
 
-PROJECT_RECORD = "project.json"
-_DOCUMENTS = {".ipynb", ".md"}
-"""Endings of files that no job reads. A notebook changes whenever it is run."""
 _DIGEST_CHARS = 10
 _MAX_NAME_CHARS = 60
 _MAX_SEED = 2**31 - 1
@@ -86,8 +82,10 @@ class SweepPlan:
         jobs = [_check_setting(request, setting, runner) for setting in request.settings]
         self.folder = request.folder or RUNS / f"sweep-{jobs[0].name}"
         self._job_hash = hash_file(request.file)
-        self._hashes = self._hash_project()
-        inputs = [self._hashes, runner.describe_data()]
+        # The resolved spec stands for these files.
+        definitions = [request.file, request.settings_file, self._project / SETTINGS_FILE]
+        self.version = ProjectVersion(self._project, self.folder, filter(None, definitions))
+        inputs = [self.version.digest, runner.describe_data()]
 
         self.runs: list[SweepRun] = []
         for setting, job in zip(request.settings, jobs, strict=True):
@@ -113,28 +111,10 @@ class SweepPlan:
             assignments.append(("spec.coordinator.checkpoint.url", f"{url.rstrip('/')}/{digest}"))
         return SweepRun(setting.name, seed, job, tuple(assignments), digest, self.folder / name)
 
-    def _hash_project(self) -> dict[str, str]:
-        """Return the digest of each file that a run may depend on, by its relative path."""
-        request = self._request
-        # The resolved spec stands for these.
-        left_out = {request.file, request.settings_file, self._project / SETTINGS_FILE}
-        resolved = {path.resolve() for path in left_out if path is not None}
-        return {
-            str(path.relative_to(self._project)): hash_file(path)
-            for path in walk_project(self._project, ignored_code=True)
-            if path.suffix not in _DOCUMENTS and path.resolve() not in resolved
-        }
-
-    def record_project(self) -> list[str]:
-        """Note the project's files in the sweep's folder. Return those that have changed since."""
-        record = self.folder / PROJECT_RECORD
-        earlier = json.loads(record.read_bytes()) if record.exists() else self._hashes
-        write_atomically(record, json.dumps(self._hashes, indent=1))
-        return sorted({name for name, _ in earlier.items() ^ self._hashes.items()})
-
     def check_unchanged(self) -> None:
         """Raise `JobError` if the job or its code was edited, which would mix results."""
-        code = {name: digest for name, digest in self._hashes.items() if name.endswith(".py")}
+        hashes = self.version.hashes
+        code = {name: digest for name, digest in hashes.items() if name.endswith(".py")}
         code[self._request.file.resolve().name] = self._job_hash
         for name, digest in code.items():
             file = self._project / name
@@ -161,5 +141,6 @@ def _check_setting(request: SweepRequest, setting: Setting, runner: Runner) -> F
     except (InvalidJobError, JobError) as error:
         if not error.problems:
             raise
-        message = f'the setting "{setting.name}" is invalid; nothing was started'
-        raise JobError(message, problems=error.problems) from None
+        problems = [problem.describe(override_prefix="") for problem in error.problems]
+        heading = f'the setting "{setting.name}" is invalid, so nothing was started:'
+        raise JobError("\n  ".join([heading, *problems])) from None

@@ -76,7 +76,7 @@ class LocalRunner:
                 open_plan(self.file, project, options, self.launcher, self.messenger) as plan,
                 open_view(plan.job, ViewOptions(quiet=True), "") as view,
             ):
-                summary = run_job(plan, view, self.launcher)
+                summary = run_job(plan, view, self.launcher, on_stop=_interrupt)
             if summary.reason == EndReason.INTERRUPTED:
                 raise KeyboardInterrupt
             yield run, summary
@@ -121,6 +121,10 @@ class KubernetesRunner:
                 yield _take_next_ended(active)
         while active:
             yield _take_next_ended(active)
+
+
+def _interrupt() -> None:
+    raise KeyboardInterrupt
 
 
 def _take_next_ended(active: list[tuple[SweepRun, KubernetesJob]]) -> tuple[SweepRun, RunSummary]:

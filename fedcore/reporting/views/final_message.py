@@ -83,7 +83,7 @@ def _findings(summary: RunSummary) -> list[str]:
     run_dir = Path(summary.run_dir)
     lines = _worker_warnings(run_dir / LOGS)
     if summary.phase in {Phase.FAILED, Phase.INTERRUPTED}:
-        lines += _task_error(run_dir / LOGS)
+        lines += describe_task_error(run_dir / LOGS)
     if summary.phase == Phase.SUCCEEDED:
         lines += _result_tables(run_dir)
         lines += _comparison(summary)
@@ -292,7 +292,7 @@ def _worker_warnings(logs: Path) -> list[str]:
     return [f"  Warning {warning}" for warning in warnings]
 
 
-def _task_error(logs: Path) -> list[str]:
+def describe_task_error(logs: Path) -> list[str]:
     """Return the error that ended a worker, in full but on one line."""
     error = find_fatal_error(logs)
     if error is None:

@@ -78,12 +78,32 @@ def test_a_sweep_that_is_killed_repeats_and_loses_no_run(tmp_path, number):
 @pytest.mark.slow
 def test_runs_are_kept_until_the_project_changes():
     Path("sweep.yaml").write_text("plain:\n")
-    sweep()
+    Path("notes.txt").touch()
+    with Path("out.txt").open("w") as output:
+        subprocess.run(SWEEP, stdout=output, timeout=HANG_SECONDS, check=True)
+    Path(".fedcoreignore").write_text("notes.txt")
     Path("sweep.yaml").write_text(f"plain:\nlong: {{{STEP}: 2}}")
     assert "2 runs, 1 of them done" in sweep()
     Path("task.py").write_text(TASK.replace("+ self.step", "- self.step"))
     assert "the project has changed (task.py)" in sweep()
     assert column(FOLDER / "runs.csv", "client_worst_loss") == ["0.0", "-2.0"]
+
+
+@pytest.mark.slow
+def test_a_signal_at_the_end_of_a_run_stops_the_sweep():
+    at_exit = "atexit.register(os.kill, find_process(context.state_dir.parents[1]), signal.SIGTERM)"
+    imports = "import atexit\nfrom fedcore.runs.locks import find_process\n"
+    task = TASK.replace("self.seed, self.index =", f"{at_exit}; self.seed, self.index =")
+    Path("task.py").write_text(imports + task)
+    sweep("--seeds=0-1", "--set=spec.simulation.clients=1", code=130)
+    assert len(list(FOLDER.glob("*/model.safetensors"))) == 1
+
+
+@pytest.mark.slow
+def test_a_misspelled_parameter_is_named_when_its_run_fails():
+    check = "p = Parameters(context.parameters); p.text('step', ''); p.finish(); self.step ="
+    Path("task.py").write_text(TASK.replace("self.step =", check))
+    assert "unknown" in sweep(f"--grid={STEP}s=1", code=1)
 
 
 @pytest.mark.slow

@@ -1,0 +1,77 @@
+"""Find out whether a project has changed since its last sweep."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from pydantic import BaseModel
+
+from fedcore._util.files.fingerprint import hash_file
+from fedcore._util.files.project import project_digest, walk_project
+from fedcore._util.files.sync import write_atomically
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+    from pathlib import Path
+
+_RECORD = "project.json"
+_DOCUMENTS = {".ipynb", ".md"}
+"""Endings of files that no job reads. A notebook changes whenever it is run."""
+
+
+class _Record(BaseModel):
+    digest: str = ""
+    hashes: dict[str, str] = {}
+    outputs: set[str] = set()
+    """The files to which the output of a sweep was redirected."""
+
+
+class ProjectVersion:
+    """Compares a project's files, except those ``left_out``, with the record in a sweep's folder.
+
+    Attributes
+    ----------
+    hashes : dict of str to str
+        The hash of each file that a run may depend on, by its relative path.
+    changed : list of str
+        The files that were added, edited or deleted. Ignoring a file is no change.
+    digest : str
+        It stays the same until there is a change.
+    """
+
+    def __init__(self, project: Path, folder: Path, left_out: Iterable[Path]) -> None:
+        self._file = folder / _RECORD
+        earlier = _Record()
+        with suppress(OSError, ValueError):
+            earlier = _Record.model_validate_json(self._file.read_bytes())
+
+        # 1. Hash the files.
+        excluded = {path.resolve() for path in left_out}
+        self._outputs = earlier.outputs
+        self.hashes: dict[str, str] = {}
+        for path in walk_project(project, ignored_code=True):
+            name = str(path.relative_to(project))
+            if _receives_output(path):
+                self._outputs.add(name)
+            is_input = path.suffix not in _DOCUMENTS and name not in self._outputs
+            if is_input and path.resolve() not in excluded:
+                self.hashes[name] = hash_file(path)
+
+        # 2. Compare them with those of the last sweep, if there was one.
+        new = [name for name, _ in self.hashes.items() - earlier.hashes.items()]
+        deleted = [name for name in earlier.hashes if not (project / name).exists()]
+        self.changed = sorted(new + deleted) if earlier.digest else []
+        is_same = earlier.digest and not self.changed
+        self.digest = earlier.digest if is_same else project_digest(self.hashes)
+
+    def save(self) -> None:
+        """Write the record for the next sweep."""
+        record = _Record(digest=self.digest, hashes=self.hashes, outputs=self._outputs)
+        write_atomically(self._file, record.model_dump_json(indent=1))
+
+
+def _receives_output(file: Path) -> bool:
+    standard_streams = (os.fstat(1), os.fstat(2))
+    return any(os.path.samestat(file.stat(), stream) for stream in standard_streams)
