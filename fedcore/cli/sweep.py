@@ -30,8 +30,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from fedcore.jobs.sweep.plan import SweepRequest, SweepRun
-    from fedcore.jobs.sweep.runners import Runner
+    from fedcore.jobs.sweep.plan import Runner, SweepRequest, SweepRun
     from fedcore.runs.summary import RunSummary
 
 _MAX_NAMES = 5

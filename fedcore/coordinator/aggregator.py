@@ -23,7 +23,6 @@ from fedcore._util.process.memory import keep_freed_memory
 from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.codecs.quantization import StepRounder
 from fedcore.aggregation.exact_mean import Workspace
-from fedcore.aggregation.reply_bundle import read_bundle
 from fedcore.aggregation.tensors.model_file import (
     BaseVersion,
     CheckedLayout,
@@ -36,6 +35,7 @@ from fedcore.coordinator.reply_plan import ReplyPlanner
 from fedcore.coordinator.storage.checkpoints import open_reader, wait_all
 from fedcore.privacy.secure_aggregation.mean import MaskedMean
 from fedcore.protocol.events import PrecisionLost
+from fedcore.simulation.reply_bundle import read_bundle
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -21,7 +21,6 @@ from fedcore._util.files.sync import sync_directory, write_atomically
 from fedcore._util.process.frames import receive_frame, send_frame
 from fedcore._util.process.memory import keep_freed_memory
 from fedcore._util.text import first_names
-from fedcore.aggregation.reply_bundle import ClientReply
 from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.model_file import CheckedLayout, memory_reader, read_exactly
@@ -32,6 +31,7 @@ from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat, exact_digits
 from fedcore.protocol.strategy import FILE_NAME, NOTES, ORDER, RoundNotes, StepOrder
+from fedcore.simulation.reply_bundle import ClientReply
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence

@@ -324,7 +324,7 @@ class ClientSums(Message):
     samples."""
     each: bool | None = None
     """True if the algorithm needs each update. The worker then sends a bundle instead of a sum, as
-    for a request that is not additive (`fedcore.aggregation.reply_bundle`)."""
+    for a request that is not additive (`fedcore.simulation.reply_bundle`)."""
     clip: float | None = Field(None, gt=0)
     """With client-level privacy: the worker sends the sum of deltas instead, each clipped to this
     L2 norm (docs/reference/protocol.md)."""

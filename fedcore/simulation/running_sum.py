@@ -9,7 +9,6 @@ from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.exact_mean import ExactMean, Workspace
 from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.aggregation.partial_sum import write_partial_sum
-from fedcore.aggregation.reply_bundle import ClientReply, ReplyBundle
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.model_file import (
     BaseVersion,
@@ -20,6 +19,7 @@ from fedcore.aggregation.tensors.update import ModelBytes
 from fedcore.aggregation.tensors.validation import Rejected, check_file
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
+from fedcore.simulation.reply_bundle import ClientReply, ReplyBundle
 
 if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import WeightsFile

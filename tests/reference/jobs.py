@@ -96,6 +96,10 @@ NOT_DRAWN = {
         ["task.script.path", "task.script.args", "task.script.processes"],
         "a script is a process; see tests/integrations/scripts",
     ),
+    **dict.fromkeys(
+        ["workload.steps", "workload.proximalMu", "aggregation.weighting"],
+        "tests/tasks/algorithms has a reference of its own for them, with a TorchTask",
+    ),
     "task.parameters": "they carry the traits of the task",
     "strategy.methods": "it only forbids requests; tests/strategy has jobs with other methods",
     "strategy.timeoutSeconds": _LIMIT,

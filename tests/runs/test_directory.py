@@ -26,14 +26,14 @@ epochs_min,epochs_median,epochs_max,bytes_sent,bytes_received,train_loss,accurac
 """
 UPDATES_CSV = """\
 time,resume,round,worker,attempt,result,reason,round_trip_s,train_s,epochs,samples,bytes,staleness_rounds,base_version,train_loss,\
-eval_accuracy,eval_loss,epsilon
-2026-11-24T09:11:04.750Z,0,1,worker-0,1,accepted,,0.75,0.5,1.0,100,400,0,0,0.5,,,
-2026-11-24T09:11:04.800Z,0,1,worker-1,1,rejected,non_finite,,,1.0,100,400,0,0,0.5,,,
-2026-11-24T09:11:05.000Z,0,1,worker-1,1,accepted,,1.0,0.875,0.5,100,400,0,0,0.5,,,
-2026-11-24T09:11:05.010Z,0,1,worker-1,1,duplicate,,,,1.0,100,400,0,0,0.5,,,
-2026-11-24T09:11:05.200Z,0,1,worker-1,1,stale,,1.2,,1.0,100,400,1,0,0.5,,,
-2026-11-24T09:11:06.000Z,0,2,worker-0,1,accepted,,0.5,0.25,1.0,100,400,0,1,0.5,0.5,1.5,
-2026-11-24T09:11:06.500Z,0,2,worker-1,1,accepted,,0.75,0.5,0.25,100,400,0,1,0.5,0.75,1.0,
+eval_accuracy,eval_loss,epsilon,norm
+2026-11-24T09:11:04.750Z,0,1,worker-0,1,accepted,,0.75,0.5,1.0,100,400,0,0,0.5,,,,
+2026-11-24T09:11:04.800Z,0,1,worker-1,1,rejected,non_finite,,,1.0,100,400,0,0,0.5,,,,
+2026-11-24T09:11:05.000Z,0,1,worker-1,1,accepted,,1.0,0.875,0.5,100,400,0,0,0.5,,,,
+2026-11-24T09:11:05.010Z,0,1,worker-1,1,duplicate,,,,1.0,100,400,0,0,0.5,,,,
+2026-11-24T09:11:05.200Z,0,1,worker-1,1,stale,,1.2,,1.0,100,400,1,0,0.5,,,,
+2026-11-24T09:11:06.000Z,0,2,worker-0,1,accepted,,0.5,0.25,1.0,100,400,0,1,0.5,0.5,1.5,,
+2026-11-24T09:11:06.500Z,0,2,worker-1,1,accepted,,0.75,0.5,0.25,100,400,0,1,0.5,0.75,1.0,,
 """
 
 

@@ -72,7 +72,7 @@ def run(folder, options, **faults):
 )
 def test_a_restarted_simulation_equals_real_workers(tmp_path, options):
     real = run(tmp_path / "real", options)
-    simulated = run(tmp_path / "simulated", options | SIMULATED, coordinator_crashes={10})
+    simulated = run(tmp_path / "simulated", options | SIMULATED, coordinator_crashes={7})
     assert simulated.summary["phase"] == "Succeeded", simulated.summary["message"]
     np.testing.assert_equal(simulated.model, real.model)
 

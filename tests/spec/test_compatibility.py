@@ -49,7 +49,10 @@ def test_options_that_work_together(parts):
 @pytest.mark.parametrize(
     ("parts", "message"),
     [
-        ({**SIMULATED, "aggregation": TRIMMED}, "it needs a worker for each client"),
+        (
+            {"workers": {"replicas": 1}, "simulation": {"clients": 2}, "aggregation": TRIMMED},
+            "a round has only 2 simulated clients",
+        ),
         ({**SIMULATED, **ONE_SITE}, "workers.sites cannot be used with simulation"),
         (
             {**SIMULATED, "security": {"secureAggregation": {"mode": "required"}}},
@@ -88,7 +91,7 @@ def test_options_that_work_together(parts):
         ),
         ({**CLIENT_LEVEL, "aggregation": TRIMMED}, "it needs the sum of the updates"),
         (
-            {**CLIENT_LEVEL, "aggregation": {"compareUpdates": True}},
+            {**CLIENT_LEVEL, "aggregation": {"maxNorm": 1.0}},
             "publishes only the noisy mean",
         ),
         ({**CLIENT_LEVEL, "quorum": {"workersPerRound": 3}}, "needs a secret sample"),

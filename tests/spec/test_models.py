@@ -73,7 +73,13 @@ def test_every_default_is_the_documented_one():
             "disclosure": None,
             "stallSeconds": None,
         },
-        "workload": {"policy": "fixed", "epochs": 1.0, "minEpochs": None},
+        "workload": {
+            "policy": "fixed",
+            "epochs": 1.0,
+            "minEpochs": None,
+            "steps": None,
+            "proximalMu": 0.0,
+        },
         "evaluation": {
             "everyRounds": 1,
             **dict.fromkeys(("metric", "mode", "target", "patience", "minDelta")),
@@ -93,6 +99,7 @@ def test_every_default_is_the_documented_one():
             "serverOptimizer": None,
             "maxNorm": None,
             "clipNorm": None,
+            "weighting": "samples",
         },
         "transport": {"compression": False, "exactBytes": None},
         "simulation": None,
@@ -290,7 +297,7 @@ def test_what_is_no_entrypoint(entrypoint):
             "quorum.workersPerRound",
             (
                 "quorum.workersPerRound cannot be used with simulation: it needs a worker for "
-                "each client, but a worker trains many clients and sends only their sum; use "
+                "each client, but a worker trains many clients; use "
                 "simulation.clientsPerRound"
             ),
             id="two numbers for a round",
@@ -301,17 +308,6 @@ def test_what_is_no_entrypoint(entrypoint):
             "workers.replicas",
             "8 is above the 7 simulated clients of a round",
             id="a worker without clients",
-        ),
-        pytest.param(
-            {"simulation.clients": 20, "aggregation.algorithm": "trimmedmean"},
-            "spec",
-            "aggregation.algorithm",
-            (
-                "aggregation.algorithm trimmedmean cannot be used with simulation: it needs a "
-                "worker for each client, but a worker trains many clients and sends only their "
-                "sum; remove one of the two"
-            ),
-            id="more than a sum",
         ),
         pytest.param(
             {"coordinator.checkpoint": {"claimName": "a", "volumeClaimTemplate": {}}},

@@ -151,13 +151,10 @@ def test_concat_takes_any_length(faults, tmp_path):
     np.testing.assert_array_equal(record.model["concat"], study.pooled(range(4))[1])
 
 
-@pytest.mark.parametrize(
-    ("options", "why"), [(SECURE, "with secure aggregation"), (SIMULATED, "with simulation")]
-)
-def test_single_replies_are_refused_before_any_is_sent(options, why, tmp_path):
-    record = run(tmp_path, "Collect", {"strategy.parameters": {"reduce": "each"}, **options})
+def test_single_replies_are_refused_before_any_is_sent(tmp_path):
+    record = run(tmp_path, "Collect", {"strategy.parameters": {"reduce": "each"}, **SECURE})
     assert ending(record)[0] == "StrategyFailed"
-    assert why in ending(record)[1]
+    assert "with secure aggregation" in ending(record)[1]
     assert not record.trainings
 
 

@@ -20,6 +20,7 @@ _DEFAULTS = {
     float: 1.0,
     str: "x",
     list[str]: ["x"],
+    list[events.ClientResult]: [(0, 1, {"x": 1.0})],
     Mapping[str, float]: {},
     Outcome: "full",
     Result: "accepted",

@@ -72,7 +72,7 @@ def sweep(
         from fedcore.jobs.messenger import TerminalMessenger
         from fedcore.jobs.sweep import runners
         from fedcore.jobs.sweep import settings as parsing
-        from fedcore.jobs.sweep.plan import SweepRequest
+        from fedcore.jobs.sweep.plan import Runner, SweepRequest
 
     file = find_job_file(project)
     axes = list(parse_each("--grid", parsing.parse_axis, grid))
@@ -86,7 +86,7 @@ def sweep(
     request = SweepRequest(file, parsing.combine(axes), seed_list, shared, output, settings)
 
     with ExitStack() as stack:
-        runner: runners.Runner
+        runner: Runner
         if is_local:
             runner = runners.LocalRunner(file, launcher, TerminalMessenger(), simulate)
         else:

@@ -10,7 +10,7 @@ import hashlib
 import json
 import re
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore.jobs.errors import JobError
@@ -23,13 +23,13 @@ from fedcore.runs.summary import RunSummary
 from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from fedcore.jobs.sweep.runners import Assignments, Runner
     from fedcore.jobs.sweep.settings import Setting
     from fedcore.spec import FederatedJob
 
+Assignments: TypeAlias = tuple[tuple[str, str], ...]
 _DIGEST_CHARS = 10
 _MAX_NAME_CHARS = 60
 _MAX_SEED = 2**31 - 1
@@ -70,6 +70,19 @@ class SweepRun:
             return None
         is_final = summary.has_ended and summary.reason != EndReason.INTERRUPTED
         return summary if is_final else None
+
+
+class Runner(Protocol):
+    """A place where the runs of one job file are carried out."""
+
+    def check(self, assignments: Assignments) -> FederatedJob:
+        """Return the job with these changes, or raise `InvalidJobError` or `JobError`."""
+
+    def describe_data(self) -> object:
+        """Return JSON values that change if the runs would get other data."""
+
+    def run(self, runs: Iterator[SweepRun]) -> Iterator[tuple[SweepRun, RunSummary]]:
+        """Start or continue the runs, and yield each when it has ended."""
 
 
 class SweepPlan:

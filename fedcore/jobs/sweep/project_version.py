@@ -21,7 +21,7 @@ _DOCUMENTS = {".ipynb", ".md"}
 """Endings of files that no job reads. A notebook changes whenever it is run."""
 
 
-class _Record(BaseModel):
+class _ProjectRecord(BaseModel):
     digest: str = ""
     hashes: dict[str, str] = {}
     outputs: set[str] = set()
@@ -43,9 +43,9 @@ class ProjectVersion:
 
     def __init__(self, project: Path, folder: Path, left_out: Iterable[Path]) -> None:
         self._file = folder / _RECORD
-        earlier = _Record()
+        earlier = _ProjectRecord()
         with suppress(OSError, ValueError):
-            earlier = _Record.model_validate_json(self._file.read_bytes())
+            earlier = _ProjectRecord.model_validate_json(self._file.read_bytes())
 
         # 1. Hash the files.
         excluded = {path.resolve() for path in left_out}
@@ -68,7 +68,7 @@ class ProjectVersion:
 
     def save(self) -> None:
         """Write the record for the next sweep."""
-        record = _Record(digest=self.digest, hashes=self.hashes, outputs=self._outputs)
+        record = _ProjectRecord(digest=self.digest, hashes=self.hashes, outputs=self._outputs)
         write_atomically(self._file, record.model_dump_json(indent=1))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING
 
 from fedcore.jobs.errors import UNREACHABLE, JobError
 from fedcore.jobs.interface import RunRequest
@@ -24,24 +24,10 @@ if TYPE_CHECKING:
     from fedcore._util.process.launcher import Launcher
     from fedcore.jobs.interface import Messenger
     from fedcore.jobs.kubernetes.backend import KubernetesBackend, KubernetesJob
-    from fedcore.jobs.sweep.plan import SweepRun
+    from fedcore.jobs.sweep.plan import Assignments, SweepRun
     from fedcore.spec import FederatedJob
 
-Assignments: TypeAlias = tuple[tuple[str, str], ...]
 _POLL_SECONDS = 2.0
-
-
-class Runner(Protocol):
-    """A place where the runs of one job file are carried out."""
-
-    def check(self, assignments: Assignments) -> FederatedJob:
-        """Return the job with these changes, or raise `InvalidJobError` or `JobError`."""
-
-    def describe_data(self) -> object:
-        """Return JSON values that change if the runs would get other data."""
-
-    def run(self, runs: Iterator[SweepRun]) -> Iterator[tuple[SweepRun, RunSummary]]:
-        """Start or continue the runs, and yield each when it has ended."""
 
 
 @dataclass(frozen=True, slots=True)
