@@ -545,7 +545,7 @@ class RoundClosed(Event):
     """True with client-level privacy. Each worker's samples are then recorded as 1."""
 
 
-ClientResult = tuple[int, int, dict[str, FiniteFloat]]
+ClientResult = Annotated[tuple[int, int, dict[str, FiniteFloat]], PlainSerializer(list)]
 
 
 class ClientsEvaluated(Event):

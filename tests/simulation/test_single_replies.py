@@ -34,7 +34,7 @@ class Observer(Strategy):
 
     def request(self, state, round):  # noqa: A002 - the signature of the method
         reduce = self.context.parameters["reduce"]
-        clients = [round, round + 1] if "cyclic" in self.context.parameters else None
+        clients = [round - 1, round] if "cyclic" in self.context.parameters else None
         return Request("train", state, config={"reduce": reduce}, reduce=reduce, clients=clients)
 
     def update(self, state, replies):
