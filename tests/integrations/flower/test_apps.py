@@ -458,5 +458,5 @@ def test_adaptive_clipping_is_warned_of_as_long_as_it_moves_the_wrong_way(write_
 
 
 def test_a_strategy_that_needs_each_reply_can_be_simulated(write_app, run_app):
-    app = write_app(server("FedAdam()"))
+    app = write_app(CLIENT, server("FedAdam()"))
     np.testing.assert_equal(run_app(app, "--simulate").weights, run_app(app).weights)
