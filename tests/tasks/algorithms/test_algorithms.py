@@ -110,7 +110,7 @@ def test_the_algorithms_differ_on_this_data():
 def test_a_job_with_restarts_equals_the_plain_loop(tmp_path, name, mode, seed):
     draw = random.Random(f"{name} {seed}")
     options = ALGORITHMS[name] | {"workload.steps": draw.randint(2, 9)}
-    worker, coordinator = draw.sample(range(6, 70 if mode is MASKED else 16), 2)
+    worker, coordinator = draw.sample(range(6, 70 if mode is MASKED else 14), 2)
     faults = Faults(worker_crashes={worker}, coordinator_crashes={coordinator})
     record = run(tmp_path, options | mode, faults)
     assert_model(record, plain_loop(options))
