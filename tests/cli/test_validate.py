@@ -57,7 +57,7 @@ def test_all_problems_are_told_at_once_the_entrypoint_among_them(folder, capsys)
         ),
         (
             'job.yaml:10: spec.workload.polcy: unknown field, did you mean "policy"? allowed: '
-            "policy, epochs, minEpochs"
+            "policy, epochs, minEpochs, steps, proximalMu"
         ),
         (
             "job.yaml:11: spec.quorum.percent: 150 is out of range; allowed: a whole number from "
