@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from statistics import fmean
+import math
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.events import ClientsEvaluated, RoundOpened
@@ -36,7 +36,7 @@ class ClientResults:
         values = [metrics[metric] for _, metrics in self.by_client.values() if metric in metrics]
         if not values:
             return {}
-        described = {"mean": fmean(values)}
+        described = {"mean": math.fsum(values) / len(values)}
         if mode is not None:
             described["worst"] = min(values) if mode == "max" else max(values)
         if len(values) < len(self.by_client):

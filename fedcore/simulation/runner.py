@@ -15,9 +15,9 @@ from collections import OrderedDict
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from statistics import median
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
 import psutil
 
 from fedcore._util.process.log import log_event
@@ -412,7 +412,7 @@ class _RoundResults:
     @property
     def median_norm(self) -> float | None:
         """The median L2 norm of the accepted deltas, if there are any."""
-        return median(self._sum.norms) if self._sum.norms else None
+        return float(np.median(self._sum.norms)) if self._sum.norms else None
 
     def copy_model(self) -> WeightsFile:
         """Return a copy of the global model, if possible in the memory of an earlier update."""
