@@ -199,7 +199,8 @@ class SimulatedClients:
     def _evaluate_before_training(self, order: TaskOrder, file: WeightsFile) -> dict[str, Any]:
         """Let the order's evaluators evaluate its global model; return the fields for a report."""
         changes = {"kind": TaskKind.EVALUATE, "round": order.round - 1, "clients": order.evaluators}
-        report = self.evaluate(order.model_copy(update=changes), file)
+        evaluation = order.model_copy(update=changes)
+        report = _merge_reports(evaluation, self.evaluate_each(evaluation, file).values())
         return ClientMetrics.of_evaluation(report).evaluation_fields()
 
     def _train_client(

@@ -5,6 +5,7 @@ import random
 
 import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 from fedcore.coordinator.assembly import build_engine
 from fedcore.engine import inputs_and_effects as msg
@@ -67,13 +68,13 @@ def endless_batches(index, first_round):
             yield inputs[rows], targets[rows]
 
 
-def plain_loop(options, sample=lambda _round: range(CLIENTS)):
+def plain_loop(options, sample=lambda _round: range(CLIENTS), start=(0.0, 0.0, 0.0)):
     steps = options.get("workload.steps", 5)
     mu = options.get("workload.proximalMu", 0)
     server_rate = float(options.get("strategy.parameters", {}).get("learningRate", 1))
     sizes = np.array([len(records(index)[1]) for index in range(CLIENTS)])
     weights = np.ones(CLIENTS) if "aggregation.weighting" in options else sizes
-    model, controls, batches = np.zeros(3), np.zeros((CLIENTS, 3)), {}
+    model, controls, batches = np.array(start), np.zeros((CLIENTS, 3)), {}
     for number in range(1, ROUNDS + 1):
         server_control = np.average(controls, 0, weights)
         rates = RATE * 0.9 ** (number - 1 + np.arange(steps) / steps)
@@ -122,6 +123,13 @@ def test_sampled_clients_keep_their_positions_and_control_variates(tmp_path):
     spec = make_spec(simulation={"clients": CLIENTS, "clientsPerRound": 2})
     record = run(tmp_path, ALGORITHMS["all"] | SIMULATED | {"simulation.clientsPerRound": 2})
     assert_model(record, plain_loop(ALGORITHMS["all"], lambda number: sample_clients(spec, number)))
+
+
+def test_scaffold_starts_from_a_file(tmp_path):
+    start = [1.0, -2.0, 0.5]
+    save_file({"weight": np.array([start])}, tmp_path / "start.safetensors")
+    record = run(tmp_path, SCAFFOLD | {"task.initialWeights": "start.safetensors"})
+    assert_model(record, plain_loop(SCAFFOLD, start=start))
 
 
 def test_a_worker_that_stops_early_continues_with_its_next_batch():
