@@ -9,6 +9,7 @@ from pydantic import AfterValidator, Field
 
 WEEK_SECONDS = 604_800
 YEAR_SECONDS = 31_536_000
+MAX_SEED = 2**31 - 1
 MAX_JOB_NAME_LENGTH = 45
 JOB_NAME = r"^[a-z]([-a-z0-9]*[a-z0-9])?$"
 _PUBLIC_KEY = r"^ed25519:[A-Za-z0-9+/]{43}=$"

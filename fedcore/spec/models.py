@@ -35,7 +35,7 @@ from fedcore.protocol.messages import (
 from fedcore.protocol.strategy import FLOWER_ENTRYPOINTS, StepOrder
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.compatibility import SECURE_CEL, conflict_rules, options_of, refused_requests
-from fedcore.spec.field_types import JOB_NAME, WEEK_SECONDS, YEAR_SECONDS, JobName
+from fedcore.spec.field_types import JOB_NAME, MAX_SEED, WEEK_SECONDS, YEAR_SECONDS, JobName
 from fedcore.spec.immutability import change_rules
 from fedcore.spec.indexes import parse_indexes
 from fedcore.spec.main_metric import TEST_PREFIX
@@ -191,7 +191,7 @@ class Spec(Model):
     """Pod and checkpoints of the coordinator, which averages the updates."""
     failure_policy: FailurePolicy = FailurePolicy()
     """How failed processes are restarted."""
-    seed: int = Field(0, ge=0, le=2**31 - 1)
+    seed: int = Field(0, ge=0, le=MAX_SEED)
     """Seed of all random choices in the job."""
     suspend: bool = False
     """Stop the job and delete its pods; keep its state so that it can be resumed. The images,

@@ -70,7 +70,9 @@ def project_files(folder: Path) -> list[Path]:
     return sorted(files)
 
 
-def walk_project(folder: Path, *, ignored_code: bool = False) -> Iterator[Path]:
+def walk_project(
+    folder: Path, *, ignored_code: bool = False, read_ignore_files: bool = True
+) -> Iterator[Path]:
     """Yield the files of a project in any order, following all symbolic links.
 
     Parameters
@@ -79,18 +81,21 @@ def walk_project(folder: Path, *, ignored_code: bool = False) -> Iterator[Path]:
     ignored_code : bool
         Also yield code that is hidden, ignored or in a run directory, since it can be imported all
         the same.
+    read_ignore_files : bool
+        Whether the `IGNORE_FILES` apply.
     """
     from pathspec import GitIgnoreSpec
 
     default_rules = ((folder, GitIgnoreSpec.from_lines(_IGNORED + _CORRESPONDENCE)),)
-    walker = _ProjectWalker(ignored_code)
+    walker = _ProjectWalker(ignored_code, read_ignore_files)
     return walker.walk(folder, default_rules, ancestors=frozenset(), is_ignored=False)
 
 
 class _ProjectWalker(NamedTuple):
-    """The recursion of `walk_project`, with its option."""
+    """The recursion of `walk_project`, with its options."""
 
     with_ignored_code: bool
+    reads_ignore_files: bool
 
     def walk(
         self, folder: Path, rules: _Rules, ancestors: frozenset[Path], *, is_ignored: bool
@@ -121,7 +126,7 @@ class _ProjectWalker(NamedTuple):
         if is_ignored and not self.with_ignored_code:
             return
         # This folder's ignore files apply to everything in and below it.
-        if not is_ignored:
+        if self.reads_ignore_files and not is_ignored:
             rules += _rules_in(folder, names)
 
         for entry in entries:

@@ -1,7 +1,7 @@
 """Check all runs of a sweep before the first one starts, and give each a directory.
 
-The name of that directory has a digest of everything that decides the result, so a run is reused
-exactly as long as that stays the same.
+The name of that directory has a digest of the job, the seed, the project's files and the data, so a
+run is reused as long as these stay the same. Installed packages are not part of it.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from fedcore.jobs.sweep.settings import MAX_RUNS, SETTINGS_FILE
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import SUMMARY
 from fedcore.runs.summary import RunSummary
+from fedcore.spec.field_types import MAX_SEED
 from fedcore.spec.loading import InvalidJobError
 
 if TYPE_CHECKING:
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
 Assignments: TypeAlias = tuple[tuple[str, str], ...]
 _DIGEST_CHARS = 10
 _MAX_NAME_CHARS = 60
-_MAX_SEED = 2**31 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ class Runner(Protocol):
     def check(self, assignments: Assignments) -> FederatedJob:
         """Return the job with these changes, or raise `InvalidJobError` or `JobError`."""
 
-    def describe_data(self) -> object:
+    def describe_data(self, version: ProjectVersion, /) -> object:
         """Return JSON values that change if the runs would get other data."""
 
     def run(self, runs: Iterator[SweepRun]) -> Iterator[tuple[SweepRun, RunSummary]]:
@@ -98,7 +98,7 @@ class SweepPlan:
         # The resolved spec stands for these files.
         definitions = [request.file, request.settings_file, self._project / SETTINGS_FILE]
         self.version = ProjectVersion(self._project, self.folder, filter(None, definitions))
-        inputs = [self.version.digest, runner.describe_data()]
+        inputs = [self.version.digest, runner.describe_data(self.version)]
 
         self.runs: list[SweepRun] = []
         for setting, job in zip(request.settings, jobs, strict=True):
@@ -139,8 +139,8 @@ def _check_seeds(request: SweepRequest) -> None:
     runs = len(request.settings) * max(len(request.seeds), 1)
     if runs > MAX_RUNS:
         raise JobError(f"these are {runs} runs; a sweep may have {MAX_RUNS}")
-    if max(request.seeds, default=0) > _MAX_SEED:
-        raise JobError(f"a seed must not be above {_MAX_SEED}")
+    if max(request.seeds, default=0) > MAX_SEED:
+        raise JobError(f"a seed must not be above {MAX_SEED}")
     for setting in request.settings:
         if request.seeds and "spec.seed" in dict(request.shared + setting.assignments):
             raise JobError(

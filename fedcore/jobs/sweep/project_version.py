@@ -48,16 +48,11 @@ class ProjectVersion:
             earlier = _ProjectRecord.model_validate_json(self._file.read_bytes())
 
         # 1. Hash the files.
-        excluded = {path.resolve() for path in left_out}
+        self._project = project
+        self._left_out = {path.resolve() for path in left_out}
         self._outputs = earlier.outputs
-        self.hashes: dict[str, str] = {}
-        for path in walk_project(project, ignored_code=True):
-            name = str(path.relative_to(project))
-            if _receives_output(path):
-                self._outputs.add(name)
-            is_input = path.suffix not in _DOCUMENTS and name not in self._outputs
-            if is_input and path.resolve() not in excluded:
-                self.hashes[name] = hash_file(path)
+        files = self.select_inputs(walk_project(project, ignored_code=True))
+        self.hashes = {str(path.relative_to(project)): hash_file(path) for path in files}
 
         # 2. Compare them with those of the last sweep, if there was one.
         new = [name for name, _ in self.hashes.items() - earlier.hashes.items()]
@@ -65,6 +60,18 @@ class ProjectVersion:
         self.changed = sorted(new + deleted) if earlier.digest else []
         is_same = earlier.digest and not self.changed
         self.digest = earlier.digest if is_same else project_digest(self.hashes)
+
+    def select_inputs(self, files: Iterable[Path]) -> list[Path]:
+        """Return the files that a run may read, and remember those that receive our output."""
+        inputs = []
+        for path in files:
+            name = os.path.relpath(path, self._project)
+            if _receives_output(path):
+                self._outputs.add(name)
+            is_input = path.suffix not in _DOCUMENTS and name not in self._outputs
+            if is_input and path.resolve() not in self._left_out:
+                inputs.append(path)
+        return inputs
 
     def save(self) -> None:
         """Write the record for the next sweep."""

@@ -6,6 +6,7 @@ import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.project import walk_project
 from fedcore.jobs.errors import UNREACHABLE, JobError
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.local.plan import RunOptions, load_local_job, open_plan
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from fedcore.jobs.interface import Messenger
     from fedcore.jobs.kubernetes.backend import KubernetesBackend, KubernetesJob
     from fedcore.jobs.sweep.plan import Assignments, SweepRun
+    from fedcore.jobs.sweep.project_version import ProjectVersion
     from fedcore.spec import FederatedJob
 
 _POLL_SECONDS = 2.0
@@ -44,13 +46,16 @@ class LocalRunner:
         options = RunOptions(assignments, simulate=self.simulate)
         return load_local_job(self.file, self.file.resolve().parent, options, self.launcher)
 
-    def describe_data(self) -> object:
+    def describe_data(self, version: ProjectVersion) -> object:
         """Return the paths, sizes and modification times of the files in ``FEDCORE_DATA``."""
         data = data_directory()
         if data is None:
             return None
-        paths = sorted([data.resolve(), *data.resolve().rglob("*")])
-        stats = {str(path): path.stat() for path in paths if path.is_file()}
+        data = data.resolve()
+        # The folder may contain the project, and with it the runs of this sweep.
+        paths = walk_project(data, read_ignore_files=False) if data.is_dir() else [data]
+        files = version.select_inputs(path for path in paths if path.is_file())
+        stats = {str(path): path.stat() for path in files}
         return {name: (stat.st_size, stat.st_mtime_ns) for name, stat in stats.items()}
 
     def run(self, runs: Iterator[SweepRun]) -> Iterator[tuple[SweepRun, RunSummary]]:
@@ -87,7 +92,7 @@ class KubernetesRunner:
             raise JobError(f"the job is for another namespace; pass --namespace {namespace}")
         return job
 
-    def describe_data(self) -> object:
+    def describe_data(self, _version: ProjectVersion) -> object:
         """Return where the runs are, because the data there cannot be inspected."""
         return [self.backend.kubectl.context, self.backend.kubectl.namespace]
 

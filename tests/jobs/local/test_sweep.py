@@ -90,6 +90,21 @@ def test_runs_are_kept_until_the_project_changes():
 
 
 @pytest.mark.slow
+def test_runs_are_kept_until_data_changes_that_lies_around_them(monkeypatch):
+    monkeypatch.setenv("FEDCORE_DATA", str(Path.cwd()))
+    Path(".gitignore").write_text("rows.csv")
+    Path("rows.csv").write_text("1")
+    Path("sweep.yaml").write_text("plain:\n")
+    with Path("out.txt").open("w") as output:
+        subprocess.run(SWEEP, stdout=output, timeout=HANG_SECONDS, check=True)
+    Path("sweep.yaml").write_text(f"plain:\nlong: {{{STEP}: 2}}")
+    assert "2 runs, 1 of them done" in sweep()
+    Path("rows.csv").write_text("1,2")
+    sweep()
+    assert len(list(FOLDER.glob("*/model.safetensors"))) == 4
+
+
+@pytest.mark.slow
 def test_a_signal_at_the_end_of_a_run_stops_the_sweep():
     at_exit = "atexit.register(os.kill, find_process(context.state_dir.parents[1]), signal.SIGTERM)"
     imports = "import atexit\nfrom fedcore.runs.locks import find_process\n"
