@@ -19,6 +19,7 @@ from __future__ import annotations
 import argparse
 import ast
 import json
+import os
 import re
 import runpy
 import shutil
@@ -148,6 +149,15 @@ def build(image: Image, reference: str, arguments: dict[str, str], buildah: list
         subprocess.run(
             [*command, f"--file={ROOT}/images/{image.folder}/Dockerfile", str(ROOT)], check=True
         )
+
+
+def describe_free_space() -> str:
+    """Return a hint for a failed build, since buildah does not say that a disk is full."""
+    folder = os.environ.get("TMPDIR") or "/var/tmp"  # noqa: S108 - where buildah packs layers
+    if not Path(folder).is_dir():
+        return f"the temporary folder {folder} does not exist"
+    free_gb = shutil.disk_usage(folder).free / 1e9
+    return f'a "closed pipe" can mean that {folder} was full; it now has {free_gb:.1f} GB free'
 
 
 def write_package_list(reference: str, buildah: list[str]) -> Path:
@@ -300,6 +310,7 @@ def main() -> int:
                 f"{reference}: `buildah {error.cmd[1]}` ended with {error.returncode}",
                 file=sys.stderr,
             )
+            print(describe_free_space(), file=sys.stderr)
             return 1
         print(f"{reference}@{digests[name]}" if name in digests else reference)
         if listed is not None:

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from images.build import IMAGES, ROOT, Image, build
+from images.build import IMAGES, ROOT, Image, build, describe_free_space
 from tests.cluster import packages
 from tests.cluster.commands import run
 from tests.cluster.errors import ClusterError
@@ -129,7 +129,8 @@ def archive(name: str) -> Path:
             try:
                 build(image, reference(name), {"BASE_IMAGE": base.reference}, buildah)
             except subprocess.CalledProcessError as error:
-                raise ClusterError(f"image {reference(name)} cannot be built") from error
+                problem = f"image {reference(name)} cannot be built"
+                raise ClusterError(f"{problem}; {describe_free_space()}") from error
             _push(reference(name), path, buildah)
         prune_archives(_folder(), name)
     return path

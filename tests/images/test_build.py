@@ -100,10 +100,9 @@ def test_a_build_that_fails_is_named(monkeypatch, capsys):
     monkeypatch.setattr(build.shutil, "which", lambda name: name)
     monkeypatch.setattr(build, "build", lambda *_: fails(["buildah", "build"]))
     assert build.main() == 1
-    assert (
-        f"localhost/fedcore-operator:{RELEASE}: `buildah build` ended with 125"
-        in capsys.readouterr().err
-    )
+    said = capsys.readouterr().err
+    assert f"localhost/fedcore-operator:{RELEASE}: `buildah build` ended with 125" in said
+    assert "GB free" in said
 
 
 @pytest.mark.parametrize(
