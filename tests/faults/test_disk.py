@@ -92,7 +92,8 @@ def test_no_byte_left_on_the_disk(runs, disk):
 
 
 @pytest.mark.linux
-def test_a_log_that_takes_nothing_more(runs):
+def test_a_log_that_takes_nothing_more(runs, monkeypatch):
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")  # the limit would truncate cached bytecode
     process = runs.start({"spec.rounds": 1000, "spec.task.parameters.values": 100})
     # Its children inherit it; events.jsonl is the first to get there.
     resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (8192, 8192))

@@ -332,7 +332,8 @@ def test_a_stolen_key_is_noticed_and_its_owner_outlasts_an_outage_of_the_hub(sub
 
 @pytest.mark.linux
 @pytest.mark.long
-def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(submit):
+def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(submit, monkeypatch):
+    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")  # the limit would truncate cached bytecode
     study = submit(rounds=ENDLESS)
     study.begin()
     eventually(lambda: study.events("round_closed"))
