@@ -2,6 +2,8 @@
 
 import itertools
 import random
+from collections import defaultdict
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -18,6 +20,7 @@ from fedcore.spec import Spec
 from fedcore.tasks import Context, TorchTask, Work
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
+from tests.reference.task import process
 from tests.tasks.algorithms.skewed_task import BATCH_SIZE, RATE, records, task
 
 pytestmark = [pytest.mark.torch, pytest.mark.slow]
@@ -68,7 +71,8 @@ def endless_batches(index, first_round):
             yield inputs[rows], targets[rows]
 
 
-def plain_loop(options, sample=lambda _round: range(CLIENTS), start=(0.0, 0.0, 0.0)):
+def plain_loop(options, sample=lambda _round: range(CLIENTS), start=(0.0, 0.0, 0.0), done=None):
+    """``done`` has the fraction of its steps that a client takes, by client and round."""
     steps = options.get("workload.steps", 5)
     mu = options.get("workload.proximalMu", 0)
     server_rate = float(options.get("strategy.parameters", {}).get("learningRate", 1))
@@ -82,13 +86,14 @@ def plain_loop(options, sample=lambda _round: range(CLIENTS), start=(0.0, 0.0, 0
         for index in sampled:
             batches.setdefault(index, endless_batches(index, number))
             local = model.copy()
-            for rate in rates:
+            fraction = done[index, number] if done else 1
+            for rate in rates[: round(fraction * steps)]:
                 inputs, targets = next(batches[index])
                 gradient = inputs.T @ (inputs @ local - targets) / len(targets)
                 local -= rate * (gradient + mu * (local - model) + server_control - controls[index])
             if "strategy.entrypoint" in options:
                 controls[index] += (model - local) / rates.sum() - server_control
-            trained.append(local)
+            trained.append(model + (local - model) / fraction**0.5)
         model = model + server_rate * (np.average(trained, 0, weights[sampled]) - model)
     return model
 
@@ -130,6 +135,27 @@ def test_scaffold_starts_from_a_file(tmp_path):
     save_file({"weight": np.array([start])}, tmp_path / "start.safetensors")
     record = run(tmp_path, SCAFFOLD | {"task.initialWeights": "start.safetensors"})
     assert_model(record, plain_loop(SCAFFOLD, start=start))
+
+
+@pytest.mark.parametrize("mode", [{}, MASKED], ids=["plain", "masked"])
+def test_a_straggler_takes_fewer_steps_and_equals_the_plain_loop(tmp_path, monkeypatch, mode):
+    done = defaultdict(float)
+
+    def train_in_virtual_time(self, weights, work, train=TorchTask.train):
+        training = self._context.index, work.round
+
+        def report(fraction):
+            process.get().spend(*training, fraction - done[training])
+            done[training] = fraction
+            work.report(fraction)
+
+        return train(self, weights, replace(work, report=report))
+
+    monkeypatch.setattr(TorchTask, "train", train_in_virtual_time)
+    options = ALGORITHMS["FedProx"] | {"workload.policy": "balanced", "workload.steps": 10}
+    record = run(tmp_path, options | mode, Faults(slow={(3, 2): 30.0, (3, 3): 30.0}))
+    assert 0 < done[3, 2] < 1
+    assert_model(record, plain_loop(options, done=done))
 
 
 def test_a_worker_that_stops_early_continues_with_its_next_batch():
