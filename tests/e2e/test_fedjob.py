@@ -364,7 +364,7 @@ def test_completion_knows_commands_flags_and_jobs(job, fedjob, namespace):
             check=True,
         ).stdout.splitlines()
 
-    verbs = "submit list watch why logs stop resume report evaluate sites invite admit revoke"
+    verbs = "submit sweep list watch why logs stop resume report evaluate sites invite admit revoke"
     assert {line.split("\t")[0] for line in completed("")} == {*verbs.split(), ":4"}
     assert completed("why", "-n", namespace, "mn") == ["mnist", ":4"]
     assert completed("why", "-n", namespace[:-1]) == [namespace, ":4"]
