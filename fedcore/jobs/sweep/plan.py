@@ -73,7 +73,7 @@ class SweepRun:
 
 
 class Runner(Protocol):
-    """A place where the runs of one job file are carried out."""
+    """Executes the runs of a sweep, locally or on a cluster."""
 
     def check(self, assignments: Assignments) -> FederatedJob:
         """Return the job with these changes, or raise `InvalidJobError` or `JobError`."""

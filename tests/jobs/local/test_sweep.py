@@ -90,7 +90,7 @@ def test_runs_are_kept_until_the_project_changes():
 
 
 @pytest.mark.slow
-def test_runs_are_kept_until_data_changes_that_lies_around_them(monkeypatch):
+def test_runs_inside_the_data_folder_are_kept_until_the_data_changes(monkeypatch):
     monkeypatch.setenv("FEDCORE_DATA", str(Path.cwd()))
     Path(".gitignore").write_text("rows.csv")
     Path("rows.csv").write_text("1")
