@@ -7,7 +7,7 @@ import polars as pl
 import pytest
 
 from fedcore.analyses.cohort.building import build_cohort, empty_cohort
-from fedcore.analyses.cohort.mapping import ColumnMapping, MisfitError
+from fedcore.analyses.cohort.mapping import ColumnMapping, MismatchError
 from fedcore.spec.sections.codebook import Codebook
 
 VARIABLES = {
@@ -49,9 +49,9 @@ def test_a_table_is_mapped_and_each_row_is_accounted_for():
 
 @pytest.mark.parametrize("name", MAPPING)
 def test_a_mapping_that_is_left_out_is_named(name):
-    with pytest.raises(MisfitError) as raised:
+    with pytest.raises(MismatchError) as raised:
         build(codebook(), {other: entry for other, entry in MAPPING.items() if other != name})
-    assert [misfit.variable for misfit in raised.value.misfits] == [name]
+    assert [mismatch.variable for mismatch in raised.value.mismatches] == [name]
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_a_mapping_that_is_left_out_is_named(name):
     ],
 )
 def test_nothing_that_does_not_fit_passes(columns, problem):
-    with pytest.raises(MisfitError, match=problem):
+    with pytest.raises(MismatchError, match=problem):
         build(codebook(), **columns)
 
 

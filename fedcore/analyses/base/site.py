@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.analyses.cohort.mapping import MisfitError
+from fedcore.analyses.cohort.mapping import MismatchError
 from fedcore.analyses.errors import DataRuleError
 from fedcore.tasks.client_methods import client_method
 from fedcore.tasks.errors import DeclinedError, TaskRefusedError
@@ -29,7 +29,7 @@ class AnalysisTask:
             self.rows = analysis.load_rows(context)
             self._prepared = analysis.prepare(self.rows)
             self._about_rows = analysis.describe_rows(self.rows, context.dataset)
-        except MisfitError as error:
+        except MismatchError as error:
             # Only the detail has values, and it stays with the worker.
             raise TaskRefusedError(error.rule.format(error.variable), str(error)) from error
         except DataRuleError as error:

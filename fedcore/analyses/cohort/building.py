@@ -11,7 +11,13 @@ import numpy as np
 import polars as pl
 from pydantic import BaseModel
 
-from fedcore.analyses.cohort.mapping import ColumnMapping, Misfit, MisfitError, dtype_of, map_table
+from fedcore.analyses.cohort.mapping import (
+    ColumnMapping,
+    Mismatch,
+    MismatchError,
+    dtype_of,
+    map_table,
+)
 from fedcore.analyses.errors import DataRule
 from fedcore.analyses.expressions.evaluation import categories_of, evaluate, evaluate_condition
 from fedcore.analyses.expressions.parser import parse_expression
@@ -64,22 +70,25 @@ def build_cohort(
 
     Raises
     ------
-    MisfitError
+    MismatchError
         The table does not fit the codebook.
     """
     # 1. Give the columns the codebook's names, codes and units.
     if person is not None and person not in source.columns:
-        raise MisfitError([Misfit(person, DataRule.PERSON, "the table has no such column")])
+        raise MismatchError([Mismatch(person, DataRule.PERSON, "the table has no such column")])
     ids = None if person is None else as_text(source[person]).replace(["", "NaN"], None)
-    misfits: list[Misfit] = []
+    mismatches: list[Mismatch] = []
     try:
         table = map_table(source, codebook.variables, mapping)
-    except MisfitError as error:
-        # Go on without these variables, to list the other misfits too.
-        misfits += error.misfits
-        mapping = {**mapping, **{misfit.variable: ColumnMapping(absent=True) for misfit in misfits}}
+    except MismatchError as error:
+        # Go on without these variables, to list the other mismatches too.
+        mismatches += error.mismatches
+        mapping = {
+            **mapping,
+            **{mismatch.variable: ColumnMapping(absent=True) for mismatch in mismatches},
+        }
         table = map_table(source, codebook.variables, mapping)
-    misfits += _find_column_misfits(table, mapping, person)
+    mismatches += _find_column_mismatches(table, mapping, person)
 
     # 2. Drop the blank rows, and then apply one rule after the other.
     is_kept = table.select(pl.any_horizontal(pl.all().is_not_null())).to_series()
@@ -97,46 +106,48 @@ def build_cohort(
         ids = None if ids is None else ids.filter(is_kept)
 
     # 3. Check what is left. A rule may exist to choose one row for each person.
-    misfits += _find_row_misfits(table, ids, codebook)
-    if misfits:
-        raise MisfitError(misfits)
+    mismatches += _find_row_mismatches(table, ids, codebook)
+    if mismatches:
+        raise MismatchError(mismatches)
     return StudyCohort(table, ids, np.flatnonzero(is_kept.to_numpy()), account)
 
 
-def _find_column_misfits(
+def _find_column_mismatches(
     table: pl.DataFrame, mapping: TableMapping, person: str | None
-) -> Iterator[Misfit]:
+) -> Iterator[Mismatch]:
     for name in table.columns:
         entry = mapping.get(name)
         if entry is not None and entry.absent:
             continue
         source = entry.column if entry is not None and entry.column else name
         if source == person:
-            yield Misfit(name, DataRule.CODEBOOK, "its column identifies a person")
+            yield Mismatch(name, DataRule.CODEBOOK, "its column identifies a person")
         elif not table[name].count():
-            yield Misfit(
+            yield Mismatch(
                 name, DataRule.CODEBOOK, "it is empty; if that is right, declare it absent"
             )
 
 
-def _find_row_misfits(
+def _find_row_mismatches(
     table: pl.DataFrame, ids: pl.Series | None, codebook: Codebook
-) -> Iterator[Misfit]:
+) -> Iterator[Mismatch]:
     for name in codebook.derived:
         if table[name].dtype == pl.Float64 and (table[name].abs() > 1e100).any():
-            yield Misfit(name, DataRule.CODEBOOK, "it is infinite in some rows")
+            yield Mismatch(name, DataRule.CODEBOOK, "it is infinite in some rows")
     if ids is None:
         if codebook.rows_per_person == "many":
             problem = "people may have several rows, so name the column that identifies them"
-            yield Misfit("person", DataRule.PERSON, problem)
+            yield Mismatch("person", DataRule.PERSON, problem)
     elif ids.has_nulls():
-        yield Misfit(ids.name, DataRule.PERSON, f"it is missing in {ids.null_count()} of the rows")
+        yield Mismatch(
+            ids.name, DataRule.PERSON, f"it is missing in {ids.null_count()} of the rows"
+        )
     elif codebook.rows_per_person == "one" and ids.n_unique() < len(ids):
         problem = (
             f"{ids.n_unique()} people have {len(ids)} rows; remove the repeats, or have the "
             "organizer choose a row with include, or set rowsPerPerson to many"
         )
-        yield Misfit(ids.name, DataRule.PERSON, problem)
+        yield Mismatch(ids.name, DataRule.PERSON, problem)
 
 
 def derive(table: pl.DataFrame, derived: Mapping[str, DerivedVariable]) -> pl.DataFrame:

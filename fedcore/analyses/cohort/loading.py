@@ -50,7 +50,7 @@ def read_cohort(
     person: str | None,
     offered: Collection[str] | None = None,
 ) -> StudyCohort:
-    """Build the cohort of a file or folder. Raise `TableError` or `MisfitError`.
+    """Build the cohort of a file or folder. Raise `TableError` or `MismatchError`.
 
     A column that is not ``offered`` is not read, as if the table lacked it.
     """

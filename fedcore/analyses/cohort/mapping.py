@@ -43,7 +43,7 @@ class ColumnMapping(Model):
 TableMapping: TypeAlias = "Mapping[str, ColumnMapping]"
 
 
-class Misfit(NamedTuple):
+class Mismatch(NamedTuple):
     """How a table does not fit the codebook. ``problem`` may quote values."""
 
     variable: str
@@ -51,13 +51,13 @@ class Misfit(NamedTuple):
     problem: str
 
 
-class MisfitError(DataRuleError, ValueError):
-    """A table does not fit the codebook. The organizer is told only the first misfit's rule."""
+class MismatchError(DataRuleError, ValueError):
+    """A table does not fit the codebook. The organizer is told only the first mismatch's rule."""
 
-    def __init__(self, misfits: Sequence[Misfit]) -> None:
-        message = ". ".join(f"{misfit.variable}: {misfit.problem}" for misfit in misfits)
-        super().__init__(message, misfits[0].rule, misfits[0].variable)
-        self.misfits = misfits
+    def __init__(self, mismatches: Sequence[Mismatch]) -> None:
+        message = ". ".join(f"{mismatch.variable}: {mismatch.problem}" for mismatch in mismatches)
+        super().__init__(message, mismatches[0].rule, mismatches[0].variable)
+        self.mismatches = mismatches
 
 
 def dtype_of(variable: MeasuredVariable) -> pl.DataType:
@@ -83,9 +83,9 @@ def expected_codes(
 def map_table(
     table: pl.DataFrame, variables: Mapping[str, MeasuredVariable], mapping: TableMapping
 ) -> pl.DataFrame:
-    """Return a column for each variable. Raise `MisfitError` with all that do not fit."""
+    """Return a column for each variable. Raise `MismatchError` with all that do not fit."""
     columns = {}
-    misfits = []
+    mismatches = []
     for name, variable in variables.items():
         entry = mapping.get(name, ColumnMapping())
         source = entry.column or name
@@ -93,14 +93,14 @@ def map_table(
             columns[name] = pl.Series(dtype=dtype_of(variable)).clear(table.height)
         elif source not in table.columns:
             problem = f"the table has no column {source}; name another, or declare it absent"
-            misfits.append(Misfit(name, DataRule.COLUMN, problem))
+            mismatches.append(Mismatch(name, DataRule.COLUMN, problem))
         else:
             try:
                 columns[name] = _map_column(table[source], variable, entry)
             except (ValueError, pl.exceptions.PolarsError) as error:
-                misfits.append(Misfit(name, DataRule.CODEBOOK, str(error)))
-    if misfits:
-        raise MisfitError(misfits)
+                mismatches.append(Mismatch(name, DataRule.CODEBOOK, str(error)))
+    if mismatches:
+        raise MismatchError(mismatches)
     return pl.DataFrame(columns)
 
 

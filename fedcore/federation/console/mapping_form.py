@@ -10,7 +10,7 @@ import yaml
 
 from fedcore.analyses.cohort.building import build_cohort
 from fedcore.analyses.cohort.loading import read_mapping
-from fedcore.analyses.cohort.mapping import ColumnMapping, MisfitError, expected_codes
+from fedcore.analyses.cohort.mapping import ColumnMapping, MismatchError, expected_codes
 from fedcore.analyses.tables.categories import as_categories, sort_categories, stored_name
 from fedcore.analyses.tables.reading import read_table
 from fedcore.federation.site.records import Finding, list_misfits
@@ -50,7 +50,7 @@ class MappingForm:
         try:
             cohort = build_cohort(self._table, codebook, stored, dataset.person)
             self.account = cohort.list_counts(codebook)
-        except MisfitError as error:
+        except MismatchError as error:
             self.misfits = list_misfits(error)
 
     def list_codes(self, name: str) -> dict[str, str]:

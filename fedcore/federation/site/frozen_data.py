@@ -110,7 +110,7 @@ class DataVault:
         """Make a durable copy for a study. Return None if there is no table and no column rule.
 
         Raise ValueError, with a message for the steward, if it cannot be read or copied. Its
-        cause may be a `MisfitError`.
+        cause may be a `MismatchError`.
         """
         version = f"{time.strftime('%Y-%m-%d')}-{secrets.token_hex(6)}"
         try:

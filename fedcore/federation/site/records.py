@@ -70,8 +70,8 @@ class Finding(_Record):
 
 
 def list_misfits(error: BaseException | None) -> tuple[Finding, ...]:
-    """Return the findings of a `MisfitError`, and none for any other error."""
-    misfits = getattr(error, "misfits", ())  # importing that class needs polars
+    """Return the findings of a `MismatchError`, and none for any other error."""
+    misfits = getattr(error, "mismatches", ())  # importing that class needs polars
     findings = tuple(Finding(problem=f"{name}: {problem}.") for name, _, problem in misfits)
     if findings:
         findings[-1].remedy = "Map your table to the codebook, or correct the export."

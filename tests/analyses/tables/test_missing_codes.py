@@ -8,7 +8,7 @@ import polars as pl
 import pytest
 
 from fedcore.analyses import read_table
-from fedcore.analyses.cohort.mapping import ColumnMapping, MisfitError, map_table
+from fedcore.analyses.cohort.mapping import ColumnMapping, MismatchError, map_table
 from fedcore.spec.sections.codebook import MeasuredVariable
 from fedcore.tasks.errors import TableError
 
@@ -82,7 +82,7 @@ def test_the_codes_of_a_mapping_apply_to_timestamps():
     variables = {"x": MeasuredVariable(type="date")}
     mapped = map_table(table, variables, {"x": ColumnMapping(missing=("9999-12-31",))})
     assert mapped["x"].is_null().to_list() == [False, True]
-    with pytest.raises(MisfitError, match="is not a date"):
+    with pytest.raises(MismatchError, match="is not a date"):
         map_table(table, variables, {"x": ColumnMapping(missing=("31.12.9999",))})
 
 

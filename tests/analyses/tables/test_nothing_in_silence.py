@@ -4,7 +4,7 @@ import pytest
 
 from fedcore.analyses import read_table
 from fedcore.analyses.cohort.loading import read_cohort
-from fedcore.analyses.cohort.mapping import MisfitError
+from fedcore.analyses.cohort.mapping import MismatchError
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks.errors import TableError
 
@@ -57,7 +57,7 @@ def test_categories_are_read_as_written_without_a_format(tmp_path, codes):
 
 
 def test_a_code_is_not_taken_for_another_of_the_same_value(tmp_path):
-    with pytest.raises(MisfitError, match=r"unknown codes 250\.10"):
+    with pytest.raises(MismatchError, match=r"unknown codes 250\.10"):
         read_codes(tmp_path, ["250.10", "250.1"], ["250.1"])
 
 
@@ -81,11 +81,11 @@ def test_codes_with_leading_zeros_are_not_inferred_to_be_numbers(tmp_path, codes
 
 
 def test_a_code_with_a_leading_zero_is_not_shortened(tmp_path):
-    with pytest.raises(MisfitError, match=r"unknown codes 038\.0"):
+    with pytest.raises(MismatchError, match=r"unknown codes 038\.0"):
         read_codes(tmp_path, ["038.0", "038.9"], ["038", "038.9"])
 
 
 def test_a_code_with_a_leading_zero_is_not_missing_by_value(tmp_path):
     (tmp_path / "format.yaml").write_text("missing: [99.9]")
-    with pytest.raises(MisfitError, match=r"unknown codes 099\.9"):
+    with pytest.raises(MismatchError, match=r"unknown codes 099\.9"):
         read_codes(tmp_path, ["099.9", "99.9", "038.9"], ["038.9"])
