@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from pathlib import Path  # noqa: TC003 - users may read the type hints of this interface at run time
 
@@ -46,3 +47,9 @@ class DatasetRules:
     max_parameter_ratio: float = 0.33
     secret_file: Path | None = None
     min_cell_count: int = 3
+
+    @property
+    def has_thresholds(self) -> bool:
+        """Whether any threshold can decline a request. This is true of every site's policy."""
+        needed = max(self.min_count, self.min_category_count, self.min_cell_count)
+        return needed > 1 or math.isfinite(self.max_parameter_ratio)

@@ -184,7 +184,7 @@ class Regression(RegressionSettings):
         try:
             frame = select_frame(rows, self.formula, self.model, self.weighting)
         except EmptySubsetError:
-            if rows.rules.secret_file is not None:  # the site applies its own thresholds
+            if rows.rules.has_thresholds:
                 raise
             return None
         if self.risk_times:

@@ -51,9 +51,7 @@ _CHOOSING = ("ifelse", "coalesce", "pmin", "pmax")
 def check_frame(frame: ModelFrame) -> None:
     """Raise `DisclosureRiskError` if sums over these rows must not leave, at any coefficients."""
     formula = frame.formula
-    # Only a policy has a secret. Pooled thresholds replace the policy's rules.
-    has_thresholds = frame.rows.rules.secret_file is not None
-    if not has_thresholds:
+    if not frame.rows.rules.has_thresholds:
         return
     _check_people(frame)
     _check_categories(frame)
