@@ -9,11 +9,14 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedcore._util.files.secret import lasting_secret
+from fedcore.analyses.cohort.loading import read_frozen_cohort
 from fedcore.analyses.errors import DataRule, DataRuleError
+from fedcore.spec.sections.codebook import Codebook
+from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from numpy.typing import NDArray
 
@@ -63,16 +66,41 @@ def hold_out(cohort: StudyCohort, context: Context, fraction: float) -> NDArray[
         draws = generator.random_sample(cohort.source_rows.max(initial=0) + 1)
         return np.asarray(draws[cohort.source_rows] < fraction)
 
+    by_person = _draw_people(cohort.ids.unique().to_list(), context)
+    held_out = [person for person, draw in by_person.items() if draw < fraction]
+    return cohort.ids.is_in(held_out).to_numpy()
+
+
+def draw_for_sandbox(context: Context) -> dict[int, dict[str, float]]:
+    """Return the `DatasetRules.holdout_draws` of everyone in a job's frozen cohort."""
+    assert context.dataset is not None
+    assert context.data_dir is not None
+    codebook = Codebook.model_validate_json(context.parameters["codebook"])
+    cohort = read_frozen_cohort(context.data_dir, codebook, context.dataset.person)
+    people = [] if cohort.ids is None else cohort.ids.unique().to_list()
+    return {context.seed: _draw_people(people, context)}
+
+
+def _draw_people(people: Sequence[str], context: Context) -> dict[str, float]:
+    """Return a number for each person that is uniform between 0 and 1."""
+    rules = context.dataset or DatasetRules()
+
+    # Code from a hub lacks the dataset's secret, so its worker has drawn the numbers.
+    if rules.holdout_draws is not None:
+        try:
+            return {person: rules.holdout_draws[context.seed][person] for person in people}
+        except KeyError:
+            raise TaskRefusedError(
+                "a site holds out people only from the study's cohort and with the job's seed; "
+                "pass the entrypoint's context unchanged"
+            ) from None
+
     # The organizer chooses the seed and the fraction. With a public hash, they could single out an
     # identifier and see whether it is here.
-    secret = b""
-    if context.dataset is not None and context.dataset.secret_file is not None:
-        secret = lasting_secret(context.dataset.secret_file)
-
-    held_out = []
-    for person in cohort.ids.unique():
+    secret = b"" if rules.secret_file is None else lasting_secret(rules.secret_file)
+    draws = {}
+    for person in people:
         message = f"holdout:{context.seed}:{person}".encode()
         digest = hashlib.blake2b(message, key=secret, digest_size=8).digest()
-        if int.from_bytes(digest) / 2**64 < fraction:
-            held_out.append(person)
-    return cohort.ids.is_in(held_out).to_numpy()
+        draws[person] = int.from_bytes(digest) / 2**64
+    return draws

@@ -59,7 +59,10 @@ def send(connection: socket.socket, message: BaseModel, groups: ArrayGroups) -> 
 
 
 def receive(
-    connection: socket.socket, max_bytes: float, reusable: Weights
+    connection: socket.socket,
+    max_bytes: float,
+    reusable: Weights,
+    max_json_bytes: float = MAX_JSON_BYTES,
 ) -> tuple[bytearray, ArrayGroups]:
     """Return the JSON of a message and its arrays. A group that was not sent is empty.
 
@@ -69,12 +72,12 @@ def receive(
     Raises
     ------
     ValueError
-        The message is malformed, or its arrays have more than ``max_bytes``.
+        The message is malformed or too long, or its arrays have more than ``max_bytes``.
     OSError
         The peer has gone.
     """
     text_bytes = int.from_bytes(_read(connection, PREFIX_BYTES), "little")
-    if text_bytes > MAX_JSON_BYTES:
+    if text_bytes > max_json_bytes:
         raise ValueError("the message is too long")
     text = _read(connection, text_bytes)
 

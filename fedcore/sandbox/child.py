@@ -127,7 +127,7 @@ class TaskServer:
 
     def answer_next(self) -> None:
         """Wait for a call and answer it. Raise `ConnectionError` if the worker has gone."""
-        text, arrays = channel.receive(self._connection, math.inf, {})
+        text, arrays = channel.receive(self._connection, math.inf, {}, max_json_bytes=math.inf)
         call = TaskCall.model_validate_json(text)
         self._state.clear()
         self._state.update(arrays["state"])

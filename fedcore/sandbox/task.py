@@ -72,8 +72,8 @@ def start_task(
 
     ledger = StepLedger(records / "opacus.json")
     process = TaskProcess(settings, records / "sandbox", readable, [state_dir, project], hidden)
-    # The dataset's secret belongs to all jobs, so the child does not get it.
-    rules = context.dataset and replace(context.dataset, secret_file=None)
+    # The dataset's secret belongs to all jobs, so the child has to make its own.
+    rules = context.dataset and replace(context.dataset, secret_file=state_dir / ".secret")
     context = replace(context, job_dir=project, state_dir=state_dir, data_dir=data, dataset=rules)
     return cast("Task", IsolatedTask(process, entrypoint, context, ledger))
 

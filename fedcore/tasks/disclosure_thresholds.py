@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Mapping  # noqa: TC003 - as below
+from dataclasses import dataclass, field
 from pathlib import Path  # noqa: TC003 - users may read the type hints of this interface at run time
 
 from fedcore.protocol.disclosure import Level  # noqa: TC001 - as above
@@ -33,7 +34,11 @@ class DatasetRules:
         Maximum number of parameters of a regression per person.
     secret_file : Path or None
         File with the key that hides who is held out, and the checksum of the rows, from the
-        organizer. It is created on first use. None if the worker has no ``--site-dir``.
+        organizer. It is created on first use. None if the worker has no ``--site-dir``. Code from a
+        hub never gets the dataset's key, only one that belongs to its job.
+    holdout_draws : mapping of int to mapping of str to float, or None
+        For code from a hub: by seed and person, the number between 0 and 1 that the worker has
+        derived from the dataset's key. A person is held out if it is below the validation fraction.
     min_cell_count : int
         Minimum number of people in a cell of a table of counts. It is ``min_category_count``, or
         ``min_count`` if the site has set that itself and it is higher.
@@ -46,6 +51,9 @@ class DatasetRules:
     min_category_count: int = 3
     max_parameter_ratio: float = 0.33
     secret_file: Path | None = None
+    holdout_draws: Mapping[int, Mapping[str, float]] | None = field(
+        default=None, repr=False, hash=False, kw_only=True
+    )
     min_cell_count: int = 3
 
     @property

@@ -112,6 +112,15 @@ def test_the_split_of_a_site_depends_on_a_secret_that_it_keeps(tmp_path):
     assert split_at("a") == split_at("a") != split_at("b")
 
 
+def test_code_from_a_hub_is_refused_a_split_that_its_worker_has_not_drawn():
+    rules = DatasetRules(holdout_draws={0: {"0": 0.1, "1": 0.9}})
+    context = replace(CONTEXT, dataset=rules)
+    assert held_out_people(draw_stays(2), context) == {0}
+    for people, seed in (3, 0), (2, 1):
+        with pytest.raises(TaskSetupError, match="context unchanged"):
+            split(draw_stays(people), replace(context, seed=seed))
+
+
 def test_a_table_without_its_person_column_is_refused(tmp_path):
     draw_stays(10).drop("patient").write_csv(tmp_path / "stays.csv")
     with pytest.raises(TaskSetupError, match="patient: the table has no such column"):

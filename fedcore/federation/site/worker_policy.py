@@ -84,9 +84,12 @@ class WorkerPolicy(SitePolicy):
         """Return what creates the task in a child process, or None if its code is trusted."""
         if self.approved.sandbox is None:
             return None
+        return partial(self._start_isolated, entrypoint, self.approved.sandbox)
+
+    def _start_isolated(self, entrypoint: str, sandbox: SandboxSettings, context: Context) -> Task:
         from fedcore.sandbox.task import start_task  # built-in analyses start faster without it
 
-        return partial(start_task, entrypoint, self.approved.sandbox, self.approved.hidden)
+        return start_task(entrypoint, sandbox, self.approved.hidden, _with_holdout_draws(context))
 
     def pin(self, entrypoint: str, welcome: Welcome) -> Welcome:
         """Return a welcome with the approved values of the terms that may change while a job runs.
@@ -210,6 +213,19 @@ class WorkerPolicy(SitePolicy):
         secret_file = options.site_dir and options.site_dir / "secrets" / grant.name
         rules = replace(dataset.rules, disclosure=grant.disclosure.level, secret_file=secret_file)
         return options.model_copy(update=safeguards).with_dataset(rules, has_one_row_per_person)
+
+
+def _with_holdout_draws(context: Context) -> Context:
+    """Add what isolated code needs to hold out the same people as a built-in analysis."""
+    rules = context.dataset
+    if rules is None or rules.person is None:
+        return context
+    draws = {}
+    if "codebook" in context.parameters:
+        from fedcore.analyses.holdout import draw_for_sandbox  # needs polars
+
+        draws = draw_for_sandbox(context)
+    return replace(context, dataset=replace(rules, holdout_draws=draws))
 
 
 def _parsed(parameters: dict[str, str]) -> dict[str, Any]:
