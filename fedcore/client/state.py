@@ -15,7 +15,7 @@ import numpy as np
 import xxhash
 
 from fedcore._util.files.scratch import copy_into, in_pieces, view_file
-from fedcore._util.files.sync import sync_directory, write_atomically
+from fedcore._util.files.sync import write_atomically
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.weights_file import WeightsFile, encode_header
 
@@ -77,7 +77,6 @@ class StateStore:
         checksum.data[:] = _hash(parts())
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomically(self._path(round_number, pending=True), parts(), mode=0o600)
-        sync_directory(self._folder)
 
     def discard_after(self, counted: int, *, has_state: bool = False) -> list[ClientSnapshot]:
         """Delete the snapshots of rounds after ``counted``, and return the others, oldest first.

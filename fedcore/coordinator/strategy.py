@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import TypeAdapter
 
-from fedcore._util.files.sync import sync_directory, write_atomically
+from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.frames import receive_frame, send_frame
 from fedcore._util.process.memory import keep_freed_memory
 from fedcore._util.text import first_names
@@ -326,7 +326,6 @@ class StrategyAggregator(Aggregator):
         self._results.mkdir(exist_ok=True)
         for name, content in results.items():
             write_atomically(self._results / name, content)
-        sync_directory(self._results)
 
     def _write_answer(
         self, version: int, answer: _StepAnswer, write: Write, *, is_rounded: bool

@@ -202,7 +202,7 @@ class StallTimer:
         records = self._shared.records
         if self._path is not None and records != self._saved:
             with suppress(OSError):  # the next call tries again
-                write_atomically(self._path, records, mode=0o600)
+                write_atomically(self._path, records, mode=0o600, durable=False)
                 self._saved = records
 
     # -- in the watchdog ---------------------------------------------------------------------------

@@ -24,7 +24,6 @@ def lasting_secret(file: Path) -> bytes:
         try:
             if not file.exists():
                 write_atomically(file, secrets.token_hex(16), 0o600)
-                sync_directory(file.parent)
                 sync_directory(file.parent.parent)
         finally:
             os.close(lock)

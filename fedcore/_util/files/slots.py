@@ -68,7 +68,6 @@ class TwoSlotFile:
             # with room to spare, so that later lines do not change its length.
             size = 2 * len(content)
             write_atomically(path, content.ljust(size), mode=0o600)
-            sync_directory(path.parent)
             self._sizes[slot] = size
         else:
             with path.open("r+b") as file:

@@ -48,11 +48,16 @@ def sync_directory(path: Path) -> None:
 
 
 def write_atomically(
-    path: Path, content: str | bytes | memoryview | Iterable[bytes | memoryview], mode: int = 0o644
+    path: Path,
+    content: str | bytes | memoryview | Iterable[bytes | memoryview],
+    mode: int = 0o644,
+    *,
+    durable: bool = True,
 ) -> None:
     """Replace a file atomically, so that readers see either the old or the new content.
 
-    An iterable is written piece by piece.
+    An iterable is written piece by piece. The new content survives a power failure, unless
+    ``durable`` is false. That saves one wait for the disk, where the old content would do no harm.
     """
     if isinstance(content, str):
         content = content.encode()
@@ -64,6 +69,8 @@ def write_atomically(
         part.unlink(missing_ok=True)  # it would keep a full disk full
         raise
     part.replace(path)
+    if durable:
+        sync_directory(path.parent)
 
 
 def part_name(name: str) -> str:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import xxhash
 
 from fedcore._util.files.checksums import checksum_file, dump_checked, load_checked
-from fedcore._util.files.sync import sync_directory, sync_file, write_atomically
+from fedcore._util.files.sync import sync_file, write_atomically
 from fedcore.privacy.secure_aggregation.exchange import HeldSum
 from fedcore.protocol.cohort import SUM_FORMAT
 
@@ -51,7 +51,6 @@ class HeldSums:
             file.truncate()
             sync_file(file.fileno())
         write_atomically(self._state, dump_checked({**state, "words": digest.hexdigest()}))
-        sync_directory(self._state.parent)
 
     def read(self, round_number: int, rollbacks: int = 0) -> HeldSum | None:
         """Return the stored sum of this round, or None if there is no usable one.

@@ -85,7 +85,6 @@ class ScriptFiles:
     def write_durably(self, path: Path, arrays: Weights) -> None:
         """Store arrays of any shape and supported dtype under a name that the caller chooses."""
         write_atomically(path, _pieces(arrays))
-        sync_directory(self.folder)
 
     def map_state(self, name: str) -> Weights:
         """Return the arrays of a file of `write_state`, with their shapes and dtypes.

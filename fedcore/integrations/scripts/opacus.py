@@ -17,7 +17,7 @@ from inspect import getclosurevars
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.files.checksums import dump_checked, load_checked
-from fedcore._util.files.sync import sync_directory, write_atomically
+from fedcore._util.files.sync import write_atomically
 from fedcore.integrations.known_faults import warn_of_faults
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA
 from fedcore.tasks.errors import TaskRefusedError
@@ -226,7 +226,6 @@ class StepLedger:
         steps = _to_counts(self.spent.history) | _to_counts(spent.history)
         self.spent = PrivacySpent(_to_history(steps), max(self.spent.epsilon, spent.epsilon))
         write_atomically(self._path, dump_checked(self.spent._asdict()))
-        sync_directory(self._path.parent)
 
 
 def _to_counts(history: History) -> Counter[tuple[float, float]]:

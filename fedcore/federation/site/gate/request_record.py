@@ -104,7 +104,6 @@ class RequestRecord:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._saved = self._line()
         write_atomically(self._file, self._saved, mode=0o600)
-        sync_directory(folder)
         sync_directory(folder.parent)
 
     def save(self) -> None:
@@ -132,7 +131,6 @@ class RequestRecord:
         }
         head = dump_checked({"key": key, "report": report, **form})
         write_atomically(self._folder / kind, chain([head, b"\n"], in_pieces(body)), mode=0o600)
-        sync_directory(self._folder)
 
     def recall(self, kind: TaskKind, key: str) -> Contribution | None:
         """Return the answer that was stored with this key.
