@@ -18,6 +18,7 @@ from pydantic import Field, ValidationError
 from fedcore._util.files.lock import lock_file
 from fedcore._util.files.strict_model import Model
 from fedcore._util.files.sync import write_atomically
+from fedcore.federation.hub.file_format import HubFile, read_hub_file
 from fedcore.federation.invitation import Invitation, Reply, check_address
 from fedcore.protocol.auth.keys import coordinator_key, public_text
 from fedcore.protocol.auth.tokens import create_key, read_key
@@ -49,7 +50,7 @@ class HubSite(Model):
     approved."""
 
 
-class Federation(Model):
+class Federation(HubFile, Model):
     """The content of hub.json."""
 
     address: str
@@ -80,7 +81,7 @@ class Federation(Model):
         )
 
 
-class ServerState(Model):
+class ServerState(HubFile, Model):
     """What a running hub tells the commands."""
 
     page: str = ""
@@ -158,7 +159,7 @@ class HubDirectory:
     def read(self) -> Federation:
         """Return the hub's address and sites."""
         try:
-            return Federation.model_validate_json(self.record.read_bytes())
+            return read_hub_file(self.record, Federation)
         except OSError as error:
             raise ValueError(
                 f"{self.record}: {error.strerror}; run fedcore hub init first, or pass its "
@@ -172,7 +173,7 @@ class HubDirectory:
         if find_process(self.path) is None:
             return None
         with suppress(OSError, ValidationError):
-            return ServerState.model_validate_json(self.server_state.read_bytes())
+            return read_hub_file(self.server_state, ServerState)
         return ServerState()
 
     def invite(self, sites: Sequence[str], file: Path) -> Invitation:
@@ -185,7 +186,8 @@ class HubDirectory:
             self._check_replaceable(file, federation)
             for name in sites:
                 if name not in federation.keys:
-                    federation.sites[name] = HubSite(key=federation.sites.get(name, HubSite()).key)
+                    former = federation.sites.get(name, HubSite())
+                    federation.sites[name] = HubSite(state="invited", key=former.key)
             invitation = Invitation(
                 address=federation.address,
                 hub_key=public_text(coordinator_key(read_key(self.token_key))),
@@ -208,31 +210,15 @@ class HubDirectory:
                 reply = Reply.read(path)
                 name = reply.site
                 key = reply.public_key
-                if reply.invitation not in federation.invitations:
-                    raise ValueError(
-                        f"{path} answers an invitation that is not from {self.path}; send {name} "
-                        "yours again"
-                    )
-                if name not in federation.members:
-                    raise ValueError(
-                        f"{path} is from {name}, which is not a site of this hub; add it with "
-                        f"fedcore invite {name}"
-                    )
+                _check_reply(path, reply, federation, self.path)
                 if replied_keys.setdefault(name, key) != key:
                     raise ValueError(
                         f"{path} and another reply have different keys for {name}; ask the site "
                         "which one is its own"
                     )
-                if key in federation.replaced_keys:
-                    raise ValueError(
-                        f"{path} has a key that was replaced; ask {name} to join with a new key"
-                    )
-                owners = {site_key: site for site, site_key in federation.keys.items()}
-                if owners.get(key, name) != name:
-                    raise ValueError(
-                        f"{name} and {owners[key]} have the same key; each site needs its own"
-                    )
                 before = federation.sites[name].key
+
+                # Whoever can forge a reply could take a site's place with a new key.
                 if before is not None and before != key:
                     if not replace:
                         advice = (
@@ -279,8 +265,11 @@ class HubDirectory:
         write_atomically(self.record, federation.model_dump_json(by_alias=True, indent=2))
 
     def _check_replaceable(self, file: Path, federation: Federation) -> None:
-        with suppress(ValueError):
-            if not file.exists() or Invitation.read(file).fingerprint in federation.invitations:
+        """Raise ValueError if a file exists, and is not one of this hub's invitations."""
+        if not file.exists():
+            return
+        with suppress(ValueError):  # it is no invitation at all
+            if Invitation.read(file).fingerprint in federation.invitations:
                 return
         raise ValueError(
             f"{file} exists and is not from {self.path}; move it away, or pass the --hub-dir that "
@@ -308,6 +297,25 @@ class HubDirectory:
         write_atomically(self.tls_key, pair.key, 0o600)
         write_atomically(self.certificate, pair.certificate)
         write_atomically(self.authority, signer.certificate)
+
+
+def _check_reply(path: Path, reply: Reply, federation: Federation, hub_dir: Path) -> None:
+    """Raise ValueError unless a reply is from an invited site, and has a key of its own."""
+    name = reply.site
+    if reply.invitation not in federation.invitations:
+        raise ValueError(
+            f"{path} answers an invitation that is not from {hub_dir}; send {name} yours again"
+        )
+    if name not in federation.members:
+        raise ValueError(
+            f"{path} is from {name}, which is not a site of this hub; add it with "
+            f"fedcore invite {name}"
+        )
+    if reply.public_key in federation.replaced_keys:
+        raise ValueError(f"{path} has a key that was replaced; ask {name} to join with a new key")
+    for other, key in federation.keys.items():
+        if other != name and key == reply.public_key:
+            raise ValueError(f"{name} and {other} have the same key; each site needs its own")
 
 
 def _check_hub_address(address: str) -> str:

@@ -12,12 +12,13 @@ import os
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Literal
 
-from pydantic import BaseModel, ValidationError
+from pydantic import ValidationError
 
 from fedcore._util.files.strict_model import Model
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.log import log_event, log_failure
 from fedcore.federation.hub.directory import HubDirectory
+from fedcore.federation.hub.file_format import HubFile, read_hub_file
 from fedcore.federation.offers import OfferedProject, SiteState  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.events import ModelDelivered
 from fedcore.protocol.run_files import EVENTS, HUB_REQUEST, REPORT, SUMMARY, worker_name
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
     from fedcore.spec import FederatedJob, Site
 
 
-class HubJobRequest(Model):
+class HubJobRequest(HubFile, Model):
     """What the organizer has asked for."""
 
     uid: str
@@ -74,7 +75,7 @@ class SiteAnswer(Model):
     note: str = ""
 
 
-class HubJobStatus(BaseModel):
+class HubJobStatus(HubFile):
     """What the hub knows about a job."""
 
     phase: Literal["Queued", "Running", "Succeeded", "Failed"] = "Queued"
@@ -126,7 +127,7 @@ class HubJob:
     def read_request(self) -> HubJobRequest:
         """Return the request."""
         try:
-            return HubJobRequest.model_validate_json(self.request_file.read_bytes())
+            return read_hub_file(self.request_file, HubJobRequest)
         except (FileNotFoundError, ValidationError):
             raise ValueError(
                 f"{self.request_file} is missing or damaged; restore it, or submit the job again"
@@ -142,7 +143,7 @@ class HubJob:
         If there is none, the hub rebuilds it from the event log and the sites' reports.
         """
         try:
-            return HubJobStatus.model_validate_json(self.status_file.read_bytes())
+            return read_hub_file(self.status_file, HubJobStatus)
         except (FileNotFoundError, ValidationError):
             return HubJobStatus()
 
@@ -182,12 +183,17 @@ class HubJob:
         from fedcore.federation.site_results import pack_results  # slow to import
 
         with self._locked():
+            # Complete the event log.
             state = RunState.of(read_events(self.path / EVENTS))
             if state.finished is None:
-                last = read_end(self.path) or (None if end is None else end_event(end, state.last))
-                assert last is not None
+                last = read_end(self.path)
+                if last is None:
+                    assert end is not None
+                    last = end_event(end, state.last)
                 EventTail(self.path).append_after(last.to_line())
                 state.feed(last)
+
+            # Derive the other files from it.
             summary = read_summary(self.path)
             summary.job = name
             if notes:

@@ -41,7 +41,8 @@ from fedcore.runs.locks import RunDirectoryLockedError
 from fedcore.runs.summary import End
 from fedcore.supervision.fault_injection import COORDINATOR
 from fedcore.supervision.monitor import ProcessMonitor
-from fedcore.supervision.restart_backoff import RestartPolicy
+from fedcore.supervision.restart_backoff import Cause, GaveUp, Record, RestartPolicy, after_end
+from fedcore.supervision.supervisor import RUN_DIRECTORY_LOCKED
 from fedcore.tasks.job_disclosure_level import ANALYSES
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ restart of a site."""
 STALLED_SECONDS = 600.0
 """Likewise if they are ready, but their workers are missing. It doubles each time, because they may
 be loading a large dataset."""
+_MAX_DOUBLINGS = 8
 _NOTES_SECONDS = 7 * 86_400.0
 """How long a failed job stays on offer, so that stewards can release their errors."""
 _RETRY_SECONDS = 5.0
@@ -81,13 +83,18 @@ class CoordinatorProcess:
 
     events: EventTail
     job_input: dict[str, Any]
+    started_at: float
     ready_at: float
     """When enough sites were last ready."""
     working_at: float
     """When enough workers were last connected."""
     listening: Listening | None = None
-    kill_at: float = math.inf
-    """Finite once it has been asked to exit."""
+    stop_requested_at: float | None = None
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the hub has asked it to exit."""
+        return self.stop_requested_at is not None
 
 
 @dataclass(slots=True)
@@ -102,15 +109,20 @@ class ServedJob:
     is_over: bool
     """Whether its event log has an end."""
     written: HubJobStatus | None = None
+    """The status as it is on disk."""
     done_since: dict[str, float] = field(default_factory=dict)
     """When each site first reported ``done`` although the job has not ended."""
     process: CoordinatorProcess | None = None
     conclusion: Future[RunState] | None = None
+    """The writing of its final files."""
     drawing: Future[None] | None = None
+    """The writing of its report."""
     final_model: FinalModel | None = None
-    crashes: int = 0
+    restart_record: Record = field(default_factory=Record)
     failure: End | None = None
+    """Why the hub gives up on it."""
     not_before: float = -math.inf
+    """The end of its backoff after a crash or an error, in monotonic seconds."""
 
     @property
     def sites(self) -> dict[str, Site]:
@@ -133,6 +145,11 @@ class ServedJob:
             or self.conclusion
             or self.is_resumed
         )
+
+    @property
+    def queued_at(self) -> float:
+        """When a waiting job last entered the queue, in seconds since 1970."""
+        return self.status.since or self.request.submitted
 
     @property
     def is_resumed(self) -> bool:
@@ -216,8 +233,11 @@ class HubRunner:
 
     def _is_offered(self, job: ServedJob, site: str) -> bool:
         status = job.status
-        if not (status.has_ended and status.is_done(site)):
-            return site in job.sites
+        if site not in job.sites:
+            return False
+        if not status.has_ended or not status.is_done(site):
+            return True
+        # After a failure, the site's steward may still want to send a note.
         is_recent = time.time() < status.since + _NOTES_SECONDS
         return status.phase == "Failed" and site in status.participants and is_recent
 
@@ -231,6 +251,7 @@ class HubRunner:
             if self._clock() < done_since + AWAY_SECONDS:
                 state = "waiting"
 
+        # Store the answer. After the end, a note stays even if the site no longer repeats it.
         before = status.answers.get(site)
         note = one_line(report.notes.get(uid, ""))
         if status.has_ended and before is not None:
@@ -242,6 +263,7 @@ class HubRunner:
             log_event("site", name=site, job=job.folder.id, state=state, why=answer.reason or None)
             self.wake()
 
+        # The site has received the final model, or does not want it.
         if site in status.undelivered and state in {"done", "declined"}:
             status.undelivered.remove(site)
             if state == "done":
@@ -315,18 +337,26 @@ class HubRunner:
             if job.process is not None or self._clock() >= job.not_before:
                 with self._surviving(name):
                     self._advance(job)
-            if job.status != job.written:
-                with self._surviving(name):
-                    job.folder.write_status(job.status)
-                    job.written = job.status.model_copy(deep=True)
-                    self.wake()  # the next step may follow from this one
+            with self._surviving(name):
+                self._publish_status(job)
+        self._publish_state()
+        self.polls.notify()
+
+    def _publish_status(self, job: ServedJob) -> None:
+        if job.status != job.written:
+            job.folder.write_status(job.status)
+            job.written = job.status.model_copy(deep=True)
+            self.wake()  # the next step may follow from this one
+
+    def _publish_state(self) -> None:
         state = self.state
         if state != self._published:
             with self._surviving(self.directory.server_state.name):
-                write_atomically(self.directory.server_state, state.model_dump_json())
+                write_atomically(
+                    self.directory.server_state, state.model_dump_json(), durable=False
+                )
                 log_event("sites_connected", names=",".join(state.connected) or "none")
                 self._published = state
-        self.polls.notify()
 
     def take_progress(self, job: ServedJob, progress: Progress) -> None:
         """Note whether a job's coordinator has the workers that it needs."""
@@ -418,24 +448,33 @@ class HubRunner:
         jobs = [job for job in self.jobs.values() if job.is_open]
         running = [job for job in jobs if job.status.phase == "Running"]
         ready = [job for job in jobs if job.status.phase == "Queued" and self._can_run(job)]
+
+        # A running job keeps its turn, unless it is stuck while another could run.
         for job in running:
             if job.process is not None and self._readiness(job).can_continue:
                 job.process.ready_at = self._clock()
-            if not (ready and self._is_stuck(job)):
+            if not ready or not self._is_stuck(job):
                 return
-            job.status.phase = "Queued"
-            job.status.since = time.time()
-            job.status.yields += 1
-            log_event(
-                "job_set_aside",
-                at="warning",
-                job=job.folder.id,
-                message="it is stuck, and will continue from its last round",
-            )
-        if ready and not any(job.process for job in self.jobs.values() if not job.status.has_ended):
-            first = min(ready, key=lambda job: job.status.since or job.request.submitted)
+            self._set_aside(job)
+
+        # The next job waits until the previous coordinator has exited.
+        is_busy = any(job.process for job in self.jobs.values() if not job.status.has_ended)
+        if ready and not is_busy:
+            first = min(ready, key=lambda job: job.queued_at)
             first.status.phase = "Running"
             log_event("job_started", job=first.folder.id)
+
+    def _set_aside(self, job: ServedJob) -> None:
+        """Move a running job to the end of the queue."""
+        job.status.phase = "Queued"
+        job.status.since = time.time()
+        job.status.yields += 1
+        log_event(
+            "job_set_aside",
+            at="warning",
+            job=job.folder.id,
+            message="it is stuck, and will continue from its last round",
+        )
 
     def _can_run(self, job: ServedJob) -> bool:
         return self._clock() >= job.not_before and self._readiness(job).can_run(job.status)
@@ -445,10 +484,12 @@ class HubRunner:
         if process is None:  # it is stuck if it waits for a restart
             return self._clock() < job.not_before
         blocked_at = max(process.ready_at, process.working_at) + BLOCKED_SECONDS
-        stalled_at = process.working_at + STALLED_SECONDS * 2.0 ** min(job.status.yields, 8)
+        doublings = min(job.status.yields, _MAX_DOUBLINGS)
+        stalled_at = process.working_at + STALLED_SECONDS * 2.0**doublings
         return self._clock() > min(blocked_at, stalled_at)
 
     def _advance(self, job: ServedJob) -> None:
+        """Take a job's next step: start, supervise, conclude, end, and draw the report."""
         if job.is_open:
             job.failure = self._find_lost_end(job)
         if job.process is not None:
@@ -482,6 +523,7 @@ class HubRunner:
         return End(Phase.FAILED, EndReason.INTERRUPTED, message)
 
     def _reopen(self, job: ServedJob) -> None:
+        """Queue a resumed job again, once its earlier report is written."""
         if job.drawing is not None and not job.drawing.done():
             return
         continuations = job.request.continuations
@@ -489,7 +531,7 @@ class HubRunner:
             job.folder.reopen(continuations)
         job.is_over = read_end(job.folder.path) is not None
         job.failure = None
-        job.crashes = 0
+        job.restart_record = Record()
         job.final_model = None
         job.drawing = None
         job.done_since.clear()
@@ -498,12 +540,14 @@ class HubRunner:
         )
 
     def _conclude(self, job: ServedJob) -> None:
+        """Start writing a job's final files in the background."""
         end = _STOPPED if job.request.stopped else job.failure
         notes = {site: answer.note for site, answer in job.status.answers.items() if answer.note}
         job.conclusion = self._writer.submit(job.folder.conclude, job.parsed.name, end, notes)
         job.conclusion.add_done_callback(lambda _: self.wake())
 
     def _end(self, job: ServedJob, run: RunState) -> None:
+        """Record the outcome of a concluded job, and which sites get its results."""
         assert run.finished is not None
         status = job.status
         present = {
@@ -511,6 +555,7 @@ class HubRunner:
             for name, site in job.sites.items()
             if any(worker_name(index) in run.attempts for index in site.slots)
         }
+        # A site that was only away is owed the model, unlike one that has kept out of the job.
         stayed_out = set(self._readiness(job).out) - present
         status.undelivered = sorted(find_undelivered(job.folder.path) - stayed_out)
         status.participants = sorted({*present, *status.undelivered})
@@ -551,9 +596,15 @@ class HubRunner:
             "run-dir": path,
             "token-key": self._key_file(job.request),
             "host": LOOPBACK,
+            "port": 0,
+            "metrics-port": 0,
+            # The hub delivers the results and the model, so the coordinator need not wait.
+            "results-seconds": 0,
+            "delivery-seconds": 0,
         }
-        options |= {"port": 0, "metrics-port": 0, "results-seconds": 0, "delivery-seconds": 0}
-        process = CoordinatorProcess(EventTail(path), job_input, now, now)
+        process = CoordinatorProcess(
+            EventTail(path), job_input, started_at=now, ready_at=now, working_at=now
+        )
         variables = {"FEDCORE_JOB_DIR": str(job.folder.project)}
         log = path / LOGS / f"{COORDINATOR}.log"
         strategy = job.parsed.spec.strategy
@@ -578,33 +629,34 @@ class HubRunner:
         job.process = process
 
     def _supervise(self, job: ServedJob, process: CoordinatorProcess) -> None:
-        if process.kill_at == math.inf and not self._needs_coordinator(job):
-            process.kill_at = self._clock() + _KILL_SECONDS
+        """Stop a coordinator that is not needed, or keep it up to date."""
+        now = self._clock()
+        if process.stop_requested_at is not None:
+            if now > process.stop_requested_at + _KILL_SECONDS:
+                self.monitor.send(COORDINATOR, signal.SIGKILL, job.folder.id)
+        elif not self._needs_coordinator(job):
+            process.stop_requested_at = now
             self.monitor.send(COORDINATOR, signal.SIGTERM, job.folder.id)
-        elif self._clock() > process.kill_at:
-            self.monitor.send(COORDINATOR, signal.SIGKILL, job.folder.id)
+
         for event in process.events.read():
             if isinstance(event, Listening):
                 process.listening = event
+
+        # The coordinator watches this file, for example for revoked keys.
         job_input = self._job_input(job)
-        if process.kill_at == math.inf and job_input != process.job_input:
+        if not process.is_stopping and job_input != process.job_input:
             write_json(job.folder.path / JOB_INPUT, job_input)
             process.job_input = job_input
 
     def _take_exit(self, job: ServedJob, exited: Exited) -> None:
+        """Record that a job's coordinator has exited."""
         process = job.process
         job.process = None
-        spec = job.parsed.spec
         job.is_over = read_end(job.folder.path) is not None
-        was_stopped = (
-            process is None or process.kill_at < math.inf or exited.exit_code == EXIT_TERMINATED
-        )
-        if was_stopped or exited.reason == "RunDirectoryLocked" or job.is_over:
+        if process is None:  # the job's folder was removed and put back meanwhile
             return
-        policy = RestartPolicy(
-            spec.coordinator.max_restarts, spec.failure_policy.restart_backoff_seconds
-        )
-        job.crashes += 1
+        if job.is_over or process.is_stopping:
+            return
         log_event(
             "coordinator_exited",
             at="warning",
@@ -612,14 +664,36 @@ class HubRunner:
             exit_code=exited.exit_code,
             message=exited.message or None,
         )
-        if exited.exit_code == EXIT_USAGE or job.crashes > policy.max_restarts:
-            job.failure = End(
-                Phase.FAILED,
-                EndReason.COORDINATOR_FAILED,
-                exited.message or f"exit code {exited.exit_code}",
-            )
-        else:
-            job.not_before = self._clock() + policy.backoff(job.crashes)
-            # On a full disk, it has told its workers of the end. Their sites must start them again.
-            if exited.exit_code == EXIT_FAILED:
-                job.status.lost_ends += 1
+        self._restart_or_fail(job, exited, process.started_at)
+
+    def _restart_or_fail(self, job: ServedJob, exited: Exited, started_at: float) -> None:
+        """Decide when to replace a coordinator that has exited unexpectedly, if at all."""
+        spec = job.parsed.spec
+        policy = RestartPolicy(
+            spec.coordinator.max_restarts, spec.failure_policy.restart_backoff_seconds
+        )
+        cause = _classify_exit(exited)
+        outcome = after_end(job.restart_record, cause, started_at, self._clock(), policy)
+        if isinstance(outcome, GaveUp):
+            message = exited.message or f"exit code {exited.exit_code}"
+            job.failure = End(Phase.FAILED, EndReason.COORDINATOR_FAILED, message)
+            return
+        job.restart_record = outcome
+        job.not_before = outcome.not_before
+
+        # On a full disk, a coordinator dismisses its workers but cannot record the end. This count
+        # goes into the offers, and makes the sites start their workers again.
+        if exited.exit_code == EXIT_FAILED:
+            job.status.lost_ends += 1
+
+
+def _classify_exit(exited: Exited) -> Cause:
+    """Return why a coordinator has exited before the end of its job."""
+    # The coordinator of a killed hub still has the run, and is about to exit.
+    if exited.reason == RUN_DIRECTORY_LOCKED:
+        return Cause.DISRUPTED
+    if exited.exit_code == EXIT_TERMINATED:
+        return Cause.DISRUPTED
+    if exited.exit_code == EXIT_USAGE:
+        return Cause.FATAL
+    return Cause.FAILED

@@ -1,5 +1,6 @@
 """The queue, with a clock that the tests advance. They speak for the sites."""
 
+import json
 import shutil
 
 import pytest
@@ -10,12 +11,14 @@ from fedcore.federation.hub.scheduler import (
     AWAY_SECONDS,
     BLOCKED_SECONDS,
     STALLED_SECONDS,
+    CoordinatorProcess,
     HubRunner,
 )
 from fedcore.federation.offers import SiteReport
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.summary import End, end_event
+from fedcore.supervision.restart_backoff import STABLE_SECONDS, Record
 from fedcore.supervision.supervisor import Exited
 from support.waiting import eventually
 
@@ -158,7 +161,8 @@ def test_sites_are_called_back_if_an_end_could_not_be_recorded(hub, exit_code, r
     job = hub.submit("one")
     hub.poll(one="ready")
     served = hub.runner.jobs[job.id]
-    served.crashes = 1  # its process still runs, so a backoff has to hold back the next one
+    # Its process still runs, so a backoff has to hold back the next one.
+    served.restart_record = Record(streak=1)
     hub.runner._take_exit(served, Exited("coordinator", exit_code))
     hub.runner.step()
     hub.restart()
@@ -181,3 +185,48 @@ def test_a_restored_hub_ends_a_job_that_its_sites_have_finished(hub, fedcore):
     hub.now += AWAY_SECONDS
     hub.poll("a", one="done")
     hub.wait_for(job, "Failed")
+
+
+@pytest.mark.parametrize(
+    ("exit_code", "lifetimes", "backoffs"),
+    [
+        pytest.param(137, [1, 1, 1], [0, 1, 2], id="a crash loop"),
+        pytest.param(137, [1, 1, STABLE_SECONDS], [0, 1, 0], id="a stable attempt resets it"),
+        pytest.param(143, [1, 1, 1, 1], [0, 0, 0, 4], id="terminated again and again"),
+    ],
+)
+def test_coordinators_restart_with_backoff(hub, exit_code, lifetimes, backoffs):
+    job = hub.runner.jobs[hub.submit("one").id]
+    unit_seconds = job.parsed.spec.failure_policy.restart_backoff_seconds
+    for lifetime, backoff in zip(lifetimes, backoffs, strict=True):
+        job.process = CoordinatorProcess(EventTail(job.folder.path), {}, hub.now, hub.now, hub.now)
+        hub.now += lifetime
+        hub.runner._take_exit(job, Exited("coordinator", exit_code))
+        assert job.not_before == hub.now + backoff * unit_seconds
+    assert job.is_open
+
+
+def make_newer(path):
+    content = json.loads(path.read_text())
+    assert content["format"] == 1
+    path.write_text(json.dumps(content | {"format": 2, "phase": "New"}))
+    return path.read_text()
+
+
+@pytest.mark.parametrize("name", ["request.json", "status.json"])
+def test_a_job_in_a_newer_format_is_named_and_left_alone(hub, fedcore, name):
+    newer, _ = map(hub.submit, ("one", "two"))
+    hub.poll("a", one="ready")
+    content = make_newer(newer.path / name)
+    hub.restart()
+    assert list(hub.poll()) == ["two"]
+    assert f"{name} has format 2" in fedcore("list")
+    assert f"{name} has format 2" in fedcore("why", "one", code=2)
+    assert (newer.path / name).read_text() == content
+
+
+@pytest.mark.parametrize("command", ["hub serve", "revoke a", "sites"])
+def test_a_hub_in_a_newer_format_is_refused(federation, fedcore, command):
+    content = make_newer(federation.hub.record)
+    assert "hub.json has format 2" in fedcore(*command.split(), code=2)
+    assert federation.hub.record.read_text() == content
