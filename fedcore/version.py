@@ -35,10 +35,10 @@ def _hash_build() -> str:
     operator = root / "fedcore_operator"
     if not operator.is_dir():  # a checkout, not an installation
         operator = root / "operator/fedcore_operator"
-    return hash_sources(Path(_PACKAGE), operator)
+    return _hash_sources(Path(_PACKAGE), operator)
 
 
-def hash_sources(*packages: os.PathLike[str]) -> str:
+def _hash_sources(*packages: os.PathLike[str]) -> str:
     """Return a short checksum of the relative paths and the contents of packages' source files."""
     import hashlib
     from pathlib import Path

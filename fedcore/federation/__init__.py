@@ -5,7 +5,7 @@
 - `console`: the web pages on which a site's data steward decides
 - `invitation`: how organizer and site exchange their keys
 - `offers`, `offering`: how a site learns of its jobs
-- `analysis_version`, `warm_start`: the version of the built-in analyses, and their quick start
+- `warm_start`: the quick start of the built-in analyses
 - `coordinator_api`: the calls that a job's coordinator answers for sites
 - `final_model`, `site_results`: the rest of what passes between the two sides
 

@@ -6,9 +6,9 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.hub_signatures import digest_offers, encode_offers
 from fedcore.federation.offers import Offer
+from fedcore.version import build_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from fedcore.spec import Spec
 
 _HOLD_SECONDS = 5.0
-_ANALYSIS_VERSION = analysis_version()
+_HUB_VERSION = build_version()
 """Read at the start, because an upgrade may replace the files while the server runs."""
 
 
@@ -34,7 +34,7 @@ def make_offer(
         spec,
         sites[site_name],
         pending=() if has_ended else pending,
-        analysis_version=_ANALYSIS_VERSION,
+        hub_version=_HUB_VERSION,
         **fields,
     )
 

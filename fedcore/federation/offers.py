@@ -30,6 +30,7 @@ from fedcore.protocol.messages import MAX_STEPS, MAX_WORKERS, PrivacyPlan
 from fedcore.protocol.run_files import REPORT
 from fedcore.protocol.strategy import FILE_NAME
 from fedcore.spec import StudySpec
+from fedcore.spec.analyses import find_protocol
 from fedcore.spec.sections.task import MAX_PARAMETER_CHARS, REQUIREMENT
 
 if TYPE_CHECKING:
@@ -62,7 +63,8 @@ _NOT_TERMS = {
     "path",
     "coordinator_key",
     "submitted",
-    "analysis_version",
+    "analysis_protocol",
+    "hub_version",
     "spec_sha256",
     *_PROGRESS,
 }
@@ -272,8 +274,10 @@ class Offer(_Message):
     evaluate_only: bool = False
     """Whether the site's workers evaluate without training. Their metrics are then sent unmasked
     and without noise."""
-    analysis_version: str = Field("", max_length=64)
-    """The hub's `fedcore.federation.analysis_version`."""
+    analysis_protocol: int | None = Field(None, ge=1, lt=2**31)
+    """For a built-in analysis, its `fedcore.spec.analyses.BuiltInAnalysis.protocol` at the hub."""
+    hub_version: str = Field("", max_length=64, pattern=r"^[A-Za-z0-9.+!-]*$")
+    """Version of FedCore at the hub. It only serves to explain a refusal."""
     submitted: float = 0.0
     """Seconds since 1970. Sites that cannot run all jobs at once use it to agree on an order."""
     pending: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
@@ -405,6 +409,7 @@ class Offer(_Message):
             main_metric=main_metric if trains != is_validation_metric else None,
             indexes=tuple(index for index in slots if index < workers.replicas),
             entrypoint=spec.task.worker_entrypoint,
+            analysis_protocol=find_protocol(spec.task.worker_entrypoint),
             parameters=spec.task_parameters,
             dataset=spec.task.dataset,
             disclosure=spec.task.disclosure,

@@ -21,6 +21,9 @@ class BuiltInAnalysis(NamedTuple):
     """Its subclass of `fedcore.analyses.base.analysis.Analysis`, relative to that package."""
     rounds: Callable[[Mapping[str, str], Mapping[str, str]], int]
     """Returns an upper limit, given the parameters of the task and of the strategy."""
+    protocol: int
+    """The version of its requests, replies, refusals and results. A hub and its sites must have the
+    same. `tests/analyses/golden` fails if one of these changes while this number does not."""
     methods: tuple[str, ...] = ("sums",)
     has_evaluators: bool = False
     """Whether workers can evaluate its model without training it."""
@@ -56,19 +59,29 @@ def _boosting_rounds(task: Mapping[str, str], strategy: Mapping[str, str]) -> in
 
 
 BUILT_IN_ANALYSES: dict[str, BuiltInAnalysis] = {
-    "statistics": BuiltInAnalysis("statistics.analysis:TableOne", lambda *_: 3),
-    "regression": BuiltInAnalysis("regression.analysis:Regression", lambda *_: 50),
-    "validation": BuiltInAnalysis("validation.analysis:Validation", lambda *_: 1),
-    "curves": BuiltInAnalysis("curves:SurvivalCurves", lambda *_: 1),
-    "incidence": BuiltInAnalysis("incidence:CumulativeIncidence", lambda *_: 1),
-    "trial": BuiltInAnalysis("trial:StudyTrial", lambda *_: 1),
+    "statistics": BuiltInAnalysis("statistics.analysis:TableOne", lambda *_: 3, protocol=1),
+    "regression": BuiltInAnalysis("regression.analysis:Regression", lambda *_: 50, protocol=1),
+    "validation": BuiltInAnalysis("validation.analysis:Validation", lambda *_: 1, protocol=1),
+    "curves": BuiltInAnalysis("curves:SurvivalCurves", lambda *_: 1, protocol=1),
+    "incidence": BuiltInAnalysis("incidence:CumulativeIncidence", lambda *_: 1, protocol=1),
+    "trial": BuiltInAnalysis("trial:StudyTrial", lambda *_: 1, protocol=1),
     "boosting": BuiltInAnalysis(
         "boosting.analysis:Boosting",
         _boosting_rounds,
+        protocol=1,
         methods=("summarize", "count_values", "histograms"),
         has_evaluators=True,
     ),
 }
+
+
+def find_protocol(entrypoint: str) -> int | None:
+    """Return the protocol of the built-in analysis with this task, or None for other code."""
+    for analysis in BUILT_IN_ANALYSES.values():
+        if analysis.task == entrypoint:
+            return analysis.protocol
+    return None
+
 
 if TYPE_CHECKING:  # a type checker cannot compute a Literal
     AnalysisName: TypeAlias = str

@@ -14,7 +14,6 @@ from typer.testing import CliRunner
 
 from fedcore.analyses.tables import read_table
 from fedcore.cli.site import app
-from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.policy import SitePolicy
 from fedcore.protocol.auth.keys import coordinator_key, create_site_key, public_text, read_site_key
@@ -77,7 +76,6 @@ def offered(site, tmp_path):
             uid="0",
             name="study",
             coordinator_key=HUB.key,
-            analysis_version=analysis_version(),
         )
         clinic.set_policy(**yaml.safe_load((tmp_path / "site.yaml").read_text()))
         clinic.offer(offer.model_copy(update=changes))
@@ -290,7 +288,11 @@ def test_the_level_of_an_analysis_does_not_depend_on_its_declaration(
     job, policy, task = (
         yaml.safe_load(JOB),
         yaml.safe_load(POLICY),
-        {"entrypoint": BUILT_IN_ANALYSES[analysis].task, "parameters": parameters},
+        {
+            "entrypoint": BUILT_IN_ANALYSES[analysis].task,
+            "analysis_protocol": BUILT_IN_ANALYSES[analysis].protocol,
+            "parameters": parameters,
+        },
     )
     job["spec"]["task"] = task | {"disclosure": "aggregate"}
     job["spec"]["study"] = {"codebook": {"variables": {"age": {}, "ill": {}}}}

@@ -12,7 +12,7 @@ import os
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING, Any, Literal
 
-from pydantic import ValidationError
+from pydantic import Field, ValidationError
 
 from fedcore._util.files.strict_model import Model
 from fedcore._util.files.sync import write_atomically
@@ -84,14 +84,14 @@ class HubJobStatus(HubFile):
     """The `HubJobRequest.continuations` that this status belongs to."""
     lost_ends: int = 0
     """How often a coordinator has failed without recording an end, in all continuations."""
-    answers: dict[str, SiteAnswer] = {}
+    answers: dict[str, SiteAnswer] = Field(default_factory=dict)
     yields: int = 0
     """How often the job was stuck, and has made way for another."""
     since: float = 0.0
     """When it last made way, was resumed or ended, in seconds since 1970."""
-    participants: list[str] = []
+    participants: list[str] = Field(default_factory=list)
     """After the end: the sites that get the results."""
-    undelivered: list[str] = []
+    undelivered: list[str] = Field(default_factory=list)
     """After the end: the sites that still lack the final model."""
 
     @property

@@ -10,7 +10,9 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from fedcore._util.text import count
+from fedcore.federation.errors import ProtocolMismatchError
 from fedcore.federation.study_terms import ANALYSIS_NAMES
+from fedcore.spec.analyses import find_protocol
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks.errors import InvalidParameterError
 from fedcore.tasks.job_disclosure_level import Disclosure, find_disclosure
@@ -61,6 +63,8 @@ def refuse(problems: Iterable[str]) -> None:
 
 def admit_offer(policy: SitePolicy, hub: HubAddress | None, offer: Offer) -> Grant:
     """Return what an offered job may do with the site's data, or raise ValueError."""
+    # This comes first, because another protocol may have parameters that look invalid here.
+    check_protocol(offer)
     _check_codebook(offer)
     grant = grant_data(
         policy.offered_to(hub),
@@ -91,6 +95,16 @@ def admit_offer(policy: SitePolicy, hub: HubAddress | None, offer: Offer) -> Gra
         problems += _check_slots(offer)
     refuse(dict.fromkeys(problems))
     return grant
+
+
+def check_protocol(offer: Offer) -> None:
+    """Raise `ProtocolMismatchError` if the site would compute something else than the hub."""
+    site_protocol = find_protocol(offer.entrypoint)
+    if offer.analysis_protocol != site_protocol:
+        analysis = ANALYSIS_NAMES.get(offer.entrypoint, "this analysis")
+        raise ProtocolMismatchError(
+            analysis, offer.analysis_protocol, site_protocol, offer.hub_version
+        )
 
 
 def _check_codebook(offer: Offer) -> None:

@@ -26,7 +26,6 @@ from fedcore._util.text import printable
 from fedcore.analyses.cohort.files import mapping_file
 from fedcore.analyses.errors import DataRuleError
 from fedcore.client.exit_status import PublicCause
-from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.site.agent.lifecycle import job_id
 from fedcore.federation.site.agent.observation import DataPrepared, ReportWritten, SiteObservation
 from fedcore.federation.site.agent.plan import SitePlan
@@ -223,7 +222,6 @@ class SiteRunner:
         with_results = {name for name in offered if (self._shared / name / RESULTS).exists()}
         return SiteObservation(
             public_keys=self._public_keys,
-            analysis_version=analysis_version(),
             policy=self._policy,
             decisions=self._decisions,
             events=events,

@@ -18,7 +18,7 @@ from fedcore.analyses.errors import DataRule, DataRuleError, DisclosureRiskError
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import CREATING_TASK, PublicCause
 from fedcore.client.options import WorkerOptions
-from fedcore.federation.analysis_version import analysis_version
+from fedcore.federation.errors import ProtocolMismatchError
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.admission import admit_offer
 from fedcore.federation.site.frozen_data import DataVault
@@ -61,7 +61,18 @@ _SANDBOX_REMEDIES = {
 
 def try_offer(folder: Path, site_dir: Path, job_dir: Path | None) -> None:
     """Carry out the trial that is prepared in a folder, and write its outcome there."""
-    outcome = _SiteTrial(folder, site_dir, job_dir).run()
+    try:
+        outcome = _SiteTrial(folder, site_dir, job_dir).run()
+    except ProtocolMismatchError:
+        # The site has admitted the offer, so its launcher must have started another FedCore.
+        finding = Finding(
+            problem="The code that a worker finds is not the code that this site has installed.",
+            remedy=(
+                "Ask your administrator to install the same version of FedCore "
+                "wherever the launcher runs."
+            ),
+        )
+        outcome = TrialOutcome(state="failed", errors=(finding,))
     (folder / OUTCOME).write_text(outcome.model_dump_json(), "utf-8")
 
 
@@ -120,16 +131,6 @@ class _SiteTrial:
             missing = missing_requirements(project.requirements)
             if missing:
                 yield _lacks_packages(missing)
-        if is_built_in and self._offer.analysis_version != analysis_version():
-            yield Finding(
-                problem=(
-                    "The code that a worker finds is not the code that this site has installed."
-                ),
-                remedy=(
-                    "Ask your administrator to install the same version of FedCore "
-                    "wherever the launcher runs."
-                ),
-            )
 
     def _welcome(self) -> Welcome:
         """Return what the coordinator would tell the site's first worker."""

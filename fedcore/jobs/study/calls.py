@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.sync import write_atomically
-from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.site.records import checksum
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.interface import RunRequest
@@ -19,6 +18,7 @@ from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import JOB, worker_name
 from fedcore.reporting.write_report import read_summary
 from fedcore.spec import API_VERSION, KIND
+from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import dump_yaml
 
 if TYPE_CHECKING:
@@ -70,7 +70,8 @@ class StudyCall:
         decisive = study.model_dump_json(include=None if is_trial else _DECISIVE)
         contents = {name: hash_file(path) for name, path in inputs.items()}
         question = json.dumps([spec, sites, contents], sort_keys=True)
-        self._key = checksum(repr(place), analysis_version(), decisive, question)[:32]
+        protocol = BUILT_IN_ANALYSES[spec["task"]["analysis"]].protocol
+        self._key = checksum(repr(place), str(protocol), decisive, question)[:32]
         folder = store / self._key
         self._project = folder / "project"
         self._job_file = folder / "job.txt"

@@ -7,13 +7,12 @@ from contextlib import contextmanager
 from typer.testing import CliRunner
 
 from fedcore.cli.site import app
-from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.console.server import start_console
 from fedcore.federation.offers import CohortTerms, Offer, OfferedProject, Partner
 from fedcore.federation.site.gate.audit import AUDIT, write_audit
 from fedcore.protocol.auth.keys import coordinator_key, public_text, read_site_key
 from fedcore.shipping.archive import pack_files
-from fedcore.spec.analyses import BUILT_IN_ANALYSES
+from fedcore.spec.analyses import BUILT_IN_ANALYSES, find_protocol
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.spec.sections.study import StudySpec
 from fedcore.supervision.supervisor import Exited
@@ -77,7 +76,6 @@ class ServedSite(SteppedSite):
             "rounds": 5,
             "epochs": 1,
             "study": StudySpec(**study),
-            "analysis_version": analysis_version(),
             "dataset": "stays",
             "entrypoint": BUILT_IN_ANALYSES["regression"].task,
             "parameters": {"model": "logistic", "formula": "ill ~ age"},
@@ -91,7 +89,7 @@ class ServedSite(SteppedSite):
         if study["codebook"] is not None:
             codebook = study["codebook"].model_dump_json(exclude_defaults=True)
             terms["parameters"] = terms["parameters"] | {"codebook": codebook}
-        offer = Offer(**terms)
+        offer = Offer(**terms, analysis_protocol=find_protocol(terms["entrypoint"]))
         return self.offer(*(other for other in self.offers if other.uid != offer.uid), offer)
 
     def ask_with_code(self, files=(), **changes):

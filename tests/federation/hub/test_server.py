@@ -13,7 +13,6 @@ import pytest
 from bench.federation.processes import write_project
 from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
-from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.console.receipt import write_receipt
 from fedcore.federation.hub import scheduler as runner_module
 from fedcore.federation.hub.server import open_hub
@@ -242,7 +241,7 @@ def test_news_gets_through_a_long_poll_in_both_directions(hub, watcher, fedcore,
     watcher.start()
     eventually(is_held)
     (offer,), _ = watcher.answers[-1]
-    assert offer.analysis_version == analysis_version()
+    assert offer.hub_version == build_version()
     watcher.update(SiteReport(states={offer.uid: "ready"}), ())
     eventually(lambda: watcher.answers[-1][0][0].pending == ("b", "c"))
     eventually(is_held)

@@ -12,7 +12,6 @@ import tarfile
 
 import pytest
 
-from fedcore.federation.analysis_version import analysis_version
 from fedcore.federation.offers import CohortTerms, Offer, OfferedProject, Partner
 from fedcore.federation.site.admission import admit_offer
 from fedcore.federation.site.gate.audit import read_audit
@@ -35,7 +34,6 @@ BASE = Offer(
     rounds=3,
     epochs=1,
     algorithm="x",
-    analysis_version=analysis_version(),
 )
 REVIEWER = "Head of Research IT"
 ENDED = Exited("worker-0", 0, "stopped", "the job has ended: Completed", end_reason="Completed")
@@ -65,6 +63,7 @@ def analysis(kind, parameters, variables=VARIABLES, study=BASE.study, **changes)
         "settings": {"methods": json.dumps(BUILT_IN_ANALYSES[kind].methods)},
         "study": study.model_copy(update={"codebook": codebook}),
     }
+    terms["analysis_protocol"] = BUILT_IN_ANALYSES[kind].protocol
     return BASE.model_copy(update=terms | changes)
 
 

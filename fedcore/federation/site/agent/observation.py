@@ -66,7 +66,6 @@ class SiteObservation:
 
     public_keys: Mapping[str, str]
     """The site's own key at each hub."""
-    analysis_version: str
     policy: SitePolicy | None
     """None if it cannot be used."""
     decisions: Mapping[str, Decisions] | None

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import count
 from fedcore.client.exit_status import PublicCause
+from fedcore.federation.errors import ProtocolMismatchError
 from fedcore.federation.offers import DELIVERING
 from fedcore.federation.site.admission import admit_offer, required_members
 from fedcore.federation.site.agent.consent import Consent
@@ -82,6 +83,8 @@ def judge(plan: SitePlan, observed: SiteObservation, job: JobRecord) -> JobVerdi
             grant = _admit(plan, observed, observed.policy, job)
             _follow_mapping(observed, job, grant)
             return _AdmittedJob(plan, observed.policy, job, consent, grant).judge()
+        except ProtocolMismatchError as error:
+            refusal = JobVerdict("refused", str(error), str(error))
         except Exception as error:  # noqa: BLE001 - the offer is untrusted, and must not stop the site's other jobs
             refusal = JobVerdict("refused", str(error), _NOT_ALLOWED)
     return _declined(consent) or refusal
@@ -99,9 +102,7 @@ def _check_code(observed: SiteObservation, policy: SitePolicy, job: JobRecord) -
     offer = job.offer
     bad_archive = observed.bad_archives.get((job.id, offer.code_sha256))
     problem = ""
-    if job.source == "built-in" and offer.analysis_version != observed.analysis_version:
-        problem = "the site's built-in analyses differ from the hub's; install the same FedCore"
-    elif job.source == "built-in" and not is_built_in(offer.entrypoint):
+    if job.source == "built-in" and not is_built_in(offer.entrypoint):
         problem = "the site lacks this analysis; install FedCore with the tables extra"
     elif job.source != "hub":
         return None

@@ -26,6 +26,7 @@ def ask(analysis, parameters):
     world = World()
     world.lies = {
         "entrypoint": BUILT_IN_ANALYSES[analysis].task,
+        "analysis_protocol": BUILT_IN_ANALYSES[analysis].protocol,
         "parameters": {
             "codebook": offer_of(job).parameters["codebook"],
             "sites": "a b c d",

@@ -232,10 +232,10 @@ def test_a_hub_cannot_tell_a_dataset_that_is_not_offered_from_a_missing_one():
 
 def test_a_site_with_other_analyses_refuses_and_says_so():
     world = approved()
-    world.lies = {"analysis_version": "newer"}
+    world.lies = {"analysis_protocol": 99, "hub_version": "9.0"}
     world.settle()
     assert not world.runs(FIRST)
-    assert "install the same FedCore" in world.told(FIRST)[1]
+    assert "the site needs FedCore 9.0" in world.told(FIRST)[1]
 
 
 def test_a_hub_cannot_call_an_arbitrary_function_of_fedcore():

@@ -75,6 +75,7 @@ def offer_of(job):
         parameters["codebook"] = study_of(job.terms).codebook.model_dump_json()
         task = {
             "entrypoint": BUILT_IN_ANALYSES["regression"].task,
+            "analysis_protocol": BUILT_IN_ANALYSES["regression"].protocol,
             "parameters": {"model": "logistic", **parameters},
         }
     return Offer(
@@ -195,7 +196,6 @@ class World:
             offers.get(key(job.hub), []).append(offer_of(job).model_copy(update=self.lies))
         return SiteObservation(
             public_keys=dict.fromkeys(offers, key("a")),
-            analysis_version="",
             policy=_policy(tuple(self.datasets.items()), **self.settings),
             decisions=self.read_decisions(),
             events=self.events,
