@@ -404,7 +404,7 @@ spec:
                         type: boolean
                         default: false
                       pooledThresholds:
-                        description: 'Whether thresholds apply only to the results, and not to each site''s sums. The organizer can then read single records. It needs masks, ``members: all`` and ``disclosure: detailed``.'
+                        description: 'Whether thresholds apply only to the results, and not to each site''s sums. The organizer can then read single records. It needs masks, ``members: all`` and ``disclosure: detailed``, and each site''s dataset has to permit it.'
                         type: boolean
                         default: false
                       riskTimes:

@@ -220,6 +220,13 @@ def add_dataset(
         int | None,
         typer.Option(help="Minimum number of people in a regression category. Default: 3."),
     ] = None,
+    pooled_thresholds: Annotated[
+        bool | None,
+        typer.Option(
+            "--pooled-thresholds/--no-pooled-thresholds",
+            help="Allow studies that apply thresholds only to all sites' totals. Default: no.",
+        ),
+    ] = None,
     epsilon: Annotated[
         float | None,
         typer.Option(help="Allow only jobs with differential privacy, within this total budget."),
@@ -251,6 +258,7 @@ def add_dataset(
         "allow": allow,
         "minCount": min_count,
         "minCategoryCount": min_category_count,
+        "pooledThresholds": pooled_thresholds,
     }
     # An option that is left out keeps its rule. An empty one becomes None, which removes the rule.
     rules: dict[str, Any] = {}
@@ -266,7 +274,7 @@ def add_dataset(
         format_settings = dict(map(_parse_format, table_format or ()))
         described = joining.add_dataset(policy, name, path, rules, format_settings, hub or ())
     print(printable(f"dataset {name}: {described}"))
-    if allow == "detailed":
+    if allow == "detailed" or pooled_thresholds:
         print(
             "Jobs that you approve may now send details that can show individuals; see "
             "docs/explanation/disclosure.md"

@@ -42,6 +42,8 @@ class DatasetRules:
     min_cell_count : int
         Minimum number of people in a cell of a table of counts. It is ``min_category_count``, or
         ``min_count`` if the site has set that itself and it is higher.
+    pooled_thresholds : bool
+        Whether a built-in analysis may apply the thresholds only to the totals of all sites.
     """
 
     person: str | None = None
@@ -55,6 +57,7 @@ class DatasetRules:
         default=None, repr=False, hash=False, kw_only=True
     )
     min_cell_count: int = 3
+    pooled_thresholds: bool = False
 
     @property
     def has_thresholds(self) -> bool:

@@ -27,7 +27,8 @@ _DESCRIBE = "_fedcore_disclosure"
 class Disclosure:
     """What a job reveals about a site's records."""
 
-    level: Level
+    base_level: Level
+    """What a dataset has to allow. Pooled thresholds are a separate permission."""
     columns: tuple[str, ...] | None = None
     """The columns that a built-in analysis reads. None for other code, whose level only its author
     vouches for."""
@@ -49,6 +50,11 @@ class Disclosure:
     """The times at which the sites tell a cumulative hazard."""
 
     @property
+    def level(self) -> Level:
+        """The level that a steward is shown, and that a study's terms have to cover."""
+        return "detailed" if self.pooled_thresholds else self.base_level
+
+    @property
     def validates(self) -> bool:
         """Whether the job only measures a finished model, as a validation site may."""
         return bool(self.measures)
@@ -63,10 +69,15 @@ class Disclosure:
         problems = []
         if rules.person in (self.columns or ()):
             problems.append(f"column {rules.person} identifies a person")
-        if exceeds(self.level, rules.disclosure):
+        if exceeds(self.base_level, rules.disclosure):
             problems.append(
-                f"the job needs the disclosure level {self.level}, but only {rules.disclosure} is "
-                "allowed"
+                f"the job needs the disclosure level {self.base_level}, but only "
+                f"{rules.disclosure} is allowed"
+            )
+        if self.pooled_thresholds and not rules.pooled_thresholds:
+            problems.append(
+                "the job has pooled thresholds, which need fedcore site add-dataset "
+                "--pooled-thresholds"
             )
         return problems
 
@@ -136,7 +147,7 @@ def find_disclosure(
     describe = getattr(load_entrypoint(entrypoint), _DESCRIBE)
     disclosure: Disclosure = describe(parameters)
     if declared and exceeds(declared, disclosure.level):
-        return replace(disclosure, level=declared)
+        return replace(disclosure, base_level=declared)
     return disclosure
 
 

@@ -75,11 +75,11 @@ def test_a_few_excluded_people_are_withheld_and_do_not_follow_from_the_total():
 
 @pytest.mark.parametrize(("strictest", "shown"), [(3, "3"), (4, "withheld (a few)")])
 def test_pooled_thresholds_admit_a_tiny_site_and_apply_the_strictest_rule(strictest, shown):
-    rules = [DatasetRules(disclosure="detailed", min_cell_count=count) for count in (2, strictest)]
+    rules = [DatasetRules(pooled_thresholds=True, min_cell_count=count) for count in (2, strictest)]
     tables = [site(5, 6), {"age": [7, 70]}]
     result = analyze(Centenarians, tables, ADULTS, rules, thresholds="pooled")
     assert dict(result.account.flow())["Not age >= 18"] == shown
-    with pytest.raises(TaskRefusedError, match="detailed"):
+    with pytest.raises(TaskRefusedError, match="--pooled-thresholds"):
         analyze(Centenarians, tables, ADULTS, RULES, thresholds="pooled")
 
 

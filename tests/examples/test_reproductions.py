@@ -63,6 +63,8 @@ def offer_table(home, reproduction, rows):
     table.to_csv(home / f"{name}.csv", index=False)
     (home / f"{name}.mapping.yaml").write_text(yaml.safe_dump(mapping))
     rules = {"person": "id", "allow": reproduction.terms.get("disclosure", "aggregate")}
+    if reproduction.terms.get("pooledThresholds"):
+        rules = {"person": "id", "pooledThresholds": True}
     add_dataset(home / "site.yaml", name, home / f"{name}.csv", rules, {})
 
 

@@ -57,7 +57,7 @@ class RandomStudy:
         return analyze(analysis, self._paths, self.codebook, self.rules, **parameters)
 
     def _draw_rules(self):
-        rules = DatasetRules(person="id", disclosure="detailed")
+        rules = DatasetRules(person="id", disclosure="detailed", pooled_thresholds=True)
         if self.thresholds == "none":
             return replace(rules, min_count=1, min_cell_count=1)
         return self.choose(rules, rules, replace(rules, min_count=5, min_cell_count=5))

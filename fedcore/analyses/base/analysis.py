@@ -260,7 +260,7 @@ class Analysis:
     def disclosure(self) -> Disclosure:
         """What the job reveals about a site's records."""
         declared = [method.counts or method.all_rows for method in self.list_sums().values()]
-        has_thresholds = declared and all(declared) and not self.is_pooled
+        has_thresholds = declared and all(declared)
         return Disclosure(
             "aggregate" if has_thresholds else "detailed",
             tuple(name for name in self.columns if name in self.schema),

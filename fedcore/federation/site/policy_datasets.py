@@ -60,6 +60,9 @@ class SiteDataset(Model):
     (docs/reference/analyses.md)."""
     max_parameter_ratio: float = Field(_DEFAULTS.max_parameter_ratio, gt=0)
     """Decline a regression that has more parameters per person."""
+    pooled_thresholds: bool = False
+    """Allow studies that apply the thresholds only to the totals of all sites. Their organizer can
+    read single records (docs/explanation/disclosure.md). No level of ``allow`` implies this."""
     privacy: PrivacyCeiling | None = None
     """Allow only jobs with differential privacy, and only up to this total
     (docs/guides/differential-privacy.md)."""
@@ -99,6 +102,11 @@ class SiteDataset(Model):
             raise ValueError(
                 f"a privacy budget bounds nothing with allow: {self.allow}; remove one of the two"
             )
+        if self.pooled_thresholds and self.rules.disclosure == "noisy":
+            raise ValueError(
+                "pooledThresholds lets exact sums leave, which a privacy budget or allow: noisy "
+                "forbids; remove one of the two"
+            )
         return self
 
     @property
@@ -127,4 +135,5 @@ class SiteDataset(Model):
             self.min_category_count,
             self.max_parameter_ratio,
             min_cell_count=max(self.min_category_count, self.min_count or 1),
+            pooled_thresholds=self.pooled_thresholds,
         )

@@ -178,7 +178,7 @@ class WorkerPolicy(SitePolicy):
         # Together with their sum, a weighted mean of the same statistics would reveal more about
         # each site than the totals do.
         allowed = {"sum"} if grant.disclosure.is_built_in else {"sum", "mean"}
-        if grant.disclosure.level != "detailed":
+        if grant.disclosure.base_level != "detailed":
             for name in request.call.reductions - allowed:
                 yield f"replies that are reduced with {name} need the level detailed"
         yield from limits.check_reply(request.call.method, request.reply_layout.data_bytes)
@@ -246,7 +246,11 @@ def narrow(policy: SitePolicy, grant: Grant, offer: Offer, reveal: Reveal) -> Wo
     """
     dataset = grant.dataset
     limits = {"epochs": offer.epochs, "rounds": offer.rounds}
-    rules: dict[str, Any] = {"allow": grant.disclosure.level, "evaluate_only": offer.evaluate_only}
+    rules: dict[str, Any] = {
+        "allow": grant.disclosure.base_level,
+        "pooled_thresholds": grant.disclosure.pooled_thresholds,
+        "evaluate_only": offer.evaluate_only,
+    }
     cohort = offer.cohort
     if cohort is not None:
         limits["min_epochs"] = max(policy.limits.min_epochs, cohort.min_epochs)

@@ -96,7 +96,8 @@ class StudyTerms(Model):
     """Whether jobs may reveal a training site's own results, for example by leaving it out."""
     pooled_thresholds: bool = False
     """Whether thresholds apply only to the results, and not to each site's sums. The organizer can
-    then read single records. It needs masks, ``members: all`` and ``disclosure: detailed``."""
+    then read single records. It needs masks, ``members: all`` and ``disclosure: detailed``, and
+    each site's dataset has to permit it."""
     risk_times: tuple[Annotated[float, Field(gt=0)], ...] = Field(
         (), max_length=MAX_RISK_TIMES, strict=False
     )

@@ -333,7 +333,7 @@ def test_several_rows_per_person_give_clustered_errors_or_a_warning():
 @pytest.mark.parametrize(("events", "shown"), [(2, None), (3, 3)])
 def test_pooled_thresholds_withhold_a_small_number_of_events(events, shown):
     table = ROWS.with_columns(sick=pl.int_range(pl.len()) < events)
-    pooled = {"rules": DatasetRules(disclosure="detailed"), "thresholds": "pooled"}
+    pooled = {"rules": DatasetRules(pooled_thresholds=True), "thresholds": "pooled"}
     model = fit(table, model="logistic", formula="sick ~ x", **pooled)
     assert dict(model.tables["fit"].rows)["events"] == (shown or "withheld")
     curves = fit(table, formula="Surv(days, sick) ~ 1", binWidth=9, maxTime=90, **pooled)

@@ -158,7 +158,7 @@ def test_without_thresholds_a_site_outside_the_subset_adds_zeros(model, outcome)
     first, *others = draw_sites()
     options = {"model": model, "formula": f"{outcome} ~ arm", "subset": "age > 50"}
     young = first.filter(pl.col("age") < 50)
-    pooled = {"rules": DatasetRules(disclosure="detailed"), "thresholds": "pooled"}
+    pooled = {"rules": DatasetRules(pooled_thresholds=True), "thresholds": "pooled"}
     expected = fit_tables(others, **options).tables
     result = fit_tables([young, *others], **options, **pooled)
     assert result.tables == expected

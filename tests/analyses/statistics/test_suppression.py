@@ -13,7 +13,7 @@ from tests.analyses.statistics.test_table_one import RULES, numbers, printed
 from tests.support.analyses import analyze, create_sites
 
 WEIGHTS = np.random.default_rng(0).normal(75, 12, 560).round(1).tolist()
-BY_PERSON = DatasetRules(person="id", disclosure="detailed")
+BY_PERSON = DatasetRules(person="id", pooled_thresholds=True)
 both_thresholds = pytest.mark.parametrize("thresholds", ["site", "pooled"])
 
 

@@ -11,7 +11,7 @@ from fedcore.tasks import DatasetRules, InvalidParameterError
 from fedcore.tasks.errors import TaskRefusedError
 from tests.support.analyses import analyze, create_sites
 
-RULES = DatasetRules(disclosure="detailed")
+RULES = DatasetRules(pooled_thresholds=True)
 CODEBOOK = {
     "variables": {
         "age": {"label": "Age", "unit": "years"},
@@ -165,7 +165,7 @@ def test_only_the_site_with_another_unit_is_flagged():
 
 
 def test_a_site_keeps_its_own_thresholds_beside_a_pooled_table_and_a_second_is_withheld():
-    strict = DatasetRules(disclosure="detailed", min_count=50)
+    strict = DatasetRules(pooled_thresholds=True, min_count=50)
     tables = [draw(20, 20), draw(15, 15), draw(20, 25)]
     result = analyze(
         TableOne, tables, CODEBOOK, [strict, RULES, RULES], bySite="true", thresholds="pooled"
@@ -184,6 +184,8 @@ def test_invalid_parameters_are_refused(wrong):
         create_sites(TableOne, [draw(20, 20)], CODEBOOK, **wrong)
 
 
-def test_pooled_thresholds_need_a_dataset_that_allows_detail():
-    with pytest.raises(TaskRefusedError, match="detailed"):
-        create_sites(TableOne, [draw(20, 20)], CODEBOOK, DatasetRules(), thresholds="pooled")
+@pytest.mark.parametrize("level", ["aggregate", "detailed"])
+def test_no_disclosure_level_permits_pooled_thresholds(level):
+    rules = DatasetRules(disclosure=level)
+    with pytest.raises(TaskRefusedError, match="--pooled-thresholds"):
+        create_sites(TableOne, [draw(20, 20)], CODEBOOK, rules, thresholds="pooled")

@@ -71,7 +71,7 @@ class MappedStudy(HeartStudy):
         for site, file in FILES.items():
             self.run(site, "site", "join", "../organizer/federation.invitation", site)
             table = shutil.copyfile(data / file, self.folder / site / "heart.csv")
-            options = ["--allow=detailed"]
+            options = ["--allow=detailed", "--pooled-thresholds"]
             if site == "cleveland":
                 export_differently(table)
             else:

@@ -126,7 +126,7 @@ def test_a_large_codebook_is_accepted_and_a_mistaken_one_is_not(site):
 
 def test_three_patients_take_part_only_under_the_term_for_pooled_thresholds(site):
     (site.folder / "stays.csv").write_text("\n".join(ROWS.splitlines()[:4]))
-    site.set_policy({"allow": "detailed"})
+    site.set_policy({"pooledThresholds": True})
     pooled = MODEL | {"thresholds": "pooled"}
     for lacking in None, terms(disclosure="detailed"):
         assert "pooledThresholds" in ask(site, "other", parameters=pooled, terms=lacking).why

@@ -308,7 +308,7 @@ def test_a_worker_checks_a_statistics_job_itself(worker_policy):
             return {"codebook": codebook, "thresholds": thresholds}
 
         approved = f"parameters: {json.dumps(parameters(reversed(names)))}"
-        policy = worker_policy("a: {allow: detailed, person: id}", approved)
+        policy = worker_policy("a: {pooledThresholds: true, person: id}", approved)
         announced = welcome(parameters=parameters(names), methods=["sums"], **terms)
         return policy, policy.admit(BUILT_IN_ANALYSES["statistics"].task, announced)
 
@@ -321,6 +321,7 @@ def test_a_worker_checks_a_statistics_job_itself(worker_policy):
     with pytest.raises(ValueError, match="pooled thresholds need secure aggregation"):
         admit("age", thresholds="pooled")
     policy, grant = admit("age", thresholds="pooled", **SECURE)
+    assert "reduced with mean" in next(policy.check_request(grant, order, request, 8))
     options = policy.apply(grant, WorkerOptions(coordinator="http://localhost", entrypoint="a:b"))
     assert (options.secure_aggregation, options.members) == (True, "all")
     with pytest.raises(ValueError, match="three or more sites need"):

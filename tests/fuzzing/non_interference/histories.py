@@ -95,6 +95,7 @@ class History:
             "path": "stays.csv",
             "person": "id",
             "allow": job.level,
+            "pooledThresholds": job.parameters.get("thresholds") == "pooled",
             "evaluateOnly": not job.trains,
         }
         if job.masked:

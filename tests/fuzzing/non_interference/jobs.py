@@ -80,7 +80,9 @@ def _honest_requests(name, **parameters):
         return step
 
     with fast_folder() as folder, patch.object(in_process, "take_step", take_step):
-        rules = DatasetRules(disclosure="detailed", secret_file=folder / "secrets" / "table")
+        rules = DatasetRules(
+            disclosure="detailed", pooled_thresholds=True, secret_file=folder / "secrets" / "table"
+        )
         sites = 2 if "site" in parameters.get("formula", "") else 1
         tasks = []
         for index in range(sites):
