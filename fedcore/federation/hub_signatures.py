@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import hashlib
-from typing import TYPE_CHECKING, Any
+import json
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from pydantic import TypeAdapter, ValidationError
 
-from fedcore.federation.offers import Offer
+from fedcore._util.text import printable
+from fedcore.federation.offers import (
+    MAX_JOBS,
+    MAX_REASON_CHARS,
+    Offer,
+    StudyRequest,
+    UnreadableOffer,
+)
 from fedcore.protocol.auth.keys import is_signed, read_public
 
 if TYPE_CHECKING:
@@ -15,12 +23,19 @@ if TYPE_CHECKING:
 
     from fedcore.protocol.auth.keys import Challenger
 
-_OFFERS = TypeAdapter(tuple[Offer, ...])
+ReceivedOffer: TypeAlias = Offer | StudyRequest | UnreadableOffer
+_ENTRIES = TypeAdapter(list[dict[str, Any]])
+_MAX_QUOTED_CHARS = 64
 
 
-def encode_offers(offers: Iterable[Offer]) -> str:
-    """Return offers as JSON."""
-    return _OFFERS.dump_json(tuple(offers), by_alias=True).decode()
+def encode_offers(offers: Iterable[Offer | StudyRequest]) -> str:
+    """Return offers as a JSON list. Each has a ``kind``, and no field that has its default."""
+    entries = []
+    for offer in offers:
+        kind = "job" if isinstance(offer, Offer) else "study"
+        fields = offer.model_dump(mode="json", by_alias=True, exclude_defaults=True)
+        entries.append({"kind": kind, **fields})
+    return _ENTRIES.dump_json(entries).decode()
 
 
 def digest_offers(jobs: str) -> str:
@@ -28,39 +43,66 @@ def digest_offers(jobs: str) -> str:
     return hashlib.sha256(jobs.encode()).hexdigest()
 
 
-def sign_offers(hub: Challenger, token: str, offers: Iterable[Offer]) -> dict[str, str]:
+def sign_offers(
+    hub: Challenger, token: str, offers: Iterable[Offer | StudyRequest]
+) -> dict[str, str]:
     """Return the result of ``fedcore.jobs``: the offers, signed together with the site's token."""
     jobs = encode_offers(offers)
     return {"jobs": jobs, "signature": hub.sign(_statement(token, jobs))}
 
 
-def read_offers(hub_key: str, token: str, answer: Mapping[str, Any]) -> tuple[Offer, ...]:
-    """Return the offers in the result of ``fedcore.jobs``.
+def read_offers(hub_key: str, token: str, answer: Mapping[str, Any]) -> tuple[ReceivedOffer, ...]:
+    """Return the offers in the result of ``fedcore.jobs``. An unreadable one spoils no other.
 
     Raises
     ------
     ValueError
-        The answer is not signed with the hub's key, or cannot be read.
+        The answer is not signed with the hub's key, or is not a list of objects.
     """
     jobs = str(answer.get("jobs", ""))
     signature = str(answer.get("signature", ""))
     if not is_signed(hub_key, signature, _statement(token, jobs)):
         raise ValueError("the list of jobs is not signed with the hub's key")
     try:
-        offers = _OFFERS.validate_json(jobs)
+        entries = _ENTRIES.validate_json(jobs)
+    except ValidationError:
+        raise ValueError("the list of jobs cannot be read") from None
+    return tuple(map(_read_offer, entries[:MAX_JOBS]))
+
+
+def _read_offer(entry: dict[str, Any]) -> ReceivedOffer:
+    fields = json.dumps({name: value for name, value in entry.items() if name != "kind"})
+    offer: Offer | StudyRequest
+    try:
+        match entry.get("kind"):
+            case "job":
+                offer = Offer.model_validate_json(fields)
+                read_public(offer.coordinator_key)
+            case "study":
+                offer = StudyRequest.model_validate_json(fields)
+            case _:
+                return _describe_unreadable(entry, "this kind of request")
+        for key in filter(None, offer.partner_keys.values()):
+            read_public(key)
     except ValidationError as error:
-        problem = error.errors()[0]
-        raise ValueError(
-            f"invalid list of jobs: {'.'.join(map(str, problem['loc']))}: {problem['msg']}"
-        ) from None
-    # Reading a key raises ValueError if it is malformed.
-    for offer in offers:
-        read_public(offer.coordinator_key)
-        if offer.cohort is not None:
-            for site in offer.cohort.sites:
-                if site.public_key:
-                    read_public(site.public_key)
-    return offers
+        field = ".".join(map(str, error.errors()[0]["loc"]))
+        return _describe_unreadable(entry, field or "the offer")
+    except ValueError:
+        return _describe_unreadable(entry, "a public key")
+    return offer
+
+
+def _describe_unreadable(entry: Mapping[str, Any], part: str) -> UnreadableOffer:
+    def quote(value: object) -> str:
+        return printable(str(value)[:_MAX_QUOTED_CHARS])[:_MAX_QUOTED_CHARS]
+
+    version = quote(entry.get("hubVersion", "unknown"))
+    problem = (
+        f"the site cannot read {quote(part)}; it needs the hub's version of FedCore, {version}"
+    )
+    return UnreadableOffer(
+        quote(entry.get("uid")), quote(entry.get("name")), problem[:MAX_REASON_CHARS]
+    )
 
 
 def sign_results(coordinator: Challenger, token: str, archive: bytes) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Messages between a hub and a site: the jobs offered to the site, and the site's report.
+"""Messages between a hub and a site: the studies and jobs on offer, and the site's report.
 
 A **hub** is an organizer's single endpoint: ``fedcore hub serve``, or a cluster's gateway.
 At ``/site/RPC2`` under this endpoint, the site calls
@@ -16,9 +16,10 @@ from __future__ import annotations
 
 import hashlib
 import json
-from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
+from functools import cached_property
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Self, TypeAlias
 
-from pydantic import BaseModel, ConfigDict, Field, computed_field, field_validator, model_validator
+from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 from pydantic.alias_generators import to_camel
 
 from fedcore.engine.welcome import make_welcome
@@ -34,8 +35,11 @@ from fedcore.spec.analyses import find_protocol
 from fedcore.spec.sections.task import MAX_PARAMETER_CHARS, REQUIREMENT
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from fedcore.protocol.messages import Welcome
     from fedcore.spec import Site, Spec
+    from fedcore.spec.sections.study import StudyTerms
 
 MAX_REASON_CHARS = 200
 MAX_JOBS = 1000
@@ -65,7 +69,6 @@ _NOT_TERMS = {
     "submitted",
     "analysis_protocol",
     "hub_version",
-    "spec_sha256",
     *_PROGRESS,
 }
 """The fields of an `Offer` that locate the job or change while it runs. An approval covers all
@@ -118,12 +121,13 @@ _Uid = Annotated[str, Field(max_length=64)]
 class _Message(BaseModel):
     """Base of the messages.
 
-    Unknown members are ignored, so that either side may be newer than the other.
+    An unknown field may be a term, which a site must not ignore. Fields that have their defaults
+    are not sent, so a new field affects only the jobs that use it. A default must never change.
     """
 
     model_config = ConfigDict(
         frozen=True,
-        extra="ignore",
+        extra="forbid",
         alias_generator=to_camel,
         populate_by_name=True,
         allow_inf_nan=False,
@@ -213,20 +217,106 @@ class OfferedProject(_Message):
     """Packages that the code needs. A site never installs them."""
 
 
-class Offer(_Message):
-    """A job that includes the site."""
+class _Request(_Message):
+    """What a hub asks a site to agree to: a study, or a job."""
 
     uid: str = Field(min_length=1, max_length=64, pattern=r"^[A-Za-z0-9-]+$")
-    """Unique ID of the job. A later job with the same name has a different ID."""
+    """Unique ID, by which the site's report refers to it. A later job of that name has another."""
     name: str = Field(max_length=45, pattern=r"^[a-z][a-z0-9-]*$")
     namespace: str = Field("", max_length=63, pattern=r"^[a-z0-9-]*$")
+    study: StudySpec = StudySpec()
+    hub_version: str = Field("", max_length=64, pattern=r"^[A-Za-z0-9.+!-]*$")
+    """Version of FedCore at the hub. It only serves to explain a refusal."""
+
+    @model_validator(mode="after")
+    def _is_bounded(self) -> Self:
+        if len(self.model_dump_json().encode()) > MAX_OFFER_BYTES:
+            raise ValueError(f"an offer may have at most {MAX_OFFER_BYTES} bytes")
+        return self
+
+    @property
+    def terms(self) -> dict[str, Any]:
+        """The fields that an approval covers, as JSON values."""
+        return self.model_dump(mode="json", by_alias=True, exclude=_NOT_TERMS)
+
+    @cached_property
+    def spec_sha256(self) -> str:
+        """SHA-256 of `terms`. The site computes it, so the hub cannot misrepresent it."""
+        # Without the defaults, an upgrade that adds a field leaves it unchanged.
+        terms = self.model_dump(mode="json", exclude=_NOT_TERMS, exclude_defaults=True)
+        return hashlib.sha256(json.dumps(terms, sort_keys=True).encode()).hexdigest()
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Return a copy without the cached digest, which the update may make wrong."""
+        copy = super().model_copy(update=update, deep=deep)
+        vars(copy).pop("spec_sha256", None)
+        return copy
+
+
+def _fingerprint_study(study: StudySpec, partner_keys: Mapping[str, str]) -> str:
+    terms = study.model_dump(mode="json", include={"terms", "codebook"}, exclude_defaults=True)
+    return show_fingerprint(json.dumps([partner_keys, terms], sort_keys=True))
+
+
+class StudyRequest(_Request):
+    """A request to approve a study, and to check the site's table against its codebook.
+
+    It starts no worker, and does not count as a job.
+    """
+
+    partner_keys: dict[_SiteName, str] = {}
+    """For a site that trains with secure aggregation, the key of each site that does; empty for
+    one whose key the organizer does not have yet."""
+
+    @model_validator(mode="after")
+    def _is_named_after_its_study(self) -> Self:
+        if self.study.terms is None or self.study.terms.name != self.name:
+            raise ValueError("a study's request needs its terms and its name")
+        return self
+
+    @classmethod
+    def of(cls, study: StudySpec, site: str, keys: Mapping[str, str], **more: Any) -> Self:
+        """Return the request for one site of a study with terms, given all sites' public keys.
+
+        ``more`` holds the fields that are not in the study.
+        """
+        terms = study.terms
+        assert terms is not None
+        partner_keys = {}
+        if terms.secure_aggregation and site in terms.sites:
+            partner_keys = {name: keys.get(name, "") for name in terms.sites}
+        return cls(name=terms.name, study=study, partner_keys=partner_keys, **more)
+
+    @property
+    def study_terms(self) -> StudyTerms:
+        """The terms of the study."""
+        assert self.study.terms is not None
+        return self.study.terms
+
+    @property
+    def fingerprint(self) -> str:
+        """The `Offer.fingerprint` of a job that uses all of the study's sites."""
+        return _fingerprint_study(self.study, self.partner_keys)
+
+
+class UnreadableOffer(NamedTuple):
+    """An offer that this version of FedCore cannot read, and therefore refuses."""
+
+    uid: str
+    name: str
+    problem: str
+    """Names the field, and the version that is needed. The organizer is told this."""
+
+
+class Offer(_Request):
+    """A job that includes the site."""
+
     path: str = Field("", max_length=200, pattern=r"^(/[A-Za-z0-9-]+)*$")
     """Path of the job's coordinator, relative to the hub's URL."""
     coordinator_key: str
     """Public key of the coordinator."""
     indexes: tuple[_Slot, ...]
     """The site's worker slots in the job."""
-    study: StudySpec = StudySpec()
     sites: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
     """The sites that train, according to the hub. With secure aggregation, ``cohort`` is binding
     instead."""
@@ -276,8 +366,6 @@ class Offer(_Message):
     and without noise."""
     analysis_protocol: int | None = Field(None, ge=1, lt=2**31)
     """For a built-in analysis, its `fedcore.spec.analyses.BuiltInAnalysis.protocol` at the hub."""
-    hub_version: str = Field("", max_length=64, pattern=r"^[A-Za-z0-9.+!-]*$")
-    """Version of FedCore at the hub. It only serves to explain a refusal."""
     submitted: float = 0.0
     """Seconds since 1970. Sites that cannot run all jobs at once use it to agree on an order."""
     pending: tuple[_SiteName, ...] = Field((), max_length=MAX_WORKERS)
@@ -302,26 +390,10 @@ class Offer(_Message):
         return parameters
 
     @model_validator(mode="after")
-    def _is_bounded(self) -> Self:
+    def _has_distinct_slots(self) -> Self:
         if len(set(self.indexes)) < len(self.indexes):
             raise ValueError("a slot is listed twice")
-        if len(self.model_dump_json().encode()) > MAX_OFFER_BYTES:
-            raise ValueError(f"an offer may have at most {MAX_OFFER_BYTES} bytes")
         return self
-
-    @computed_field  # type: ignore[prop-decorator]  # mypy does not know this order, which pydantic needs
-    @property
-    def spec_sha256(self) -> str:
-        """SHA-256 of the terms that a site agrees to.
-
-        The site computes it locally, so the hub cannot misrepresent it.
-        """
-        return hashlib.sha256(json.dumps(self.terms, sort_keys=True).encode()).hexdigest()
-
-    @property
-    def terms(self) -> dict[str, Any]:
-        """The fields that an approval covers, as JSON values."""
-        return self.model_dump(mode="json", by_alias=True, exclude=_NOT_TERMS)
 
     @property
     def chosen_parameters(self) -> dict[str, str]:
@@ -344,9 +416,10 @@ class Offer(_Message):
         """A short checksum that the sites compare, for example by phone, to verify that all were
         given the same keys and the same terms for their study.
         """
+        if self.study.terms is not None:
+            return _fingerprint_study(self.study, self.partner_keys)
         roster = self.cohort and self.cohort.roster
-        terms = self.study.terms and self.study.model_dump(include={"terms", "codebook"})
-        return show_fingerprint(json.dumps([self.partner_keys, roster, terms], sort_keys=True))
+        return show_fingerprint(json.dumps([self.partner_keys, roster], sort_keys=True))
 
     @property
     def code_sha256(self) -> str:
@@ -433,8 +506,10 @@ class Offer(_Message):
 class SiteReport(_Message):
     """The report that a site sends with every request for jobs.
 
-    Only a steward's note can contain free text.
+    It covers a `StudyRequest` as it does a job. Only a steward's note can contain free text.
     """
+
+    model_config = ConfigDict(extra="ignore")  # the site may be newer than the hub
 
     version: str = Field("", max_length=64)
     """Version of FedCore at the site."""
@@ -449,6 +524,10 @@ class SiteReport(_Message):
         {}, max_length=MAX_JOBS
     )
     """Why the site does not take part in a job for the moment."""
+    final: dict[_Uid, bool] = Field({}, max_length=MAX_JOBS)
+    """True if a job is refused by its study's terms or frozen data, so that waiting is futile."""
+    jobs_left: dict[_Uid, Annotated[int, Field(ge=0, lt=2**31)]] = Field({}, max_length=MAX_JOBS)
+    """How many further jobs its study allows at the site, if that study is approved."""
     data: dict[_Uid, Annotated[str, Field(max_length=64)]] = Field({}, max_length=MAX_JOBS)
     """The version of the frozen data that each approved job reads."""
     studies: dict[_Uid, Annotated[str, Field(max_length=64)]] = Field({}, max_length=MAX_JOBS)

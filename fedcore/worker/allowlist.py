@@ -78,7 +78,9 @@ SUM_ANSWER = frozenset(
 """``metrics`` and ``statistics`` are masked, and ``exponents`` are the largest among all
 members."""
 
-SITE_REPORT = frozenset({"version", "states", "notes", "refused", "data", "studies"})
+SITE_REPORT = frozenset(
+    {"version", "states", "notes", "refused", "final", "jobs_left", "data", "studies"}
+)
 
 
 def only(message: _Message, fields: Collection[str]) -> _Message:

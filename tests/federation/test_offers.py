@@ -5,7 +5,7 @@ import json
 import pytest
 
 from fedcore.federation.hub_signatures import read_offers, sign_offers
-from fedcore.federation.offers import MAX_OFFER_BYTES, Offer
+from fedcore.federation.offers import MAX_OFFER_BYTES, Offer, UnreadableOffer
 from fedcore.protocol.auth.keys import (
     Challenger,
     create_site_key,
@@ -14,7 +14,7 @@ from fedcore.protocol.auth.keys import (
     read_site_key,
 )
 from fedcore.protocol.messages import MAX_WORKERS
-from fedcore.spec import Site
+from fedcore.spec import Site, StudySpec
 from fedcore.spec.loading import parse_job
 from fedcore.spec.sections.task import MAX_PARAMETER_CHARS
 
@@ -70,6 +70,37 @@ def test_a_site_reads_what_the_hub_offers(hospital, offer):
     )
 
 
+class NewerStudy(StudySpec):
+    retention: int = 0
+
+
+class NewerOffer(Offer):
+    study: NewerStudy = NewerStudy()
+    disclosure: str | None = None
+    priority: int = 0
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ({"priority": 1}, "priority"),
+        ({"study": {"retention": 1}}, "study.retention"),
+        ({"disclosure": "synthetic"}, "disclosure"),
+        ({"coordinator_key": "ml-dsa:abc"}, "a public key"),
+    ],
+)
+def test_a_new_term_refuses_only_the_job_that_uses_it(hospital, offer, change, named):
+    fields = offer.model_dump() | {"hub_version": "9.1.0"}
+    sent = [NewerOffer(**fields | change | {"uid": "u2"}), NewerOffer(**fields)]
+    token = asking(hospital)
+    refused, accepted = read_offers(HUB.public, token, sign_offers(HUB, token, sent))
+    assert isinstance(refused, UnreadableOffer)
+    assert refused.uid == "u2"
+    assert named in refused.problem
+    assert "9.1.0" in refused.problem
+    assert accepted.spec_sha256 == sent[1].spec_sha256 == offer.spec_sha256
+
+
 def test_a_changed_or_repeated_answer_is_refused(hospital, offer):
     token = asking(hospital)
     answer = sign_offers(HUB, token, [offer])
@@ -95,7 +126,8 @@ def test_the_token_that_asks_for_jobs_takes_no_slot_and_the_other_way_round(hosp
 
 def test_the_hash_is_of_what_the_site_was_told(offer):
     claimed = json.loads(offer.model_dump_json(by_alias=True)) | {"epochs": 9}
-    assert claimed["specSha256"] == offer.spec_sha256 != Offer.model_validate(claimed).spec_sha256
+    assert offer.spec_sha256 != Offer.model_validate(claimed).spec_sha256
+    assert offer.spec_sha256 != offer.model_copy(update={"epochs": 9.0}).spec_sha256
     assert (
         offer.model_copy(update={"phase": "Running", "uid": "u2"}).spec_sha256 == offer.spec_sha256
     )

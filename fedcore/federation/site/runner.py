@@ -26,6 +26,7 @@ from fedcore._util.text import printable
 from fedcore.analyses.cohort.files import mapping_file
 from fedcore.analyses.errors import DataRuleError
 from fedcore.client.exit_status import PublicCause
+from fedcore.federation.offers import Offer
 from fedcore.federation.site.agent.lifecycle import job_id
 from fedcore.federation.site.agent.observation import DataPrepared, ReportWritten, SiteObservation
 from fedcore.federation.site.agent.plan import SitePlan
@@ -47,7 +48,6 @@ from fedcore.shipping.errors import ProjectError
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from fedcore.federation.offers import Offer
     from fedcore.federation.site.agent.observation import SiteEvent
     from fedcore.federation.site.agent.plan import DataRequest
     from fedcore.federation.site.gate.hub_watcher import WantedFile
@@ -207,7 +207,7 @@ class SiteRunner:
             if offers is None:
                 hub_problems[hub.key] = problem
             else:
-                self._offers[hub.key] = offers
+                self._offers[hub.key] = [offer for offer in offers if isinstance(offer, Offer)]
             for offer in self._offers.get(hub.key, ()):
                 offered[job_id(hub.key, offer)] = offer
                 if not watcher.has_reached(offer):

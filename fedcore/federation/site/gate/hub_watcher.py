@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
+    from fedcore.federation.hub_signatures import ReceivedOffer
     from fedcore.federation.site.policy import HubAddress
 
 POLL_SECONDS = 5.0
@@ -60,7 +61,7 @@ class HubWatcher(threading.Thread):
     def __init__(self, hub: HubAddress, key: Path, wake: Callable[[], None]) -> None:
         super().__init__(name="hub", daemon=True)
         self.hub = hub
-        self.answer: tuple[tuple[Offer, ...] | None, str] = (None, "")
+        self.answer: tuple[tuple[ReceivedOffer, ...] | None, str] = (None, "")
         """(offers, "") after a successful poll, and (None, error) after a failed one."""
         self.report = SiteReport()
         self.wanted: Sequence[WantedFile] = ()
@@ -144,7 +145,7 @@ class HubWatcher(threading.Thread):
 
     def poll(self, *, is_long: bool = False) -> None:
         """Exchange the report for the offers, try each download, and report to the coordinators."""
-        offers: tuple[Offer, ...] = ()
+        offers: tuple[ReceivedOffer, ...] = ()
         try:
             offers = self._fetch_offers(is_long=is_long)
         except _ERRORS as error:
@@ -160,11 +161,11 @@ class HubWatcher(threading.Thread):
             for download in self.wanted:
                 self._download(download)
         for offer in offers:
-            if offer.phase not in {QUEUED, Phase.FAILED}:
+            if isinstance(offer, Offer) and offer.phase not in {QUEUED, Phase.FAILED}:
                 with suppress(*_ERRORS):
                     self._report_to_coordinator(offer)
 
-    def _fetch_offers(self, *, is_long: bool) -> tuple[Offer, ...]:
+    def _fetch_offers(self, *, is_long: bool) -> tuple[ReceivedOffer, ...]:
         token = prove_identity(self._client, self._key, self._site, 0, 0, self.hub.key)
         params = (token, self._dump(), self._seen if is_long else "")
         answer = self._client.call(
@@ -174,16 +175,19 @@ class HubWatcher(threading.Thread):
         self._seen = digest_offers(str(answer["jobs"]))
         return offers
 
-    def _publish(self, offers: tuple[Offer, ...] | None, error: str = "") -> None:
+    def _publish(self, offers: tuple[ReceivedOffer, ...] | None, error: str = "") -> None:
         if offers is not None:
-            offers = tuple(
-                offer.model_copy(update={"contested": self._contested.get(offer.uid, 0)})
-                for offer in offers
-            )
-        before = self.answer
-        self.answer = (offers, error)
-        if self.answer != before:
+            offers = tuple(map(self._with_contested, offers))
+        if self.answer != (offers, error):
+            self.answer = (offers, error)
             self._wake()
+
+    def _with_contested(self, offer: ReceivedOffer) -> ReceivedOffer:
+        """Return an offer with the `Offer.contested` that its coordinator has reported."""
+        contested = self._contested.get(offer.uid, 0)
+        if isinstance(offer, Offer) and offer.contested != contested:
+            return offer.model_copy(update={"contested": contested})
+        return offer
 
     def _report_to_coordinator(self, offer: Offer) -> None:
         """Send the report, and learn whether another process has used the site's key."""
