@@ -53,6 +53,11 @@ class Charge(GaussianSteps):
     metrics: dict[str, float] | None = None
     """For an evaluation: the noisy metrics. Sending them again costs nothing."""
 
+    @property
+    def is_training(self) -> bool:
+        """Whether it is for a round of training, and not for an evaluation."""
+        return self.model is None
+
 
 class Ledger:
     """A ledger that this process has locked, see `open_ledger`."""

@@ -61,9 +61,8 @@ def join_federation(
         raise ValueError(f"{other} is already here; use a separate folder for each site")
     # Name the file after its content, so that it never replaces another hub's certificate
     # authority.
-    authority = (
-        f"hub-{show_fingerprint(invitation.certificate_authority).replace(' ', '')[:16]}.pem"
-    )
+    fingerprint = show_fingerprint(invitation.certificate_authority).replace(" ", "")
+    authority = f"hub-{fingerprint[:16]}.pem"
     hub: dict[str, Any] = {"url": invitation.address, "key": invitation.hub_key}
     if invitation.certificate_authority:
         hub["caFile"] = authority
@@ -72,6 +71,8 @@ def join_federation(
         if reviewers:
             policy["codeReviewers"] = _tidy(reviewers)
         _check(policy, file)
+
+        # Each further hub knows the site by another key, which `_add_hub` has named.
         if hub.get("siteKey"):
             key = folder / hub["siteKey"]
             key.parent.mkdir(mode=0o700, exist_ok=True)
@@ -87,7 +88,9 @@ def _add_hub(policy: dict[str, Any], hub: dict[str, Any], *, replace: bool) -> N
     """Add a hub to a policy, or update its entry, without offering it further datasets."""
     hubs = policy.setdefault("hubs", [])
     for position, entry in enumerate(hubs):
-        if entry["url"] != hub["url"] and entry["key"] != hub["key"]:
+        # A hub may change its address or its key.
+        is_same_hub = entry["url"] == hub["url"] or entry["key"] == hub["key"]
+        if not is_same_hub:
             continue
         hub |= {name: entry[name] for name in ("datasets", "siteKey") if name in entry}
         if entry != hub and not replace:
@@ -128,6 +131,7 @@ def add_dataset(
     stored in the format file beside it. ``hub_urls`` replaces the hubs that may ask about it.
     """
     with _editing(file) as policy:
+        # 1. Edit the policy. It is saved only if the checks below pass.
         dataset = policy.setdefault("datasets", {}).setdefault(name, {})
         if path is not None:
             if path.is_file() and dataset.get("path") and not table_format:
@@ -136,6 +140,7 @@ def add_dataset(
         _set_rules(dataset, rules)
         _offer_dataset(policy, name, hub_urls)
 
+        # 2. Check the data against its rules.
         checked = _check(policy, file).datasets[name]
         if checked.path is None:
             raise ValueError(f"the new dataset {name} needs a path")
@@ -161,10 +166,12 @@ def _check_keeps_format(old_table: Path, new_table: Path) -> None:
 
 
 def _set_rules(dataset: dict[str, Any], rules: Mapping[str, Any]) -> None:
+    """Replace the given rules. Of a privacy budget, replace only the given fields."""
     old_budget = dataset.get("privacy") or {}
     dataset |= rules
     if "privacy" in rules:
         dataset["privacy"] = old_budget | rules["privacy"]
+        # Where people have several rows, a new budget protects the person.
         if not old_budget and dataset.get("person"):
             dataset["privacy"]["unit"] = "patient"
 
@@ -174,13 +181,25 @@ def _offer_dataset(policy: dict[str, Any], name: str, urls: Sequence[str]) -> No
     hubs = {hub["url"]: hub for hub in policy.get("hubs", ())}
     chosen = {url.rstrip("/") for url in urls}
     if not chosen:
-        chosen = {url for url, hub in hubs.items() if name in hub.get("datasets", [name])}
-    if not chosen <= hubs.keys() or (hubs and not chosen):
+        # A hub without a list may ask about every dataset.
+        chosen = {
+            url for url, hub in hubs.items() if "datasets" not in hub or name in hub["datasets"]
+        }
+    names_unknown_hub = not chosen <= hubs.keys()
+    reaches_no_hub = bool(hubs) and not chosen
+    if names_unknown_hub or reaches_no_hub:
         raise ValueError(f"pass --hub to say who may ask about {name}: {', '.join(hubs)}")
+
     for url, hub in hubs.items():
-        if "datasets" in hub:
-            others = set(hub["datasets"]).intersection(policy["datasets"]) - {name}
-            hub["datasets"] = sorted(others | {name} if url in chosen else others)
+        if "datasets" not in hub:
+            continue
+        # This drops the implicit default dataset, which the first named one replaces.
+        offered = set(hub["datasets"]) & policy["datasets"].keys()
+        if url in chosen:
+            offered.add(name)
+        else:
+            offered.discard(name)
+        hub["datasets"] = sorted(offered)
 
 
 def _describe_table(path: Path, dataset: SiteDataset, table_format: Mapping[str, Any]) -> str:
@@ -213,26 +232,33 @@ def _describe_table(path: Path, dataset: SiteDataset, table_format: Mapping[str,
     return description
 
 
-def _write_format(path: Path, settings: Mapping[str, Any]) -> Path:
-    target = path / "format.yaml" if path.is_dir() else find_format_file(path)
-    merged = read_format(target if path.is_dir() else path, settings).model_dump(
-        mode="json", by_alias=True, exclude_unset=True
-    )
-    if not path.is_dir() and target.stem == "format":  # other tables in the folder use that one
-        target = path.with_name(f"{path.stem}.format.yaml")
+def _write_format(table: Path, settings: Mapping[str, Any]) -> Path:
+    """Add settings to the format of a table or a folder of tables, and return the format file."""
+    # 1. Choose the file, and start from the format that applies so far.
+    if table.is_dir():
+        target = table / "format.yaml"
+        merged = read_format(target, settings)
+    else:
+        target = find_format_file(table)
+        merged = read_format(table, settings)
+        # The folder's format also applies to other tables, so this one gets a file of its own.
+        if target.stem == "format":
+            target = table.with_name(f"{table.stem}.format.yaml")
+
+    # 2. Save only what has been declared. The rest is still detected at each reading.
+    declared = merged.model_dump(mode="json", by_alias=True, exclude_unset=True)
     try:
-        write_atomically(target, yaml.safe_dump(merged, sort_keys=False, allow_unicode=True))
+        write_atomically(target, yaml.safe_dump(declared, sort_keys=False, allow_unicode=True))
     except OSError as error:
-        advice = (
-            "link or copy the table into a folder that you can write to, and name that path instead"
-        )
         raise ValueError(
-            f"cannot save the format in {target}: {error.strerror}; {advice}"
+            f"cannot save the format in {target}: {error.strerror}; link or copy the table into a "
+            "folder that you can write to, and name that path instead"
         ) from None
     return target
 
 
 def _tidy(names: Sequence[str]) -> list[str]:
+    """Return the names with single spaces, and without duplicates."""
     return list(dict.fromkeys(" ".join(name.split()) for name in names))
 
 
@@ -253,7 +279,8 @@ def _editing(file: Path, *, create: bool = False) -> Iterator[dict[str, Any]]:
         yield after
         _check(after, file)
         if after != before:
-            if file.exists() and file.read_text("utf-8") != _dump(before):
+            was_edited_by_hand = file.exists() and file.read_text("utf-8") != _dump(before)
+            if was_edited_by_hand:
                 shutil.copy(file, file.with_name(f"{file.name}.old"))
             write_atomically(file, _dump(after))
     except OSError as error:
@@ -265,12 +292,11 @@ def _dump(policy: dict[str, Any]) -> str:
 
 
 def _check(policy: dict[str, Any], file: Path) -> SitePolicy:
+    """Return the policy as the site would read it, or raise ValueError with its first mistake."""
     try:
-        return locate_policy(
-            SitePolicy.model_validate_json(json.dumps(policy), strict=False), file.absolute()
-        )
+        parsed = SitePolicy.model_validate_json(json.dumps(policy), strict=False)
     except ValidationError as error:
         problem = error.errors()[0]
-        raise ValueError(
-            f"{'.'.join(map(str, problem['loc'])) or file}: {validation_message(problem)}"
-        ) from None
+        field = ".".join(map(str, problem["loc"]))
+        raise ValueError(f"{field or file}: {validation_message(problem)}") from None
+    return locate_policy(parsed, file.absolute())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sys
 import time
 from typing import TYPE_CHECKING
@@ -68,28 +67,24 @@ class JobWorkers:
     def is_steady(self) -> bool:
         """Whether all workers have been running for a while."""
         slots = self._planned.job.offer.indexes
-        return self.is_running and all(self._uptime(slot) > _STEADY_SECONDS for slot in slots)
+        return self.is_running and all(self._has_run_for(slot, _STEADY_SECONDS) for slot in slots)
 
     def find_problem(self) -> PauseReason | None:
         """Return why a worker has failed, unless all have recovered."""
         for slot in list(self._failures):
-            if self._uptime(slot) > _RECOVERED_SECONDS:
+            if self._has_run_for(slot, _RECOVERED_SECONDS):
                 del self._failures[slot]
         return next(iter(self._failures.values()), None)
 
-    def _uptime(self, slot: int) -> float:
-        return time.monotonic() - self._supervisor.running_workers.get(slot, math.inf)
+    def _has_run_for(self, slot: int, seconds: float) -> bool:
+        started_at = self._supervisor.running_workers.get(slot)
+        return started_at is not None and time.monotonic() - started_at > seconds
 
     def sync(self, planned: JobProcesses | None) -> bool:
         """Start or stop workers as planned. Return False once all have stopped for good."""
-        is_outdated = planned is None or planned.subject != self._planned.subject
-        if self._supervisor.interrupted:
-            pass
-        elif is_outdated:
-            self.stop()
-        elif planned is not None and planned.may_start:
-            self._planned = planned
-            self._supervise(WorkersWanted(planned.job.offer.indexes))
+        # Workers that are stopping are left alone, because a second request would kill them.
+        if not self._supervisor.interrupted:
+            self._follow(planned)
         # An exit must not lead to a restart before the agent has seen it.
         self._supervise(StartsPaused())
 
@@ -97,6 +92,13 @@ class JobWorkers:
         if has_stopped:
             (self._folder / DATA).discard()
         return not has_stopped
+
+    def _follow(self, planned: JobProcesses | None) -> None:
+        if planned is None or planned.subject != self._planned.subject:
+            self.stop()
+        elif planned.may_start:
+            self._planned = planned
+            self._supervise(WorkersWanted(planned.job.offer.indexes))
 
     def stop(self) -> None:
         """Ask the workers to stop, or kill them if they have been asked already."""
@@ -115,17 +117,22 @@ class JobWorkers:
             message=exited.message or None,
         )
         event = SiteWorkerEnded(job.id, slot, exited, job.offer.restarts)
-        # NAME_IN_USE follows every crash, and would hide its cause.
-        is_echo = exited.reason == ExitReason.NAME_IN_USE and slot in self._failures
         was_stopped = self._supervisor.interrupted or exited.reason == ExitReason.STOPPED
-        if not exited.exit_code or was_stopped or is_echo:
+        if was_stopped or not exited.exit_code:
+            return event
+
+        # For a while after a crash, the coordinator takes the slot to be occupied. That rejection
+        # must not replace the cause of the crash, and has spent no privacy budget.
+        was_rejected = exited.reason == ExitReason.NAME_IN_USE
+        if was_rejected and slot in self._failures:
             return event
         self._failures[slot] = PauseReason.of_exit(exited, self._folder / f"{exited.name}.log")
-        attempts = 0 if exited.reason == ExitReason.NAME_IN_USE else self._count_attempts(slot)
+        attempts = 0 if was_rejected else self._count_attempts(slot)
         return event._replace(failure=self._failures[slot], attempts=attempts)
 
     def _supervise(self, event: Event) -> None:
         """Pass an event to the supervisor, and start and signal workers as it decides."""
+        # The workers share their policy and data, so only the first one to start writes them.
         needs_files = not self.is_running
         failed = []
         for action in self._supervisor.handle(event, time.monotonic()):
@@ -133,24 +140,27 @@ class JobWorkers:
                 self._processes.monitor.send(action.name, action.signal, self._planned.job.id)
             elif isinstance(action, StartProcess):
                 try:
-                    self._start(action.name, needs_files=needs_files)
-                    needs_files = False
+                    if needs_files:
+                        self._write_files()
+                        needs_files = False
+                    self._start(action.name)
                 except OSError as error:
                     failure = PauseReason.of_write(error, self._folder, PublicCause.STATE)
                     self._failures[_slot(action.name)] = failure
                     failed.append(Exited(action.name, 1))
+        # A start that has failed counts as an exit, so that it is retried with backoff.
         for exited in failed:
             self._supervise(exited)
 
-    def _start(self, worker: str, *, needs_files: bool) -> None:
+    def _write_files(self) -> None:
+        write_policy(self._folder, self._planned.job, self._planned.policy, self._settings)
+        reopen_folder(self._folder)
+
+    def _start(self, worker: str) -> None:
         settings = self._settings
         folder = self._folder
         job = self._planned.job
         offer = job.offer
-        if needs_files:
-            write_policy(folder, job, self._planned.policy, settings)
-            reopen_folder(folder)
-
         slot = _slot(worker)
         options = {
             "coordinator": job.hub.url + offer.path,
@@ -185,20 +195,26 @@ class JobWorkers:
         from fedcore.privacy.errors import AccountingError
         from fedcore.privacy.ledger import read_ledger  # slow to import, and few jobs are private
 
-        site_dir = self._settings.state_dir
-        [(name, dataset)] = self._planned.policy.datasets.items()
-        ledger = self._folder / STATE / f"{self._settings.site}.ledger"
-        if dataset.privacy is not None:
-            ledger = GuardedPath.locate(dataset.privacy.locate_ledger(name, site_dir), site_dir)
         try:
-            rounds = [
-                charge.round
-                for charge in read_ledger(ledger)
-                if (charge.job, charge.index, charge.model) == (job.id, slot, None)
-            ]
-        except AccountingError:
+            charges = read_ledger(self._locate_ledger())
+        except AccountingError:  # the worker reports that itself
             return 0
-        return rounds.count(rounds[-1]) if rounds else 0
+
+        # A dataset's ledger also has the charges of other jobs and workers.
+        own = [charge for charge in charges if charge.job == job.id and charge.index == slot]
+        trained_rounds = [charge.round for charge in own if charge.is_training]
+        if not trained_rounds:
+            return 0
+        latest_round = trained_rounds[-1]
+        return trained_rounds.count(latest_round)
+
+    def _locate_ledger(self) -> GuardedPath:
+        """Return the dataset's privacy ledger, or the job's own if the dataset has no budget."""
+        [(name, dataset)] = self._planned.policy.datasets.items()
+        if dataset.privacy is None:
+            return self._folder / STATE / f"{self._settings.site}.ledger"
+        site_dir = self._settings.state_dir
+        return GuardedPath.locate(dataset.privacy.locate_ledger(name, site_dir), site_dir)
 
 
 def _slot(worker: str) -> int:
