@@ -1,5 +1,5 @@
 # A worker. Build from the repository's root; `make images` does.
-#   BASE_IMAGE  any image with Python >= 3.11, its venv module and libstdc++
+#   BASE_IMAGE  any image with Python >= 3.11, its venv module and libstdc++; for a site's sandbox, also apt or bubblewrap >= 0.8
 #   TORCH_FROM  pypi: torch and torchvision from PyPI, with CUDA, about 6 GB;
 #               base: torch, torchvision and numpy of the base image, for example conda-forge's, in versions that pyproject.toml allows;
 #               none: only numpy
@@ -21,9 +21,12 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf python3 images/install.py pa
 
 FROM ${BASE_IMAGE}
 ARG TORCH_FROM=pypi
-# On a GPU, Triton compiles a small C module when it first runs.
-RUN if [ "${TORCH_FROM}" = pypi ] && ! command -v gcc && command -v apt-get; then \
-      apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*; \
+# A site confines code with bubblewrap. On a GPU, Triton compiles a small C module when it first runs.
+RUN packages=""; \
+    command -v bwrap || packages="bubblewrap"; \
+    if [ "${TORCH_FROM}" = pypi ] && ! command -v gcc; then packages="$packages gcc libc6-dev"; fi; \
+    if [ -n "$packages" ] && command -v apt-get; then \
+      apt-get update && apt-get install --yes --no-install-recommends $packages && rm -rf /var/lib/apt/lists/*; \
     fi
 COPY --from=build /opt/fedcore /opt/fedcore
 # The root file system may be read-only, so bytecode is precompiled and HOME is /tmp.

@@ -8,6 +8,8 @@ import yaml
 from typer.main import get_command
 
 from fedcore.cli.site import app
+from fedcore.federation.site.policy import SitePolicy
+from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
 from fedcore.version import RELEASE
 
 pytestmark = pytest.mark.apiserver
@@ -77,6 +79,66 @@ def test_running_without_a_sandbox_keeps_the_rest_of_the_policy(install, tmp_pat
     assert yaml.safe_load(text) == yaml.safe_load(POLICY) | {"sandbox": sandbox}
 
 
+def test_values_add_datasets_to_the_policy(install, tmp_path):
+    create_site_key(tmp_path / "hub.key")
+    policy = POLICY.replace("ed25519:...", public_text(read_site_key(tmp_path / "hub.key")))
+    file = tmp_path / "site.yaml"
+    file.write_text(policy + "datasets: {old: {path: /data/old.csv}}")
+    datasets = {
+        "stays": {"path": "stays.csv", "columns": ["no", "1"], "minSamples": 1000000},
+        "scans": {"path": "/scans", "privacy": {"epsilon": 3, "delta": 1e-6}},
+    }
+    objects = install(
+        "--set=data.claimName=patients", f"--set-json=datasets={json.dumps(datasets)}"
+    )
+    file.write_text(objects["ConfigMap"]["data"]["site.yaml"])
+    old, scans, stays = SitePolicy.read(file).datasets.values()
+    assert [str(one.path) for one in (old, scans, stays)] == [
+        "/data/old.csv",
+        "/scans",
+        "/data/stays.csv",
+    ]
+    assert (stays.columns, stays.min_samples, scans.privacy.delta) == (("no", "1"), 10**6, 1e-6)
+
+
+@pytest.mark.parametrize(
+    ("policy", "problem"),
+    [
+        (POLICY + "datasets: {stays: {minCount: 50}}", "only once"),
+        (POLICY.replace("}", ", datasets: []}"), "no hub may ask"),
+    ],
+)
+def test_a_dataset_must_fit_the_policy(install, tmp_path, policy, problem):
+    (tmp_path / "site.yaml").write_text(policy)
+    assert problem in install("--set=data.claimName=a,datasets.stays.path=a.csv", check=False)
+
+
+def test_the_pod_can_be_adapted_to_a_cluster(install):
+    objects = install(
+        f"--values={CHART}/sandbox-user-namespace.yaml",
+        "--set=runtimeClassName=kata,podSecurityContext.runAsUser=null",
+        "--set=commonLabels.team=data,commonAnnotations.owner=it,podAnnotations.mesh=none",
+        r"--set=commonLabels.app\.kubernetes\.io/name=other",
+        '--set-json=extraVolumes=[{"name": "models", "emptyDir": {}}]',
+        '--set-json=extraVolumeMounts=[{"name": "models", "mountPath": "/models"}]',
+    )
+    template = objects["Deployment"]["spec"]["template"]
+    for manifest in *objects.values(), template:
+        labels = manifest["metadata"]["labels"]
+        assert (labels["team"], labels["app.kubernetes.io/name"]) == ("data", "fedcore-site")
+        assert manifest["metadata"]["annotations"]["owner"] == "it"
+    assert template["metadata"]["annotations"]["mesh"] == "none"
+    assert "helm.sh/resource-policy" in objects["PersistentVolumeClaim"]["metadata"]["annotations"]
+
+    spec = pod(objects)
+    (container,) = spec["containers"]
+    assert (spec["hostUsers"], spec["runtimeClassName"]) == (False, "kata")
+    assert "runAsUser" not in spec["securityContext"]
+    assert container["securityContext"]["procMount"] == "Unmasked"
+    assert container["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+    assert spec["volumes"][-1]["name"] == container["volumeMounts"][-1]["name"] == "models"
+
+
 def test_the_pod_passes_the_restricted_level(install):
     spec = pod(install())
     assert (spec["securityContext"]["runAsNonRoot"], spec["securityContext"]["seccompProfile"]) == (
@@ -117,7 +179,13 @@ def test_data_gpu_and_own_claims(install):
 
 @pytest.mark.parametrize(
     ("value", "named"),
-    [("keySecret=", "keySecret"), ("ca=unused", "caFile"), ("replicas=2", "replicas")],
+    [
+        ("keySecret=", "keySecret"),
+        ("ca=unused", "caFile"),
+        ("replicas=2", "replicas"),
+        ("datasets.stays.person=id", "path"),
+        ("datasets.stays.path=stays.csv", "need a volume"),
+    ],
 )
 def test_wrong_values_are_refused(install, value, named):
     assert named in install(f"--set={value}", check=False)

@@ -175,6 +175,7 @@ def test_the_unit_runs_the_site_with_the_same_options(site, tmp_path):
         f"--key {tmp_path}/hospital-a.key --policy {tmp_path}/site.yaml --state-dir "
         f'"{tmp_path}/state of 100%%"' in said
     )
+    assert {"MemoryMax=80%", "TasksMax=8192", "OOMPolicy=continue"} <= set(said.splitlines())
     if program := shutil.which("systemd-analyze"):
         (tmp_path / "fedcore-site.service").write_text(said)
         checked = subprocess.run(

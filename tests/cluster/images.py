@@ -67,7 +67,8 @@ class Base:
         return f"localhost/fedcore-test-base:{hashlib.sha256(repr(self.recipe()).encode()).hexdigest()[:12]}"  # noqa: E501
 
 
-PYTHON = Base(("python3", "python3-venv", "libstdc++6", "ca-certificates"))
+PYTHON = Base(("python3", "python3-venv", "libstdc++6", "ca-certificates", "apt"))
+"""Like the default base, it has apt, with which the worker's Dockerfile installs bubblewrap."""
 PROMETHEUS = Base(("prometheus",))
 """What scrapes jobs in tests; Debian's package is all of the image."""
 HAPROXY = Base(("haproxy",))

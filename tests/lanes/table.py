@@ -95,8 +95,8 @@ SHARDS = [
         "cluster-sites",
         "long-e2e",
         """e2e/test_canary.py e2e/test_certificates.py e2e/test_gateway.py e2e/test_ipv6.py
-        e2e/test_isolation.py""",
-        f"{_KUBERNETES} fedcore/federation/",
+        e2e/test_isolation.py e2e/test_site_sandbox.py""",
+        f"{_KUBERNETES} fedcore/federation/ fedcore/sandbox/",
     ),
     Group(
         "cluster-install",

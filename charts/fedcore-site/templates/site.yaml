@@ -2,13 +2,8 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "site.metadata" . | nindent 2 }}
 data:
-  {{- if .Values.runCodeWithoutSandbox }}
-  {{- $policy := fromYaml .Values.policy }}
-  {{- if $policy.Error }}
-  {{- fail (printf "policy cannot be read: %s" $policy.Error) }}
-  {{- end }}
-  {{- $sandbox := set ($policy.sandbox | default dict) "enabled" false }}
-  site.yaml: {{ set $policy "sandbox" $sandbox | toYaml | quote }}
+  {{- if or .Values.datasets .Values.runCodeWithoutSandbox }}
+  site.yaml: {{ include "site.policy" . | quote }}
   {{- else }}
   site.yaml: {{ .Values.policy | quote }}
   {{- end }}
@@ -26,8 +21,8 @@ data:
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
-  {{- include "site.metadata" . | nindent 2 }}
-  annotations: {helm.sh/resource-policy: keep}
+  {{- $keep := dict "annotations" (dict "helm.sh/resource-policy" "keep") }}
+  {{- merge $keep (include "site.metadata" . | fromYaml) | toYaml | nindent 2 }}
 spec:
   accessModes: [ReadWriteOnce]
   resources: {requests: {storage: {{ .Values.state.size | quote }}}}
@@ -57,18 +52,21 @@ spec:
     matchLabels: {{- include "site.selector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{- merge (include "site.selector" . | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+      labels: {{- merge (include "site.selector" . | fromYaml) .Values.podLabels .Values.commonLabels | toYaml | nindent 8 }}
+      {{- with merge (dict) .Values.podAnnotations .Values.commonAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
+      securityContext: {{ toJson .Values.podSecurityContext }}
+      {{- if eq .Values.hostUsers false }}
+      hostUsers: false
+      {{- end }}
+      {{- with .Values.runtimeClassName }}
+      runtimeClassName: {{ . | quote }}
+      {{- end }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets: {{ toJson . }}
       {{- end }}
@@ -105,10 +103,7 @@ spec:
             {{- range $name, $value := .Values.env }}
             - {name: {{ $name | quote }}, value: {{ $value | quote }}}
             {{- end }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          securityContext: {{ toJson .Values.securityContext }}
           {{- $gpus := ternary (dict "limits" (dict "nvidia.com/gpu" .Values.gpus)) dict (gt (int .Values.gpus) 0) }}
           resources: {{- merge $gpus .Values.resources | toYaml | nindent 12 }}
           volumeMounts:
@@ -120,6 +115,9 @@ spec:
             {{- end }}
             - {name: tmp, mountPath: /tmp}
             - {name: shm, mountPath: /dev/shm}
+            {{- range .Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - {name: key, secret: {secretName: {{ .Values.keySecret | quote }}, defaultMode: 0440}}
         - {name: site, configMap: {name: {{ include "site.name" . | quote }}}}
@@ -129,3 +127,6 @@ spec:
         {{- end }}
         - {name: tmp, emptyDir: {}}
         - {name: shm, emptyDir: {medium: Memory}} # PyTorch's data loaders pass batches through it
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}

@@ -76,6 +76,11 @@ KillMode=mixed
 NoNewPrivileges=true
 PrivateTmp=true
 ProtectSystem=full
+# Limits for the site and all its jobs together, which code cannot evade.
+MemoryMax=80%
+TasksMax=8192
+# If the kernel kills a job for its memory, the site and its other jobs go on.
+OOMPolicy=continue
 
 [Install]
 WantedBy=multi-user.target"""
