@@ -101,6 +101,7 @@ def find_excess(
         "dataset": ([offer.dataset], [terms.dataset]),
         "kinds": (sorted(kinds - implied - {"trial"}), terms.kinds),
         "metrics": (offer.metrics, study.metrics),
+        "pretrainedModels": (offer.study.pretrained_models, study.pretrained_models),
         "sites": (offer.partners, sites),
     }
     for term, (names, allowed) in listed.items():

@@ -3,5 +3,6 @@
 - `task` is the worker's stand-in for the task, and `child` runs the real one.
 - `messages` and `channel` are all that passes between the two.
 - `process` starts and watches the child, `bubblewrap` confines it, and `limits` measures it.
-- `keyrings` closes what bubblewrap leaves open.
+- `keyrings` closes what bubblewrap leaves open, and `model_caches` finds pretrained models.
+- `remedies` says what to change if the sandbox does not start.
 """

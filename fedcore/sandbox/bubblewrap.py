@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore.sandbox.keyrings import ARCHITECTURES
+from fedcore.sandbox.model_caches import find_cached_model, locate_caches
+from fedcore.sandbox.remedies import INSTALL_BUBBLEWRAP, find_remedy
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -49,16 +51,11 @@ assert not os.path.exists(sys.argv[1]), "it can see other files"
 assert os.readlink("/proc/self/ns/net") != sys.argv[2], "it can reach the network"
 """
 _PROBE_SECONDS = 60
-_INSTALL = "install bubblewrap 0.8 or newer on Linux, with apt, dnf or from conda-forge"
-_ALLOW_NAMESPACES = (
-    "allow this user to create user namespaces (on Ubuntu, with an AppArmor profile), and use "
-    "bubblewrap 0.8 or newer"
-)
 
 
 @dataclass(frozen=True, slots=True)
 class Confinement:
-    """What a process sees, besides the system's programs, Python and the cached models."""
+    """What a process sees, besides the system's programs and Python."""
 
     settings: SandboxSettings
     private_folder: Path
@@ -68,6 +65,8 @@ class Confinement:
     hidden: Sequence[Path] = ()
     """Paths that stay hidden even if they are inside a folder that the process may read."""
     shared_memory_bytes: int = 2**20
+    models: Sequence[str] = ()
+    """Names of the pretrained models that it may read, if they are cached."""
 
     def wrap(self, command: Sequence[str], options: Sequence[str] = ()) -> list[str]:
         """Return the command that runs another one confined. Start it with `clean_environment`."""
@@ -79,9 +78,11 @@ class Confinement:
 
         # 1. Choose a mount for each path. For the same path, a later choice wins.
         mounts: dict[Path, list[object]] = {}
-        for path in _outermost([*self._list_shared_paths(), *self.readable]):
+        granted = [*self.settings.read, *filter(None, map(find_cached_model, self.models))]
+        for path in _outermost([*self._list_shared_paths(), *granted, *self.readable]):
             mounts[path] = ["--ro-bind", path]
-        for path in self._find_exposed(list(mounts)):
+        mounts |= _cover_caches(list(mounts), granted)
+        for path in _find_exposed(self.hidden, list(mounts)):
             mounts[path] = ["--tmpfs"] if path.is_dir() else ["--ro-bind", os.devnull]
         for path in self.readable:
             mounts[path] = ["--ro-bind", path]
@@ -118,28 +119,34 @@ class Confinement:
             names.append("/sys")
         # An editable installation has put a whole checkout on the import path.
         names += [entry for entry in sys.path if Path(entry) != _PACKAGE.parent]
-        caches = _locate_caches()
-        optional = [
-            *map(Path, names),
-            _PACKAGE,
-            # These caches also hold datasets and access tokens, so only the models are shown.
-            *caches["HF_HUB_CACHE"].glob("models--*"),
-            caches["TORCH_HOME"] / "hub",
-        ]
+        optional = [*map(Path, names), _PACKAGE]
         # The packages of `pip install --user` are beside FedCore, but in no prefix.
         if site.ENABLE_USER_SITE:
             optional.append(Path(site.getusersitepackages()))
-        present = [path for path in optional if path.is_absolute() and os.access(path, os.R_OK)]
-        return [*present, *self.settings.read]
+        return [path for path in optional if path.is_absolute() and os.access(path, os.R_OK)]
 
-    def _find_exposed(self, mounted: Sequence[Path]) -> Iterator[Path]:
-        """Yield each place at which a hidden path would show through one of these mounts."""
-        secrets = _outermost([path for path in self.hidden if path.exists()])
-        for folder in mounted:
-            source = folder.resolve()
-            for secret in map(Path.resolve, secrets):
-                if secret.is_relative_to(source):
-                    yield folder / secret.relative_to(source)
+
+def _cover_caches(mounted: Sequence[Path], granted: Sequence[Path]) -> dict[Path, list[object]]:
+    """Return the mounts that hide a model cache in a folder such as /usr, but for granted paths."""
+    visible = _outermost(granted)
+    mounts: dict[Path, list[object]] = {}
+    for cache in _find_exposed(list(locate_caches().values()), mounted):
+        # The policy shares this whole cache.
+        if any(cache.is_relative_to(path) for path in visible):
+            continue
+        mounts[cache] = ["--tmpfs"]
+        mounts |= {path: ["--ro-bind", path] for path in visible if path.is_relative_to(cache)}
+    return mounts
+
+
+def _find_exposed(hidden: Sequence[Path], mounted: Sequence[Path]) -> Iterator[Path]:
+    """Yield each place at which a hidden path would show through one of these mounts."""
+    secrets = _outermost([path for path in hidden if os.access(path, os.F_OK)])
+    for folder in mounted:
+        source = folder.resolve()
+        for secret in map(Path.resolve, secrets):
+            if secret.is_relative_to(source):
+                yield folder / secret.relative_to(source)
 
 
 def _outermost(paths: Sequence[Path]) -> list[Path]:
@@ -149,24 +156,10 @@ def _outermost(paths: Sequence[Path]) -> list[Path]:
     return [path for path in candidates if candidates.isdisjoint(path.parents)]
 
 
-def _locate_caches() -> dict[str, Path]:
-    """Return the folders of pretrained models, by the variables that name them."""
-
-    def locate(variable: str, default: Path) -> Path:
-        return Path(os.path.expanduser(os.environ.get(variable) or default))  # noqa: PTH111 - never raises
-
-    cache = locate("XDG_CACHE_HOME", Path("~/.cache"))
-    hugging_face = locate("HF_HOME", cache / "huggingface")
-    return {
-        "HF_HUB_CACHE": locate("HF_HUB_CACHE", hugging_face / "hub"),
-        "TORCH_HOME": locate("TORCH_HOME", cache / "torch"),
-    }
-
-
 def clean_environment() -> dict[str, str]:
     """Return the variables of a confined process, and of bubblewrap, whose own it could read."""
     kept = {name: value for name, value in os.environ.items() if _KEPT_VARIABLES.fullmatch(name)}
-    caches = {name: str(path) for name, path in _locate_caches().items()}
+    caches = {name: str(path) for name, path in locate_caches().items()}
     fixed = {
         "HOME": str(_SCRATCH),
         "USER": "fedcore",
@@ -183,8 +176,10 @@ def find_sandbox_problem(settings: SandboxSettings) -> str:
     """
     if not settings.enabled:
         return ""
+    if platform.system() != "Linux":
+        return _describe("bubblewrap is not installed, and needs Linux", "move the site to Linux")
     if shutil.which("bwrap") is None:
-        return _describe("bubblewrap is not installed", _INSTALL)
+        return _describe("bubblewrap is not installed", INSTALL_BUBBLEWRAP)
     if platform.machine() not in ARCHITECTURES:
         return _describe("this processor is not supported", f"use {' or '.join(ARCHITECTURES)}")
     for path in *settings.read, *settings.devices:
@@ -194,7 +189,7 @@ def find_sandbox_problem(settings: SandboxSettings) -> str:
         _probe(settings)
     except subprocess.CalledProcessError as error:
         last_line = error.stderr.strip().rpartition("\n")[2]
-        return _describe(last_line, _ALLOW_NAMESPACES)
+        return _describe(last_line, find_remedy(last_line, os.environ))
     except (OSError, subprocess.TimeoutExpired) as error:
         return _describe(str(error), "check the machine's load and its temporary folder")
     return ""
@@ -219,6 +214,6 @@ def _probe(settings: SandboxSettings) -> None:
 
 def _describe(problem: str, remedy: str) -> str:
     return (
-        f"the sandbox does not work ({problem}); {remedy}, and restart the site. To run code "
-        "without a sandbox instead, set sandbox.enabled to false in the site's policy"
+        f"the sandbox does not work ({problem}); {remedy}, and restart the site. See "
+        "docs/explanation/sandbox.md, which also says what you risk with sandbox.enabled: false"
     )

@@ -56,6 +56,7 @@ class TaskProcess:
         readable: Sequence[Path],
         writable: Sequence[Path],
         hidden: Sequence[Path],
+        models: Sequence[str],
     ) -> None:
         problem = find_sandbox_problem(settings)
         if problem:
@@ -81,7 +82,9 @@ class TaskProcess:
             filter_file = inherited.enter_context(filter_path.open("rb"))
             descriptors.append(filter_file.fileno())
             shared_bytes = self.limits.memory_bytes // 4
-            view = Confinement(settings, private_folder, readable, writable, hidden, shared_bytes)
+            view = Confinement(
+                settings, private_folder, readable, writable, hidden, shared_bytes, models
+            )
             command = view.wrap(command, ["--seccomp", str(filter_file.fileno())])
             environment = clean_environment()
         with inherited:

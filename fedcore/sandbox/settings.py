@@ -14,7 +14,7 @@ class SandboxSettings(Model):
     """If false, the code can reach all files and the network, as the site's user. The limits below
     then stop only mistakes."""
     read: tuple[Path, ...] = ()
-    """Further files and folders that the code may read, such as pretrained models."""
+    """Further files and folders that the code of every study may read."""
     devices: tuple[Path, ...] = ()
     """Devices that the code may use, such as ``/dev/nvidia0``."""
     memory_gigabytes: float | None = Field(None, gt=0)

@@ -50,11 +50,16 @@ _PRIVATE_FIELDS = ("samples", "batch_size", "sampling_rate", "steps", "clip", "n
 
 
 def start_task(
-    entrypoint: str, settings: SandboxSettings, hidden: Sequence[Path], context: Context
+    entrypoint: str,
+    settings: SandboxSettings,
+    hidden: Sequence[Path],
+    context: Context,
+    models: Sequence[str] = (),
 ) -> Task:
     """Start a child, and let it import the entrypoint and create the task.
 
     The child can write to ``context.job_dir``, which therefore has to be a copy of the project.
+    Of the cached pretrained models, it sees those that ``models`` names.
     """
     assert context.job_dir is not None
     project = context.job_dir.resolve()
@@ -71,7 +76,9 @@ def start_task(
     readable = [path for path in candidates if path.exists()]
 
     ledger = StepLedger(records / "opacus.json")
-    process = TaskProcess(settings, records / "sandbox", readable, [state_dir, project], hidden)
+    process = TaskProcess(
+        settings, records / "sandbox", readable, [state_dir, project], hidden, models
+    )
     # The dataset's secret belongs to all jobs, so the child has to make its own.
     rules = context.dataset and replace(context.dataset, secret_file=state_dir / ".secret")
     context = replace(context, job_dir=project, state_dir=state_dir, data_dir=data, dataset=rules)

@@ -72,4 +72,5 @@ def test_the_sandbox_gives_the_same_adapter_from_the_model_cache(tmp_path):
 
     # The sandbox has no network, so the model must be in the cache.
     snapshot_download("distilbert/distilgpt2", allow_patterns=_MODEL_FILES)
-    assert_same_result(tmp_path, "train.py", (TEMPLATES / "lora/train.py").read_text())
+    script = (TEMPLATES / "lora/train.py").read_text()
+    assert_same_result(tmp_path, "train.py", script, models=["distilbert/distilgpt2"])

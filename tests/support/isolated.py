@@ -20,7 +20,7 @@ FINISH = TaskOrder(kind=TaskKind.FINISH, round=2, base=BASE)
 class ProjectRun:
     """A worker's task and model, without a coordinator. ``terms`` are fields of the welcome."""
 
-    def __init__(self, folder, entrypoint, source, *, is_confined, **terms):
+    def __init__(self, folder, entrypoint, source, *, is_confined, models=(), **terms):
         project = folder / "project"
         project.mkdir(parents=True, exist_ok=True)
         module = entrypoint.partition(":")[0].removesuffix(".py")
@@ -40,7 +40,9 @@ class ProjectRun:
         )
         if is_confined:
             program("bwrap")
-            self.create_task = partial(start_task, entrypoint, SandboxSettings(), [self.state_dir])
+            self.create_task = partial(
+                start_task, entrypoint, SandboxSettings(), [self.state_dir], models=models
+            )
         else:
             self.create_task = import_entrypoint(self.options)
         create_runner = runner_class(self.welcome)

@@ -51,6 +51,7 @@ def describe_terms(
     lines = {
         "parameters": "; ".join(", ".join(parameters).splitlines()) or "none",
         **_describe_data(use, disclosure),
+        "pretrained": ", ".join(offer.study.pretrained_models),
         "slots": ", ".join(map(str, offer.indexes)) or "none",
         **_describe_work(offer, disclosure),
         "settings": ", ".join(f"{name}={value}" for name, value in offer.settings.items()),

@@ -30,6 +30,7 @@ from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol.messages import TaskKind, TaskOrder, Welcome
 from fedcore.protocol.seeds import init_seed
+from fedcore.sandbox.model_caches import find_cached_model
 from fedcore.shipping.requirements import missing_requirements
 from fedcore.tasks.errors import TableError
 from fedcore.worker.diagnosis import list_origins
@@ -166,6 +167,7 @@ class _SiteTrial:
         # 1. Create the task. A built-in analysis reads its table and applies its thresholds.
         state_dir = self._folder / "state" / "task"
         state_dir.mkdir(parents=True)
+        self._warn_of_uncached_models()
         isolated = self._policy.isolate_code(self._offer.entrypoint)
         runner = runner_class(welcome)(
             isolated or import_entrypoint(self._options),
@@ -203,6 +205,18 @@ class _SiteTrial:
         needs_hub = welcome.methods is not None or self._offer.initial_weights is not None
         if TaskKind.INIT in abilities.tasks and not needs_hub:
             self._train(runner, welcome)
+
+    def _warn_of_uncached_models(self) -> None:
+        approved = self._policy.approved
+        # Without a sandbox, code can download what it needs.
+        if approved.sandbox is None or not approved.sandbox.enabled:
+            return
+        for name in approved.pretrained_models:
+            if find_cached_model(name) is None:
+                self._warn(
+                    f"The study names the pretrained model {name}, which this site has not cached.",
+                    "Ask your administrator to download it as the site's user.",
+                )
 
     def _train(self, runner: TaskRunner, welcome: Welcome) -> None:
         file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))

@@ -55,6 +55,7 @@ class ApprovedJob(Model):
     code_sha256: str = ""
     sandbox: SandboxSettings | None = None
     """Set if the code comes from a hub."""
+    pretrained_models: tuple[str, ...] = ()
     hidden: tuple[Path, ...] = ()
     """The site's own files and its datasets, in case they are in a folder that code may read."""
 
@@ -89,7 +90,9 @@ class WorkerPolicy(SitePolicy):
     def _start_isolated(self, entrypoint: str, sandbox: SandboxSettings, context: Context) -> Task:
         from fedcore.sandbox.task import start_task  # built-in analyses start faster without it
 
-        return start_task(entrypoint, sandbox, self.approved.hidden, _with_holdout_draws(context))
+        approved = self.approved
+        context = _with_holdout_draws(context)
+        return start_task(entrypoint, sandbox, approved.hidden, context, approved.pretrained_models)
 
     def pin(self, entrypoint: str, welcome: Welcome) -> Welcome:
         """Return a welcome with the approved values of the terms that may change while a job runs.
@@ -273,5 +276,6 @@ def narrow(policy: SitePolicy, grant: Grant, offer: Offer, reveal: Reveal) -> Wo
             replicas=offer.replicas,
             code_sha256=offer.code_sha256,
             sandbox=policy.sandbox if find_source(offer.entrypoint) == "hub" else None,
+            pretrained_models=offer.study.pretrained_models,
         ),
     )

@@ -26,6 +26,8 @@ _SHOWS_SITES = (
 )
 _POOLING_NEEDS = "pooledThresholds needs secureAggregation, members: all and disclosure: detailed"
 _Text = Annotated[str, Field(max_length=256)]
+_WORD = "[A-Za-z0-9][-A-Za-z0-9_.]*"
+_ModelName = Annotated[str, Field(max_length=200, pattern=f"^(torch:|{_WORD}/)?{_WORD}$")]
 
 
 def find_study_file(folder: Path) -> Path | None:
@@ -157,6 +159,10 @@ class StudySpec(Model):
     )
     """Metrics that the sites are asked to share if the task reports them. Without ``terms``,
     ``evaluation.metric`` is added."""
+    pretrained_models: tuple[_ModelName, ...] = Field((), max_length=32, strict=False)
+    """Models that confined code may read from a site's caches: a Hugging Face name such as
+    ``distilbert/distilgpt2``, or a file or repository of ``torch.hub`` such as
+    ``torch:resnet18-f37072fd.pth``."""
     codebook: Codebook | None = None
     """The variables and the eligibility rules. Only a local analysis can do without it."""
     terms: StudyTerms | None = None

@@ -137,3 +137,23 @@ def test_confined_code_loads_the_cohort_without_mapping_it_again(site):
     review(site)
     trial = site.approve().trial
     assert trial.state == "passed", trial.errors
+
+
+@pytest.mark.slow
+def test_a_study_names_the_cached_models_that_its_code_sees(site, tmp_path, monkeypatch):
+    program("bwrap")
+    monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "cache"))
+    for name in "models--public--bert", "models--clinic--notes":
+        (tmp_path / "cache" / name).mkdir(parents=True)
+    site.set_policy(**site.rules, sandbox={})
+    check = 'import os; assert os.listdir(os.environ["HF_HUB_CACHE"]) == ["models--public--bert"]'
+    offer = offer_code(site, f"{check}\n").offer
+    study = StudySpec(pretrained_models=("public/bert", "public/absent"))
+    shown = site.offer(offer.model_copy(update={"study": study}))
+    assert dict(shown.terms)["pretrained"] == "public/bert, public/absent"
+
+    review(site)
+    trial = site.approve().trial
+    assert trial.state == "passed", trial.errors
+    (warning,) = [each for each in trial.warnings if "pretrained" in each.problem]
+    assert "public/absent" in warning.problem

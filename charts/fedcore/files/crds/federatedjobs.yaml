@@ -222,6 +222,16 @@ spec:
                       minLength: 1
                       maxLength: 64
                     x-kubernetes-list-type: atomic
+                  pretrainedModels:
+                    description: 'Models that confined code may read from a site''s caches: a Hugging Face name such as ``distilbert/distilgpt2``, or a file or repository of ``torch.hub`` such as ``torch:resnet18-f37072fd.pth``.'
+                    type: array
+                    maxItems: 32
+                    default: []
+                    items:
+                      type: string
+                      pattern: ^(torch:|[A-Za-z0-9][-A-Za-z0-9_.]*/)?[A-Za-z0-9][-A-Za-z0-9_.]*$
+                      maxLength: 200
+                    x-kubernetes-list-type: atomic
                   codebook:
                     description: The variables and the eligibility rules. Only a local analysis can do without it.
                     type: object

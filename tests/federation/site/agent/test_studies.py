@@ -109,6 +109,15 @@ def test_a_running_job_that_is_changed_to_expose_the_site_stops(lies, term):
     assert [difference.term for difference in world.record(FIRST).differences] == [term]
 
 
+def test_a_further_pretrained_model_needs_an_amendment():
+    world = approved()
+    study = offer_of(FIRST).study.model_copy(update={"pretrained_models": ("clinic/notes",)})
+    world.lies = {"study": study}
+    world.settle()
+    assert not world.runs(FIRST)
+    assert {each.term for each in world.record(FIRST).differences} == {"pretrainedModels"}
+
+
 def test_workers_join_only_full_sums_even_among_many_sites():
     world = approved(Job(sites="abcdef", terms=Terms(sites="abcdef")))
     [workers] = world.plan.workers.values()
