@@ -42,7 +42,7 @@ EXEMPT = {
     "time is the subject of the test": [
         "coordinator/metrics/test_last_scrape.py:test_wait_ends_when_nobody_comes",
         "faults/test_transfers.py:test_who_sends_a_byte_a_second",
-        "federation/hub/test_server.py:test_strangers_cannot_lock_a_site_out",
+        "federation/hub/test_server.py:test_unauthenticated_clients_cannot_lock_a_site_out",
         "operator/runtime/test_work_queue.py:is_blocked",
         "tasks/test_entrypoint.py:test_check_entrypoint_survives",
         "worker/test_proxies.py:test_a_proxy_may_take_longer",

@@ -24,7 +24,6 @@ from fedcore.coordinator.attachments import Attachments
 from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.reply_plan import initial_formats
 from fedcore.coordinator.server.application import (
-    SITE_CALLS,
     ModelFile,
     UploadHeaders,
     UploadRefusal,
@@ -54,6 +53,7 @@ from fedcore.protocol.messages import (
     UploadReply,
 )
 from fedcore.protocol.reasons import Rejection, Result, Uncompressed
+from fedcore.protocol.run_files import worker_name
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -63,6 +63,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.server.application import Waiting
     from fedcore.coordinator.site_service_interface import SiteService
     from fedcore.protocol.auth.tokens import Identity
+    from fedcore.spec import Site
 
 
 _STATUS = {
@@ -72,6 +73,8 @@ _STATUS = {
     Result.REJECTED: HTTPStatus.UNPROCESSABLE_ENTITY,
 }
 _NO_HEADERS = UploadHeaders()
+_ANY_WORKER = "unregistered"
+"""Stands for a worker that has yet to register, in a job without tokens."""
 _BUSY_SECONDS = 2
 _LOGGED_CHARS = 200
 _MAX_REASON_CHARS = 512
@@ -92,7 +95,7 @@ class Api:
         The key with which the workers' tokens were created (`fedcore.protocol.auth.tokens`); if it
         is empty, any worker may join.
     sites : SiteService, optional
-        Answers the calls of ``fedcore site run``. Without it, they are refused.
+        Is told when a second process uses a site's key.
     """
 
     def __init__(self, runtime: Runtime, token_key: str, sites: SiteService | None = None) -> None:
@@ -100,14 +103,30 @@ class Api:
         self._sites = sites
         self._token_key = token_key
         self._challenger = Challenger(token_key) if token_key else None
+        self._known_sites: tuple[Site, ...] = ()
+        self._site_keys: dict[str, str | None] = {}
 
     @cached_property
     def _attachments(self) -> Attachments:
         return Attachments(self._runtime.versions)
 
-    def check_token(self, token: str) -> bool:
-        """Return whether this is a valid worker token."""
-        return not self._token_key or self._identify(token) is not None
+    def check_token(self, token: str) -> str:
+        """Return the name of the worker with this token, or "" if it is invalid."""
+        if not self._token_key:
+            return _ANY_WORKER
+        identity = self._identify(token)
+        return "" if identity is None else identity.name
+
+    def owner_of(self, worker: str) -> str:
+        """Return whom a worker's connections are charged to: its site's key, or else itself."""
+        sites = self._runtime.engine.spec.workers.sites
+        # Every request asks, so the table is only rebuilt when the job has changed.
+        if sites is not self._known_sites:
+            self._known_sites = sites
+            self._site_keys = {
+                worker_name(index): site.public_key for site in sites for index in site.slots
+            }
+        return self._site_keys.get(worker) or worker
 
     def _identify(self, token: str) -> Identity | None:
         """Return the identity that a token proves, or None.
@@ -161,11 +180,9 @@ class Api:
         """Handle a call."""
         match method, params:
             case "fedcore.register", [hello]:
-                return await self._register(parse_struct(Hello.model_validate, hello), waiting)
+                return await self._register(_parse_struct(Hello.model_validate, hello), waiting)
             case "fedcore.challenge", [str(question)]:
                 return self._challenge(question)
-            case _, [str(token), *arguments] if method in SITE_CALLS:
-                return await self._answer_site(method, token, *arguments)
             case _, [str(session), *arguments]:
                 return await self._answer_worker(method, session, arguments, waiting)
             case _:
@@ -216,17 +233,6 @@ class Api:
             )
         return asdict(self._challenger.challenge(question))
 
-    async def _answer_site(self, method: str, token: str, *arguments: Any) -> Any:
-        if self._sites is None or self._challenger is None:
-            raise RpcFaultError(FaultCode.UNAUTHORIZED, "this server offers no jobs to sites")
-        if method == "fedcore.report":
-            return self._sites.report(self._challenger, token, *arguments)
-        if method == "fedcore.project":
-            return self._sites.project(self._challenger, token)
-        if method == "fedcore.model":
-            return await self._sites.model(self._challenger, token, *arguments)
-        return await self._sites.results(self._challenger, token)
-
     async def _register(self, hello: Hello, waiting: Waiting) -> dict[str, Any]:
         """Check a worker's token, and ask the engine to register the worker."""
         # There is no identity if the token is wrong, or if the job requires no tokens.
@@ -244,7 +250,7 @@ class Api:
         except RpcFaultError as fault:
             self._record_refused_registration(hello, identity, fault)
             # Different versions of FedCore may be the cause of a bad request. Mention them, but
-            # only to a trusted worker: a stranger must not learn the coordinator's version.
+            # only to a trusted worker: others must not learn the coordinator's version.
             is_trusted = identity is not None or not self._token_key
             if fault.code == FaultCode.BAD_REQUEST and is_trusted:
                 note = _version_note(hello)
@@ -639,7 +645,7 @@ class Api:
         """Submit the report in a call, after storing its inline weights as an upload."""
         fields = dict(update)
         weights = fields.pop("weights", None)
-        report = parse_struct(UpdateReport.model_validate, fields)
+        report = _parse_struct(UpdateReport.model_validate, fields)
         if weights is not None:
             body = _decode_weights(weights)
             with waiting():
@@ -681,7 +687,7 @@ class Api:
         return await self.accept_upload(incoming, sum64="")
 
 
-def parse_struct(validate: Callable[[Any], Parsed], data: Any) -> Parsed:
+def _parse_struct(validate: Callable[[Any], Parsed], data: Any) -> Parsed:
     """Validate a client's data, or raise an `RpcFaultError` that names the first invalid field."""
     try:
         return validate(data)
@@ -729,7 +735,7 @@ def _parse_report_header(text: str) -> UpdateReport | None:
     if not text:
         return None
     try:
-        return parse_struct(UpdateReport.model_validate_json, text.encode("latin-1"))
+        return _parse_struct(UpdateReport.model_validate_json, text.encode("latin-1"))
     except RpcFaultError as fault:
         raise RpcFaultError(fault.code, f"{REPORT_HEADER}: {fault.message}") from None
 

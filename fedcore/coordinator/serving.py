@@ -28,6 +28,7 @@ from fedcore.coordinator.server.xmlrpc import RpcEndpoint
 from fedcore.coordinator.start_or_resume import RunOpener, make_storage
 from fedcore.coordinator.status_endpoint import StatusEndpoint
 from fedcore.http_server.server import HttpServer
+from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.events import ErrorRepeated, Listening
 from fedcore.runs.locks import name_process
 from fedcore.runs.trackers import END_SECONDS, INTERRUPTED_SECONDS
@@ -88,6 +89,7 @@ class Coordinator:
         self._stopped: asyncio.Future[None]
         self._runtime: Runtime
         self._sites: SiteService
+        self._server: HttpServer
 
     async def run(self) -> int | None:
         """Serve the job, and return its exit code; None if it was interrupted before its end."""
@@ -157,6 +159,7 @@ class Coordinator:
         """Listen while the job runs, and return whether it has ended."""
         status = StatusEndpoint(self._runtime)
         server = self._make_worker_server()
+        self._server = server
         monitor = self._make_monitoring_server(status)
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(self._errors.handle_loop_error)
@@ -207,6 +210,8 @@ class Coordinator:
         api = Api(self._runtime, self._token_key, self._sites)
         limits = Limits()
         routes = RpcEndpoint(api, limits).routes() + TransferEndpoint(api, limits).routes()
+        if self._token_key:
+            routes += self._sites.routes(Challenger(self._token_key))
         tls = None if self._certificate is None else self._certificate.context
         return HttpServer(
             options.host,
@@ -285,6 +290,8 @@ class Coordinator:
         for change in changes(before, after):
             self._runtime.handle(change)
         self._sites.recheck()
+        revoked = _admitted_keys(before) - _admitted_keys(after)
+        self._server.revoke(lambda client: client in revoked)
 
     async def _wait_for_end(self) -> bool:
         """Return True when the job has ended and its results are stored.
@@ -352,3 +359,7 @@ async def _start_listening(server: HttpServer, flag: str) -> None:
         if error.errno == errno.EADDRINUSE:
             problem = "in use; choose another one, or 0 for any free port"
         raise StartupError(f"{flag}: {host_port(server.host, server.port)} is {problem}") from None
+
+
+def _admitted_keys(job_input: JobInput) -> set[str | None]:
+    return {site.public_key for site in job_input.job.spec.workers.sites if not site.suspended}

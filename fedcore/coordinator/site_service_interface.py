@@ -6,35 +6,28 @@ starts a coordinator passes the service in.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from collections import Counter
     from pathlib import Path
+
+    from aiohttp import web
 
     from fedcore.coordinator.runtime import Runtime
     from fedcore.protocol.auth.keys import Challenger
 
 
 class SiteService(Protocol):
-    """Serves the sites of one job. It checks the token of each call, or raises `RpcFaultError`."""
+    """Serves the sites of one job."""
 
     contested: Counter[str]
     """For each site, how many registrations were refused because another process has its slot."""
     has_delivered: bool
     """Whether a site has confirmed the results or the final model to this process."""
 
-    def report(self, hub: Challenger, token: str, report: Any) -> int:
-        """Answer ``fedcore.report``. ``report`` is the site's struct, not validated yet."""
-
-    def project(self, hub: Challenger, token: str) -> bytes:
-        """Answer ``fedcore.project``."""
-
-    async def results(self, hub: Challenger, token: str) -> dict[str, Any]:
-        """Answer ``fedcore.results``."""
-
-    async def model(self, hub: Challenger, token: str, index: int, part: int) -> dict[str, Any]:
-        """Answer ``fedcore.model``."""
+    def routes(self, challenger: Challenger) -> list[web.RouteDef]:
+        """Return the routes for the sites, given the coordinator's key."""
 
     async def wait_for_sites(self, seconds: float, *, include_away: bool = False) -> None:
         """After the end, wait until the sites have confirmed the results."""

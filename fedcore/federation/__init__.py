@@ -6,6 +6,7 @@
 - `invitation`: how organizer and site exchange their keys
 - `offers`, `offering`: how a site learns of its jobs
 - `warm_start`: the quick start of the built-in analyses
+- `site_endpoint`: how hub, gateway and coordinator read and authenticate a site's calls
 - `coordinator_api`: the calls that a job's coordinator answers for sites
 - `final_model`, `site_results`: the rest of what passes between the two sides
 

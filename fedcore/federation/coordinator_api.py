@@ -8,16 +8,16 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
-from fedcore._util.process.log import log_event, log_repeated
+from aiohttp import web
+
+from fedcore._util.process.log import log_event
 from fedcore._util.text import one_line
-from fedcore.coordinator.api import parse_struct
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.federation.final_model import FinalModel
-from fedcore.federation.hub_signatures import sign_results
-from fedcore.federation.offers import SiteReport
+from fedcore.federation.site_endpoint import SiteCaller, SiteEndpoint
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.events import (
     ModelDelivered,
@@ -25,7 +25,7 @@ from fedcore.protocol.events import (
     ResultsPromised,
     SiteReady,
 )
-from fedcore.protocol.messages import FaultCode
+from fedcore.protocol.messages import HUB_PATH, RPC_PATH, SITE_REPORT_PATH, FaultCode
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import worker_name
 from fedcore.runs.event_reader import find_undelivered, find_without_results
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.coordinator.runtime import Runtime
+    from fedcore.federation.offers import SiteReport
     from fedcore.protocol.auth.keys import Challenger
     from fedcore.spec import Site
 
@@ -47,7 +48,7 @@ _AWAY_SECONDS = 15.0
 """Three missed polls."""
 
 
-class SiteApi:
+class SiteApi(SiteEndpoint):
     """Serves the sites of one job.
 
     Parameters
@@ -86,60 +87,66 @@ class SiteApi:
         self.has_delivered = False
         """Whether a site has confirmed the results or the final model to this process."""
 
-    def report(self, hub: Challenger, token: str, report: Any) -> int:
+    def routes(self, challenger: Challenger) -> list[web.RouteDef]:
+        """Return the routes for the sites, given the coordinator's key."""
+        serve = partial(self.serve, challenger)
+        return [web.post(path + RPC_PATH, serve) for path in (HUB_PATH, SITE_REPORT_PATH)]
+
+    def keys_of(self, site: str) -> list[str]:
+        """Return a site's key, if the job names it and has not suspended it."""
+        return [
+            member.public_key
+            for member in self._admitted
+            if member.name == site and member.public_key
+        ]
+
+    def report(self, caller: SiteCaller, report: SiteReport) -> int:
         """Record a site's report, and return its count in `contested`."""
-        report = parse_struct(SiteReport.model_validate, report)
-        site = self._identify(hub, token)
+        site = self._site_of(caller)
         self._take_report(site, report)
         return self.contested[site.name]
 
-    def project(self, hub: Challenger, token: str) -> bytes:
+    def project(self, caller: SiteCaller) -> bytes:  # noqa: ARG002 - all its sites get the same
         """Return the archive of the job's code, if it is offered to the sites."""
-        self._identify(hub, token)
         project = self._runtime.engine.spec.project
         if self._project is None or project is None or not project.for_sites:
             raise RpcFaultError(FaultCode.BAD_REQUEST, "this job offers no code to its sites")
         return self._project.read_bytes()
 
-    async def results(self, hub: Challenger, token: str) -> dict[str, Any]:
-        """Return the signed results to a site that has taken part."""
+    async def results(self, caller: SiteCaller) -> bytes:
+        """Return the results to a site that has taken part."""
         from fedcore.federation.site_results import pack_results  # slow to import
 
-        site = self._identify(hub, token)
+        site = self._site_of(caller)
         if not await self._runtime.confirm_end():
             raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
         has_registered = not site.slots.isdisjoint(self._runtime.engine.members.attempts)
         if site.name not in self._owed and not has_registered:
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site has not taken part in the job")
         async with self._packing:
-            try:
-                self._results = self._results or await asyncio.to_thread(
-                    pack_results, self._run_dir
-                )
-            except OSError as error:
-                log_event("results_unreadable", at="warning", error=str(error))
-                raise RpcFaultError(
-                    FaultCode.BUSY, "the results cannot be read at the moment"
-                ) from None
+            if not self._results:
+                self._results = await asyncio.to_thread(pack_results, self._run_dir)
         self._fetched.add(site.name)
-        return sign_results(hub, token, self._results)
+        return self._results
 
-    async def model(self, hub: Challenger, token: str, index: int, part: int) -> dict[str, Any]:
+    async def model(self, caller: SiteCaller, index: int, part: int) -> dict[str, Any]:
         """Return a signed part of the final model to a site that was away at the end."""
-        site = self._identify(hub, token)
+        site = self._site_of(caller)
         if not await self._runtime.confirm_end():
             raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
         if not self._lacks_model(site.name):
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site is not owed the final model")
         try:
             return self._final_model.sign_part(
-                hub, token, self._runtime.engine.spec, site, index=index, part=part
+                caller.challenger,
+                caller.token,
+                self._runtime.engine.spec,
+                site,
+                index=index,
+                part=part,
             )
-        except (OSError, ValueError) as error:
-            log_repeated("model_unreadable", site.name, error=str(error))
-            raise RpcFaultError(
-                FaultCode.BUSY, "the final model cannot be read at the moment"
-            ) from None
+        except ValueError as error:
+            raise OSError(str(error)) from None
 
     async def wait_for_sites(self, seconds: float, *, include_away: bool = False) -> None:
         """After the end, wait until the sites have confirmed the results.
@@ -188,15 +195,8 @@ class SiteApi:
     def _lacks_model(self, site: str) -> bool:
         return self._runtime.engine.phase is Phase.SUCCEEDED and site in self._undelivered
 
-    def _identify(self, hub: Challenger, token: str) -> Site:
-        for site in self._admitted:
-            if hub.asks(token, site.name, site.public_key):
-                hub.accept(token)
-                return site
-        raise RpcFaultError(
-            FaultCode.UNAUTHORIZED,
-            "the job does not name a site with this key, or the site is suspended",
-        )
+    def _site_of(self, caller: SiteCaller) -> Site:
+        return next(site for site in self._admitted if site.name == caller.name)
 
     def _entry(self, by_job: dict[str, Any]) -> str:
         """Return this job's entry in a field of a report."""

@@ -35,7 +35,9 @@ def encode_offers(offers: Iterable[Offer | StudyRequest]) -> str:
         kind = "job" if isinstance(offer, Offer) else "study"
         fields = offer.model_dump(mode="json", by_alias=True, exclude_defaults=True)
         entries.append({"kind": kind, **fields})
-    return _ENTRIES.dump_json(entries).decode()
+    text = _ENTRIES.dump_json(entries).decode()
+    # XML cannot carry these two characters, and replacing them would break the signature.
+    return text.replace("\ufffe", r"\ufffe").replace("\uffff", r"\uffff")
 
 
 def digest_offers(jobs: str) -> str:

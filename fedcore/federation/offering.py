@@ -7,7 +7,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from fedcore.federation.hub_signatures import digest_offers, encode_offers
-from fedcore.federation.offers import Offer
+from fedcore.federation.offers import MAX_RESULTS_BYTES, Offer
+from fedcore.protocol.xmlrpc import encode_response
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
 
     from fedcore.spec import Spec
 
+MAX_LIST_BYTES = MAX_RESULTS_BYTES - 1024
+"""Room for offers in the longest answer that a site reads. The rest is for the signature."""
 _HOLD_SECONDS = 5.0
 _HUB_VERSION = build_version()
 """Read at the start, because an upgrade may replace the files while the server runs."""
@@ -37,6 +40,30 @@ def make_offer(
         hub_version=_HUB_VERSION,
         **fields,
     )
+
+
+class OfferQuota:
+    """Collects a site's offers up to a number and a size.
+
+    A site would drop a longer answer, and with it all its jobs.
+    """
+
+    def __init__(self, max_offers: int, max_bytes: int = MAX_LIST_BYTES) -> None:
+        self._max_offers = max_offers
+        self._free_bytes = max_bytes
+        self.offers: list[Offer] = []
+        self.is_exceeded = False
+        """Whether an offer has been left out."""
+
+    def add(self, offer: Offer) -> None:
+        """Add an offer if it fits."""
+        # Measure it as it is sent, because escaping can make a text five times as long.
+        size_bytes = len(encode_response(encode_offers([offer])))
+        if len(self.offers) >= self._max_offers or size_bytes > self._free_bytes:
+            self.is_exceeded = True
+        else:
+            self._free_bytes -= size_bytes
+            self.offers.append(offer)
 
 
 class LongPolls:

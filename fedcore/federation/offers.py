@@ -44,6 +44,9 @@ if TYPE_CHECKING:
 MAX_REASON_CHARS = 200
 MAX_JOBS = 1000
 """Maximum number of jobs in a site's report."""
+MAX_OPEN_OFFERS = 100
+"""How many jobs of one hub a site keeps without having agreed to them. Offers and archives have a
+limited size, so this bounds the space that they take."""
 MAX_NOTE_CHARS = 2000
 MAX_RESULTS_BYTES = 8 * 2**20
 """Maximum size of the archive with a job's results."""
@@ -87,6 +90,11 @@ _NOT_SETTINGS = {
 `Offer`."""
 
 
+def qualify_study(namespace: str, name: str) -> str:
+    """Return a study's key in `SiteReport.studies`. Only a gateway has namespaces."""
+    return f"{namespace}/{name}" if namespace else name
+
+
 def is_result_name(name: str) -> bool:
     """Return whether a file may be among a site's results, which nobody reviews."""
     if not FILE_NAME.fullmatch(name):
@@ -115,6 +123,7 @@ def list_settings(welcome: Welcome) -> dict[str, str]:
 
 _SiteName = Annotated[str, Field(max_length=45, pattern=r"^[a-z][a-z0-9-]*$")]
 _Slot = Annotated[int, Field(ge=0, lt=MAX_WORKERS)]
+_StudyKey = Annotated[str, Field(max_length=128)]
 _Uid = Annotated[str, Field(max_length=64)]
 
 
@@ -530,5 +539,6 @@ class SiteReport(_Message):
     """How many further jobs its study allows at the site, if that study is approved."""
     data: dict[_Uid, Annotated[str, Field(max_length=64)]] = Field({}, max_length=MAX_JOBS)
     """The version of the frozen data that each approved job reads."""
-    studies: dict[_Uid, Annotated[str, Field(max_length=64)]] = Field({}, max_length=MAX_JOBS)
-    """By study, the version that its next job would read; empty if no job has read that yet."""
+    studies: dict[_StudyKey, Annotated[str, Field(max_length=64)]] = Field({}, max_length=MAX_JOBS)
+    """By `qualify_study`, the version that a study's next job would read; empty if no job has read
+    that yet."""

@@ -1,4 +1,4 @@
-"""The HTTP server of the coordinator, the hub and the console: aiohttp, with one set of limits.
+"""The HTTP server of the coordinator, hub, gateway and console: aiohttp, with one set of limits.
 
 aiohttp parses and routes requests. This package adds what a server needs when it faces clients that
 it does not trust:
@@ -6,6 +6,7 @@ it does not trust:
 - `server` accepts connections up to a cap, and logs and counts refusals;
 - `connection` limits how long a client may take, and how much it may send before it has
   authenticated;
+- `budget` charges connections and memory to a client or an address;
 - `bodies` reads and writes bodies at a minimum rate;
 - `limits` has the numbers.
 

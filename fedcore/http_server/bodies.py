@@ -97,8 +97,7 @@ class RequestBody:
         Raises
         ------
         HttpError
-            It is longer than ``max_bytes``, or clients that have not authenticated hold too much
-            memory already.
+            It is longer than ``max_bytes``, or its client holds too much memory already.
         StalledError, IncompleteBodyError
             The client sends too slowly, or has disconnected.
         """

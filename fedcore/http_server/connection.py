@@ -31,8 +31,8 @@ from fedcore.http_server.limits import TimeBudget
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
+    from fedcore.http_server.budget import ConnectionBudget
     from fedcore.http_server.limits import HttpLimits
-    from fedcore.http_server.strangers import Strangers
 
 _TLS_HANDSHAKE = b"\x16"
 """First byte of every TLS connection. No HTTP request starts with it."""
@@ -59,7 +59,7 @@ class ServerContext:
 
     http: web.Server
     limits: HttpLimits
-    strangers: Strangers[ClientConnection]
+    budget: ConnectionBudget[ClientConnection]
     report_refusal: Callable[[str, str], None]
     """Takes the reason and the client's address."""
     receive_buffer: memoryview = field(
@@ -127,8 +127,8 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
     ----------
     address : str
         IP address of the client.
-    is_authenticated : bool
-        Whether the client has sent a valid credential.
+    client : str or None
+        Who has last sent a valid credential, if anyone.
     lacks_tls : bool
         Whether the client speaks plain text to a TLS port.
     """
@@ -148,7 +148,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         )
         self.address = address
         self.limits = limits
-        self.is_authenticated = False
+        self.client: str | None = None
         self.lacks_tls = False
         self._context = context
 
@@ -182,20 +182,36 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
         """Whether the connection has closed."""
         return self._lost.is_set()
 
-    def authenticate(self) -> None:
-        """Record that the client has sent a valid credential.
+    @property
+    def is_authenticated(self) -> bool:
+        """Whether the client has sent a valid credential."""
+        return self.client is not None
 
-        It may now keep the connection, which is never closed to make room.
+    def authenticate(self, client: str) -> None:
+        """Record that a client has sent a valid credential, and charge the connection to it.
+
+        It may now keep the connection. A site, with all its workers, goes by its public key.
         """
-        self.is_authenticated = True
-        self._context.strangers.discard(self)
+        self.client = client
+        self._context.budget.charge_to_client(self, client)
+
+    def revoke(self) -> None:
+        """Undo `authenticate`, and close the connection.
+
+        A request in progress still gets its response, from which the client can learn why.
+        """
+        self.client = None
+        if self._exchange is None:
+            self.abort()
+        elif not self.is_lost:
+            self._context.budget.charge_to_address(self, self.address)
 
     def reserve_memory(self, size_bytes: int) -> None:
-        """Record that a route keeps this much of the body in memory.
+        """Record that a route keeps this much of the body in memory, until its request ends.
 
-        Raises like `Strangers.reserve`.
+        Raises like `ConnectionBudget.reserve`.
         """
-        self._context.strangers.reserve(self, size_bytes)
+        self._context.budget.reserve(self, size_bytes)
 
     def report_refusal(self, reason: str) -> None:
         """Log and count a refusal, unless it only follows from the server's own `shut_down`."""
@@ -292,6 +308,7 @@ class ClientConnection(web.RequestHandler, asyncio.BufferedProtocol):
             return
         self._exchange = None
         self._is_arriving = False
+        self.reserve_memory(0)
         if self.is_lost:
             self._stop_discarding_body()
             return

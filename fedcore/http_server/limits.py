@@ -69,6 +69,8 @@ class HttpLimits:
     one."""
     anonymous_bytes: int = 32 * 2**20
     """Memory for the bodies of all clients that have not authenticated."""
+    owner_bytes: int = 8 * 2**20
+    """Memory for the bodies of one client or, before it has authenticated, of one address."""
     linger_seconds: float = 2.0
     """How long to discard the rest of a refused body, so that the client can read the response."""
     linger_bytes: int = 64 * 2**20

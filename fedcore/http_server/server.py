@@ -11,6 +11,7 @@ from aiohttp import web
 
 from fedcore._util.process.addresses import ALL_INTERFACES, host_port, listen_host
 from fedcore._util.process.log import log_failure, log_repeated
+from fedcore.http_server.budget import ConnectionBudget
 from fedcore.http_server.connection import (
     ClientConnection,
     ServerContext,
@@ -19,7 +20,6 @@ from fedcore.http_server.connection import (
 )
 from fedcore.http_server.errors import HttpError, IncompleteBodyError, StalledError, json_refusal
 from fedcore.http_server.limits import HttpLimits
-from fedcore.http_server.strangers import Strangers
 
 if TYPE_CHECKING:
     import ssl
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from aiohttp.typedefs import Handler, Middleware
 
 AUTHENTICATED_HEADER = "Fedcore-Authenticated"
-"""Response header for a client that has authenticated. From it, a hub learns the verdict of the
-coordinator behind it."""
+"""Response header that names the client that has authenticated. From it, a hub learns the verdict
+of the coordinator behind it."""
 
 _NO_SUCH_ADDRESS = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 _NO_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
@@ -91,15 +91,14 @@ class HttpServer:
         self.tls = tls
         self._limits = limits or HttpLimits()
         self._max_connections = self._limits.connections
-        self._max_strangers = self._limits.unauthenticated_connections
+        self._max_unauthenticated = self._limits.unauthenticated_connections
         self._default_headers = dict(headers or {})
         self._on_refusal = on_refusal
         self._on_failure = on_failure
         self._listeners: list[socket.socket] = []
         self._is_accepting = False
         self._connections: dict[ClientConnection, asyncio.Task[None]] = {}
-        self._strangers: Strangers[ClientConnection] = Strangers(self._limits.anonymous_bytes)
-        """The connections whose clients have not authenticated."""
+        self._budget: ConnectionBudget[ClientConnection] = ConnectionBudget(self._limits)
         self._request_tasks: set[asyncio.Task[Any]] = set()
 
         application = web.Application(middlewares=[self._handle_request, *middlewares])
@@ -138,9 +137,15 @@ class HttpServer:
         await self._runner.setup()
         assert self._runner.server is not None
         self._context = ServerContext(
-            self._runner.server, self._limits, self._strangers, self._report_refusal
+            self._runner.server, self._limits, self._budget, self._report_refusal
         )
         self._start_accepting()
+
+    def revoke(self, is_revoked: Callable[[str], bool]) -> None:
+        """Close the connections of the authenticated clients that meet a condition."""
+        for connection in self._connections:
+            if connection.client is not None and is_revoked(connection.client):
+                connection.revoke()
 
     async def close(self) -> None:
         """Stop listening, close all connections, and wait for the routes to end."""
@@ -193,30 +198,30 @@ class HttpServer:
     def _wait_for_room(self) -> None:
         """Leave new clients in the backlog until there is room, and try to make some."""
         self._stop_accepting()
-        if self._strangers:
-            self._evict_stranger()
+        self._evict(self._budget.next_to_evict())
 
     def _add_connection(self, sock: socket.socket, address: str) -> None:
-        if len(self._strangers) >= self._max_strangers:
-            self._evict_stranger()
+        if self._budget.unauthenticated >= self._max_unauthenticated:
+            self._evict(self._budget.next_unauthenticated_to_evict())
         sock.setblocking(False)
         connection = ClientConnection(self._context, sock, address)
-        self._strangers.add(connection)
+        self._budget.charge_to_address(connection, address)
         task = asyncio.create_task(connection.serve(self.tls))
         task.add_done_callback(lambda _: self._remove_connection(connection))
         self._connections[connection] = task
 
     def _remove_connection(self, connection: ClientConnection) -> None:
         task = self._connections.pop(connection)
-        self._strangers.discard(connection)
+        self._budget.discard(connection)
         error = None if task.cancelled() else task.exception()
         if error is not None:
             self._report_failure("connection_failed", error, connection.address)
         self._start_accepting()
 
-    def _evict_stranger(self) -> None:
-        connection = self._strangers.next_to_evict()
-        self._strangers.discard(connection)
+    def _evict(self, connection: ClientConnection | None) -> None:
+        if connection is None:
+            return
+        self._budget.discard(connection)
         connection.report_refusal("busy")
         connection.abort()
 
@@ -282,12 +287,13 @@ class HttpServer:
         del response.headers["Server"]  # it names the versions of Python and aiohttp
         for name, value in self._default_headers.items():
             response.headers.setdefault(name, value)
-        is_authenticated = connection_of(request).is_authenticated
-        if is_authenticated:
-            response.headers[AUTHENTICATED_HEADER] = "true"
-        # A stranger gets one request per connection. Nothing can follow an unread body.
+        client = connection_of(request).client
+        if client is not None:
+            response.headers[AUTHENTICATED_HEADER] = client
+        # An unauthenticated client gets one request per connection. Nothing can follow an unread
+        # body.
         has_unread_body = not request.content.is_eof()
-        if has_unread_body or not is_authenticated:
+        if has_unread_body or client is None:
             response.force_close()
             response.headers["Connection"] = "close"
 

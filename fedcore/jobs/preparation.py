@@ -324,11 +324,11 @@ def assign_sites(
     # The evaluators have the highest indexes.
     names = [*sites, *validation_sites]
 
-    strangers = [name for name in names if name not in members]
-    if strangers:
+    unknown = [name for name in names if name not in members]
+    if unknown:
         draft.add(
             sites_field,
-            f"{', '.join(strangers)} has not joined the federation; its sites are "
+            f"{', '.join(unknown)} has not joined the federation; its sites are "
             f"{', '.join(sorted(members)) or 'none'}",
         )
     if evaluators and not validation_sites:

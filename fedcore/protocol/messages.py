@@ -39,6 +39,9 @@ RPC_PATH = "/RPC2"
 HUB_PATH = "/site"
 """Path of a hub's calls, relative to its URL (`fedcore.federation.offers`). Behind a gateway, a
 bare ``/RPC2`` would be ambiguous."""
+SITE_REPORT_PATH = "/report"
+"""Path of a site's reports to a coordinator, relative to the job's URL. A hub passes it on, whereas
+it answers a job's `HUB_PATH` itself."""
 REPORT_HEADER = "Fedcore-Report"
 """Upload header that carries the `UpdateReport` as JSON, which makes a separate ``fedcore.submit``
 call unnecessary."""

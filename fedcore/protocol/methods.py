@@ -40,32 +40,6 @@ METHODS: dict[str, Method] = {
             "with question, a random string."
         ),
     ),
-    "fedcore.report": Method(
-        "int",
-        {"token": "string", "report": "struct"},
-        (
-            "Take a site's report, and return how often a second process with its key was refused; "
-            "the token answers a challenge, for index and attempt 0."
-        ),
-    ),
-    "fedcore.project": Method(
-        "base64",
-        {"token": "string"},
-        "Return the archive of the code that a job offers to its sites.",
-    ),
-    "fedcore.results": Method(
-        "struct",
-        {"token": "string"},
-        "Return the signed results of a job to a site that has taken part.",
-    ),
-    "fedcore.model": Method(
-        "struct",
-        {"token": "string", "index": "int", "part": "int"},
-        (
-            "Return a signed part of the final model to a site that was away at the end of the "
-            "job; index is one of its slots."
-        ),
-    ),
     "fedcore.next_task": Method(
         "struct",
         {"session": "string", "wait_seconds": "double"},

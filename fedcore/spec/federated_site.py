@@ -44,6 +44,11 @@ class SiteSpec(Model):
             return None
         return datetime.combine(self.not_after, time(), UTC) + timedelta(days=1)
 
+    def is_active(self, now: datetime) -> bool:
+        """Return whether the site is neither suspended nor expired."""
+        has_expired = self.ends is not None and self.ends <= now
+        return not self.suspended and not has_expired
+
 
 class RefusedJob(StatusModel):
     """A job that the site refuses."""
@@ -51,7 +56,7 @@ class RefusedJob(StatusModel):
     job: ObjectName
     """Name of the job."""
     reason: Annotated[str, Field(max_length=MESSAGE_CHARS)]
-    """The reason given by the site."""
+    """The reason given by the site, or why the gateway does not offer it the job."""
     final: bool = False
     """Whether the site has said no. Otherwise it has yet to decide, or has paused."""
 
@@ -79,7 +84,7 @@ class SiteStatus(StatusModel):
     notes: tuple[SiteNote, ...] = Field((), max_length=MAX_NOTES)
     """The site's notes on its jobs."""
     studies: dict[str, Word] = Field({}, max_length=1000)
-    """The version of each study's frozen data; empty after a refresh."""
+    """The version of the frozen data of each study in this namespace; empty after a refresh."""
 
 
 class FederatedSite(Model):
@@ -96,15 +101,11 @@ class FederatedSite(Model):
 def admitted(site: Site, registered: Mapping[str, SiteSpec], now: datetime) -> Site:
     """Return a job's site with the key and the suspension that its FederatedSite gives it.
 
-    ``registered`` holds the FederatedSites of the job's namespace, by name. The key of a
-    FederatedSite overrides a key in the job, because fewer people may edit FederatedSites.
+    ``registered`` holds the FederatedSites of the job's namespace, by name. A key in the job counts
+    for nothing, because fewer people may edit FederatedSites than jobs.
     """
     registration = registered.get(site.name)
     if registration is None:
-        if site.public_key:
-            return site
-        # Without any key, the site could not authenticate.
         return site.model_copy(update={"suspended": True})
-    has_expired = registration.ends is not None and registration.ends <= now
-    suspended = site.suspended or registration.suspended or has_expired
+    suspended = site.suspended or not registration.is_active(now)
     return site.model_copy(update={"public_key": registration.public_key, "suspended": suspended})

@@ -3,7 +3,9 @@ HAProxy.
 """
 
 import subprocess
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -13,6 +15,7 @@ from fedcore_operator.api.names import GATEWAY_LABELS
 from fedcore_operator.api.settings import HubSettings, OperatorSettings
 from support.limits import HANG_SECONDS
 from support.programs import program
+from support.proxies import running
 from tests.chart.test_chart import CHART, RESTRICTED, environment, rights
 
 pytestmark = pytest.mark.apiserver
@@ -136,3 +139,28 @@ def test_haproxy_accepts_its_configuration(tmp_path, address):
         "Configuration file is valid",
         False,
     ), done.stderr
+
+
+@pytest.mark.linux  # elsewhere, 127.0.0.2 is not an address of the machine
+def test_one_address_cannot_take_all_of_haproxys_connections():
+    """The chart's rules, with smaller numbers."""
+    lines = (CHART / "files/haproxy.cfg").read_text().splitlines()
+    rules = "\n".join(line for line in lines if "stick-table" in line or "tcp-request" in line)
+    rules = rules.replace("gt 3000", "gt 6").replace("gt 100", "gt 2")
+    config = f"frontend sites\n mode http\n bind 127.0.0.1:{{port}}\n{rules}\n http-request return"
+    with running("haproxy", config) as proxy, ExitStack() as stack:
+
+        def is_served(source):
+            connection = HTTPConnection("127.0.0.1", proxy.port, HANG_SECONDS, (source, 0))
+            stack.enter_context(closing(connection))
+            try:
+                connection.request("GET", "/")
+                connection.getresponse().read()
+            except ConnectionError:
+                return False
+            return True
+
+        flood = [is_served("127.0.0.2") for _ in range(8)]
+        assert all(flood[:4])
+        assert not flood[-1]
+        assert is_served("127.0.0.3")

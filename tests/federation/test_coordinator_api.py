@@ -6,11 +6,14 @@ import asyncio
 import json
 import sys
 import xmlrpc.client
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 from obstore.store import MemoryStore
 from safetensors.numpy import load_file
 
+from fedcore._util.files.sync import write_atomically
 from fedcore.cli.process_command import load_worker_extensions
 from fedcore.client.options import WorkerOptions
 from fedcore.coordinator.config import CoordinatorOptions
@@ -51,7 +54,8 @@ def task(context):
 
 
 class CallingSite:
-    def __init__(self, name, url, rpc, weights):
+    def __init__(self, name, url, rpc, worker_rpc, weights):
+        self.worker_rpc = worker_rpc.fedcore
         self.url = url
         self.name, self.rpc, self.weights = name, rpc.fedcore, weights
 
@@ -86,14 +90,14 @@ class CallingSite:
             "token": self.token(1),
         }
         hello["tasks"] += ["finish"] if leaves else []
-        session = self.rpc.register(hello)["session"]
-        while (task := self.rpc.next_task(session, 5))["kind"] != "stop":
+        session = self.worker_rpc.register(hello)["session"]
+        while (task := self.worker_rpc.next_task(session, 5))["kind"] != "stop":
             if task["kind"] == "finish":
-                self.rpc.leave(session, "left")
+                self.worker_rpc.leave(session, "left")
                 return
             if task["kind"] != "wait":
                 base = task["base"]["id"] if "base" in task else ""
-                self.rpc.submit(
+                self.worker_rpc.submit(
                     session,
                     task.get("round", 0),
                     {"base": base, "samples": 9, "weights": self.weights},
@@ -148,8 +152,11 @@ def serve(tmp_path, monkeypatch):
         def play():
             eventually(lambda: coordinator.ports)
             address = f"http://127.0.0.1:{coordinator.ports['port']}"
-            with xmlrpc.client.ServerProxy(f"{address}/site/RPC2", use_builtin_types=True) as rpc:
-                act(*(CallingSite(name, address, rpc, weights()) for name in names))
+            with (
+                xmlrpc.client.ServerProxy(f"{address}/site/RPC2", use_builtin_types=True) as rpc,
+                xmlrpc.client.ServerProxy(f"{address}/RPC2") as worker_rpc,
+            ):
+                act(*(CallingSite(name, address, rpc, worker_rpc, weights()) for name in names))
 
         async def both():
             await asyncio.gather(coordinator.run(), asyncio.to_thread(play))
@@ -369,13 +376,41 @@ def test_a_site_learns_that_another_process_uses_its_key(serve, tmp_path, monkey
         offer = Offer.model_construct(uid="uid", coordinator_key=HUB)
         watcher._fetch_offers = lambda **_: (offer,)
         hello = {"protocol": "1", "name": "worker-0", "samples": 9, "tasks": ["init", "train"]}
-        clinic.rpc.register(hello | {"instance": "i", "token": clinic.token(1)})
+        clinic.worker_rpc.register(hello | {"instance": "i", "token": clinic.token(1)})
         watcher.poll()
         assert watcher.answer[0][0].contested == 0
         thief = hello | {"instance": "thief", "token": clinic.token(1)}
-        assert fault(clinic.rpc.register, thief) == FaultCode.NAME_IN_USE
+        assert fault(clinic.worker_rpc.register, thief) == FaultCode.NAME_IN_USE
         watcher.poll()
         assert watcher.answer[0][0].contested == 1
+        clinic.train()
+
+    serve(act, results_seconds=0)
+
+
+def test_a_suspended_site_loses_the_connections_of_its_workers(serve, tmp_path):
+    def act(clinic, bank):
+        nonce = bank.rpc.challenge("why")["nonce"]
+        token = prove(coordinator_key("bank"), "bank", 1, 1, nonce, HUB)
+        hello = {
+            "protocol": "1",
+            "name": "worker-1",
+            "instance": "i",
+            "samples": 9,
+            "tasks": ["train"],
+            "token": token,
+        }
+        address = bank.url.removeprefix("http://")
+        with closing(HTTPConnection(address, timeout=HANG_SECONDS)) as connection:
+            connection.request("POST", "/RPC2", xmlrpc.client.dumps((hello,), "fedcore.register"))
+            response = connection.getresponse()
+            response.read()
+            assert response.headers["Fedcore-Authenticated"] == public_text(coordinator_key("bank"))
+            job = json.loads((tmp_path / "job.json").read_text())
+            job["spec"]["workers"]["sites"][1]["suspended"] = True
+            write_atomically(tmp_path / "job.json", json.dumps(job))
+            assert connection.sock.recv(1) == b""
+        assert fault(bank.poll) == FaultCode.UNAUTHORIZED
         clinic.train()
 
     serve(act, results_seconds=0)

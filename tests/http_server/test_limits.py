@@ -2,9 +2,7 @@
 
 import pytest
 
-from fedcore.http_server.errors import HttpError
 from fedcore.http_server.limits import HttpLimits, MinimumRate, TimeBudget
-from fedcore.http_server.strangers import SMALL_BODY_BYTES, Strangers
 
 RATE = MinimumRate(bytes_per_second=2**16, grace_seconds=10)
 
@@ -25,26 +23,14 @@ def test_a_fast_start_does_not_pay_for_a_long_stall():
 
 
 @pytest.mark.parametrize(
-    ("descriptors", "connections", "strangers"),
+    ("descriptors", "connections", "unauthenticated"),
     [(128, 64, 32), (1024, 768, 384), (2**20, 65_280, 2048)],
 )
-def test_connections_leave_descriptors_for_files(monkeypatch, descriptors, connections, strangers):
+def test_connections_leave_descriptors_for_files(
+    monkeypatch, descriptors, connections, unauthenticated
+):
     monkeypatch.setattr("resource.getrlimit", lambda _: (descriptors, descriptors))
     assert (HttpLimits().connections, HttpLimits().unauthenticated_connections) == (
         connections,
-        strangers,
+        unauthenticated,
     )
-
-
-def test_strangers_share_one_memory_budget():
-    strangers = Strangers(max_bytes=100_000)
-    for name in "abc":
-        strangers.add(name)
-    strangers.reserve("a", 50_000)
-    strangers.reserve("a", 100_000)
-    strangers.reserve("b", SMALL_BODY_BYTES)
-    strangers.reserve("authenticated", 10**9)
-    with pytest.raises(HttpError, match="without a credential"):
-        strangers.reserve("b", SMALL_BODY_BYTES + 1)
-    strangers.discard("a")
-    strangers.reserve("c", 100_000)

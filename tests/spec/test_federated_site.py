@@ -15,7 +15,7 @@ NOW = datetime(2026, 11, 25, 12, tzinfo=UTC)
 @pytest.mark.parametrize(
     ("named", "known", "expected"),
     [
-        pytest.param({"publicKey": JOBS_KEY}, None, (JOBS_KEY, False), id="key in the job"),
+        pytest.param({"publicKey": JOBS_KEY}, None, (JOBS_KEY, True), id="key only in the job"),
         pytest.param({}, None, (None, True), id="unknown"),
         pytest.param({}, {}, (KEY, False), id="key in the FederatedSite"),
         pytest.param({"publicKey": JOBS_KEY}, {}, (KEY, False), id="the FederatedSite wins"),

@@ -14,6 +14,7 @@ from dataclasses import replace as with_fields
 from datetime import UTC, datetime, timedelta
 
 from fedcore.spec import API_VERSION, KIND, Status
+from fedcore.spec.federated_site import SiteSpec
 from fedcore.spec.times import format_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import is_finished, is_queued, is_true
@@ -446,7 +447,13 @@ class Operator:
             return job
         job = with_bucket(job, self.cluster.settings.profiles)
         if job.spec.workers.sites:
-            return with_sites(job, {}, "ed25519:coordinator", self.cluster.now)
+            # A key in a test's job stands for a FederatedSite with that key.
+            registered = {
+                site.name: SiteSpec(public_key=site.public_key)
+                for site in job.spec.workers.sites
+                if site.public_key
+            }
+            return with_sites(job, registered, "ed25519:coordinator", self.cluster.now)
         return job
 
     def _observe(self, job):

@@ -116,7 +116,10 @@ class App:
         self.replaced_uploads += 1
 
     def check_token(self, token):
-        return hmac.compare_digest(token.encode(), TOKEN.encode())
+        return SESSION if hmac.compare_digest(token.encode(), TOKEN.encode()) else ""
+
+    def owner_of(self, worker):
+        return worker
 
     def heard(self, session):
         self.heards += 1

@@ -48,8 +48,8 @@ def _draft_categories(name: str, columns: Sequence[pl.Series]) -> MeasuredVariab
 
     has_mixed_types = len({column.dtype.is_numeric() for column in columns}) > 1
     shared = {code for code in categories if sum(code in table for table in codes) > 1}
-    has_stranger = len(codes) > 1 and any(len(table) > 1 and not table & shared for table in codes)
-    if has_mixed_types or has_stranger or find_lookalikes(categories):
+    has_own_codes = len(codes) > 1 and any(len(table) > 1 and not table & shared for table in codes)
+    if has_mixed_types or has_own_codes or find_lookalikes(categories):
         raise ValueError(
             f"the tables may code {name} differently ({first_names(categories, 10)}); describe it "
             "in a codebook, and map each table to that (docs/reference/codebook.md)"

@@ -17,9 +17,6 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import NextReply, NextRequest, UploadReply
 
 
-SITE_CALLS = frozenset({"fedcore.report", "fedcore.project", "fedcore.results", "fedcore.model"})
-"""Calls of a site's agent. The application checks their credential."""
-
 Waiting: TypeAlias = Callable[[], AbstractContextManager[None]]
 """A context that the application enters while it waits for a result. Inside it, the call is
 cancelled if the client disconnects."""
@@ -119,8 +116,14 @@ class Application(Protocol):
         Transfers are limited per name.
         """
 
-    def check_token(self, token: str) -> bool:
-        """Return whether this is a valid worker token, in constant time."""
+    def check_token(self, token: str) -> str:
+        """Return the name of the worker with this token, or "" if it is invalid.
+
+        Secrets are compared in constant time.
+        """
+
+    def owner_of(self, worker: str) -> str:
+        """Return whom a worker's connections are charged to: its site's key, or else itself."""
 
     def replaced(self, worker: str) -> None:
         """Record that a worker's upload is aborted, because the worker has started a new one."""

@@ -309,7 +309,7 @@ class TransferEndpoint:
                 headers=headers,
             )
         connection = connection_of(request)
-        connection.authenticate()
+        connection.authenticate(self._app.owner_of(worker))
         return _Caller(session, worker, connection)
 
     @contextmanager

@@ -11,15 +11,14 @@ from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
 
-from fedcore.coordinator.server.application import SITE_CALLS
 from fedcore.coordinator.server.headers import bearer_credential
 from fedcore.coordinator.server.limits import FairSemaphore
 from fedcore.http_server.bodies import RequestBody, send_response
+from fedcore.http_server.budget import SMALL_BODY_BYTES
 from fedcore.http_server.connection import connection_of
 from fedcore.http_server.errors import HttpError
-from fedcore.http_server.strangers import SMALL_BODY_BYTES
 from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
-from fedcore.protocol.messages import HUB_PATH, RPC_PATH, FaultCode
+from fedcore.protocol.messages import RPC_PATH, FaultCode
 from fedcore.protocol.methods import METHODS, RPC_CODES, check_params, method_label
 from fedcore.protocol.xmlrpc import (
     CallParser,
@@ -40,7 +39,7 @@ if TYPE_CHECKING:
 _XML = "text/xml"
 _REGISTER = "fedcore.register"
 _SUBMIT = "fedcore.submit"
-_WITHOUT_SESSION = SITE_CALLS | {"fedcore.challenge"}
+_CHALLENGE = "fedcore.challenge"
 _LONG_POLLS = frozenset({"fedcore.next_task", "fedcore.heartbeat"})
 _FAULTS = {413: FaultCode.TOO_LARGE, 503: FaultCode.BUSY}
 """The fault that stands for an HTTP status; any other status is a bad request."""
@@ -61,7 +60,7 @@ class RpcEndpoint:
 
     def routes(self) -> list[web.RouteDef]:
         """Return the routes. Some XML-RPC clients know no other path than ``/``."""
-        return [web.post(path, self._serve) for path in (RPC_PATH, HUB_PATH + RPC_PATH, "/")]
+        return [web.post(path, self._serve) for path in (RPC_PATH, "/")]
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         """Read a call and answer it.
@@ -126,42 +125,49 @@ class RpcEndpoint:
 
         # 1. A credential in the header can be checked before anything is read.
         bearer = bearer_credential(request)
-        has_credential = self._is_valid(bearer)
+        has_credential = bool(bearer) and self._admit(connection, self._find_worker(bearer))
         if bearer and not has_credential and body.length > limits.early_bytes:
             raise _unauthorized(FaultCode.UNKNOWN_SESSION, "unknown session; register again")
 
         parser = CallParser()
         needs_slot = body.length > limits.rpc_bytes
+        has_slot = False
         try:
             while body.remaining:
                 # 2. Without a valid credential so far, read only the first bytes of the body, which
                 #    have to contain one.
                 if has_credential:
-                    connection.authenticate()  # it is no longer closed to make room for others
                     parser.feed(bytes(await body.read(limits.early_bytes)))
                 else:
                     has_credential = await self._read_anonymously(body, parser, connection)
 
                 # 3. Only a call with weights may be large, and only a few of them are read at a
-                #    time.
+                #    time. Any other call counts against its client's memory while it is unfinished.
+                if has_slot:
+                    continue
+                connection.reserve_memory(body.received)
                 if needs_slot and parser.method:  # the method's name has been parsed
                     _require_submit(parser.method, body.length)
                     if has_credential:
-                        # The credential may have arrived only in this pass of the loop.
-                        connection.authenticate()
+                        connection.reserve_memory(0)
                         await self._take_submit_slot(parser, bearer, slots)
-                        needs_slot = False
+                        has_slot = True
+            connection.reserve_memory(0)
             return parser.close()
         except InvalidXmlError as error:
             # XML-RPC sends faults with status 200, but a call that was cut off is an HTTP error.
             status = 400 if body.remaining else 200
             raise _fault(FaultCode.BAD_REQUEST, error.reason, "bad_xml", status=status) from None
 
-    def _is_valid(self, bearer: str) -> bool:
-        """Return whether the credential in a header is a session or a worker's token."""
-        if not bearer:
-            return False
-        return bool(self._app.authenticate(bearer)) or self._app.check_token(bearer)
+    def _find_worker(self, bearer: str) -> str:
+        """Return the worker whose session or token is in a header, or "" if it is neither."""
+        return self._app.authenticate(bearer) or self._app.check_token(bearer)
+
+    def _admit(self, connection: ClientConnection, worker: str) -> bool:
+        """Authenticate a connection if a credential has named a worker, and return whether so."""
+        if worker:
+            connection.authenticate(self._app.owner_of(worker))
+        return bool(worker)
 
     async def _read_anonymously(
         self, body: RequestBody, parser: CallParser, connection: ClientConnection
@@ -171,10 +177,7 @@ class RpcEndpoint:
         parser.feed(bytes(await body.read(allowed_bytes)))
         # A small call takes too little memory to matter, and is checked when it is complete.
         is_large = body.received > SMALL_BODY_BYTES
-        if is_large and self._check_credential(parser.credential(), body):
-            return True
-        connection.reserve_memory(body.received)
-        return False
+        return is_large and self._check_credential(parser.credential(), body, connection)
 
     async def _take_submit_slot(
         self, parser: CallParser, bearer: str, slots: AsyncExitStack
@@ -184,8 +187,10 @@ class RpcEndpoint:
         worker = self._app.authenticate(session)
         await slots.enter_async_context(self._submits.taken(worker))
 
-    def _check_credential(self, credential: Credential | None, body: RequestBody) -> bool:
-        """Return whether the credential has arrived and is valid.
+    def _check_credential(
+        self, credential: Credential | None, body: RequestBody, connection: ClientConnection
+    ) -> bool:
+        """Return whether the credential has arrived and is valid, and authenticate if so.
 
         Raise if it is invalid, or if too much was read without one.
         """
@@ -198,10 +203,10 @@ class RpcEndpoint:
                 )
             return False
         if credential.method == _REGISTER:
-            if self._app.check_token(credential.secret):
+            if self._admit(connection, self._app.check_token(credential.secret)):
                 return True
             raise _unauthorized(FaultCode.UNAUTHORIZED, "the token is wrong")
-        if self._app.authenticate(credential.secret):
+        if self._admit(connection, self._app.authenticate(credential.secret)):
             return True
         if is_long:
             raise _unauthorized(FaultCode.UNKNOWN_SESSION, "unknown session; register again")
@@ -230,11 +235,7 @@ class RpcEndpoint:
         # Both contexts cancel a waiting call if its client disconnects. `poll.waiting` also
         # measures the wait, so that it does not count as handling time.
         waiting = poll.waiting if _is_long_poll(call.method, params) else connection.watched
-        value = await self._app.rpc(call.method, params, waiting)
-        # The application has not raised, so it has accepted the site's credential.
-        if call.method in SITE_CALLS:
-            connection.authenticate()
-        return value
+        return await self._app.rpc(call.method, params, waiting)
 
     def _with_credential(
         self, call: MethodCall, bearer: str, connection: ClientConnection
@@ -250,7 +251,7 @@ class RpcEndpoint:
                 "unknown_method",
             )
         params = call.params
-        if call.method in _WITHOUT_SESSION:
+        if call.method == _CHALLENGE:
             return params
 
         if call.method == _REGISTER:
@@ -262,8 +263,7 @@ class RpcEndpoint:
             params = [bearer, *params]
         if not params or not isinstance(params[0], str):
             raise _unauthorized(FaultCode.UNAUTHORIZED, "the first parameter must be the session")
-        if self._app.authenticate(params[0]):
-            connection.authenticate()
+        self._admit(connection, self._app.authenticate(params[0]))
         return params
 
     def _with_token(
@@ -274,9 +274,8 @@ class RpcEndpoint:
         if params and isinstance(params[0], dict):
             hello = params[0]
         token = hello.get("token") or bearer
-        if not isinstance(token, str) or not self._app.check_token(token):
+        if not isinstance(token, str) or not self._admit(connection, self._app.check_token(token)):
             raise _unauthorized(FaultCode.UNAUTHORIZED, "the token is wrong")
-        connection.authenticate()
         # A missing or empty struct is left as it is, for the later checks to describe.
         if not hello:
             return params

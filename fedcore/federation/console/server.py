@@ -126,7 +126,7 @@ def _guard(access: ConsoleAccess) -> Middleware:
         except web.HTTPForbidden:
             connection.report_refusal("unauthorized")
             raise
-        connection.authenticate()
+        connection.authenticate("steward")
         return await handler(request)
 
     return guard

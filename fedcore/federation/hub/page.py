@@ -108,7 +108,7 @@ async def only_local(request: web.Request, handler: Handler) -> web.StreamRespon
                 "that the hub has printed.\n"
             )
         )
-    connection_of(request).authenticate()
+    connection_of(request).authenticate("organizer")
     return await handler(request)
 
 

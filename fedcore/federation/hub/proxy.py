@@ -15,7 +15,7 @@ from fedcore.http_server.connection import connection_of
 from fedcore.http_server.server import AUTHENTICATED_HEADER
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Mapping
+    from collections.abc import AsyncIterator, Callable, Mapping
 
 _NOT_FORWARDED = frozenset(
     {"connection", "expect", "host", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"}
@@ -37,11 +37,12 @@ def open_session() -> ClientSession:
 
 
 async def forward(
-    session: ClientSession, request: web.Request, url: str | None
+    session: ClientSession, request: web.Request, url: str | None, is_revoked: Callable[[str], bool]
 ) -> web.StreamResponse:
     """Answer a request with the response from ``url``.
 
-    If that is None or unreachable, answer 503, after which workers try again.
+    If that is None or unreachable, answer 503, after which workers try again. The connection is
+    charged to the client that the coordinator names, unless the hub has just revoked that client.
     """
     unavailable = web.Response(
         status=HTTPStatus.SERVICE_UNAVAILABLE, text="This job is not running at the moment.\n"
@@ -64,8 +65,9 @@ async def forward(
                 data=body,
                 allow_redirects=False,
             ) as upstream:
-                if AUTHENTICATED_HEADER in upstream.headers:
-                    connection.authenticate()
+                client = upstream.headers.get(AUTHENTICATED_HEADER)
+                if client is not None and not is_revoked(client):
+                    connection.authenticate(client)
                 response.set_status(upstream.status)
                 response.headers.update(_end_to_end(upstream.headers))
                 await response.prepare(request)

@@ -25,7 +25,7 @@ from fedcore.federation.final_model import FinalModel
 from fedcore.federation.hub.directory import HubDirectory, HubSite, ServerState
 from fedcore.federation.hub.jobs import HubJobStatus, SiteAnswer, list_jobs
 from fedcore.federation.hub.readiness import Readiness, Standing
-from fedcore.federation.offering import LongPolls, make_offer
+from fedcore.federation.offering import LongPolls, OfferQuota, make_offer
 from fedcore.federation.offers import DELIVERING, MAX_JOBS, Offer
 from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.auth.tokens import read_or_create_key
@@ -179,6 +179,7 @@ class HubRunner:
         self.polls = LongPolls()
         self.wake: Callable[[], object] = lambda: None
         """Asks for a `step`. Any thread may call it."""
+        self.on_sites_changed: Callable[[], object] = lambda: None
         self._versions: dict[str, str] = {}
         self._data: dict[str, dict[str, str]] = {}
         self._seen: dict[Path, Fingerprint] = {}
@@ -215,6 +216,10 @@ class HubRunner:
 
     # -- sites -------------------------------------------------------------------------------------
 
+    def is_revoked(self, public_key: str) -> bool:
+        """Return whether a key belongs to none of the sites that have joined."""
+        return public_key not in self.federation.keys.values()
+
     def take_report(self, site: str, report: SiteReport) -> None:
         """Take the report of an authenticated site."""
         self._heard[site] = self._clock()
@@ -229,7 +234,15 @@ class HubRunner:
     def offers(self, site: str) -> list[Offer]:
         """Return the offers for a site."""
         jobs = [job for job in self.jobs.values() if self._is_offered(job, site)]
-        return [self._offer(job, site) for job in jobs[:MAX_JOBS]]
+        # If not all fit, leave out those first that the site is done with.
+        jobs.sort(key=lambda job: job.status.is_done(site))
+        quota = OfferQuota(MAX_JOBS)
+        for job in jobs:
+            with self._surviving(f"offer of {job.folder.id}"):
+                quota.add(self._offer(job, site))
+            if quota.is_exceeded:
+                break
+        return quota.offers
 
     def _is_offered(self, job: ServedJob, site: str) -> bool:
         status = job.status
@@ -409,6 +422,7 @@ class HubRunner:
             if current != self._seen.get(record):
                 self.federation = self.directory.read()
                 self._seen[record] = current
+                self.on_sites_changed()
         with self._surviving(self.directory.jobs.name):
             folders = list_jobs(self.directory.jobs)
             for name in self.jobs.keys() - {folder.id for folder in folders}:

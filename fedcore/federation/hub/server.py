@@ -24,7 +24,7 @@ from fedcore.federation.hub.proxy import open_session
 from fedcore.federation.hub.scheduler import HubRunner
 from fedcore.federation.hub.site_api import SitePort
 from fedcore.federation.warm_start import HUB_MODULES, warm_launcher
-from fedcore.http_server.limits import raise_file_limit
+from fedcore.http_server.limits import HttpLimits, raise_file_limit
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.progress_response import Progress
 from fedcore.runs.locks import RunDirectoryLockedError, lock_run_dir, name_process
@@ -110,14 +110,23 @@ async def open_hub(
         except (ServerCertificateError, PortInUseError) as error:
             raise ValueError(str(error)) from None
         stack.callback(page.release)
+
         runner = HubRunner(directory)
         stack.callback(runner.close)
         runner.page = f"http://{LOOPBACK}:{page.port}/{secrets.token_hex(16)}/"
         runner.step()  # first, because a site takes a job that is not offered as withdrawn
+
         session = await stack.enter_async_context(open_session())
         site_routes = SitePort(runner, session).routes()
         site_port = port or address.port or 443
-        await _start(stack, HttpServer(host or ALL_INTERFACES, site_port, site_routes, tls=tls))
+        # A request that is passed on to a coordinator takes a second descriptor.
+        limits = HttpLimits(max_connections=HttpLimits().connections // 2)
+        site_server = HttpServer(
+            host or ALL_INTERFACES, site_port, site_routes, limits=limits, tls=tls
+        )
+        runner.on_sites_changed = lambda: site_server.revoke(runner.is_revoked)
+        await _start(stack, site_server)
+
         page_routes = HubPage(runner).routes()
         await _start(stack, HttpServer(LOOPBACK, page.port, page_routes, middlewares=[only_local]))
         stack.callback(asyncio.create_task(_read_progress(runner, session)).cancel)

@@ -6,33 +6,22 @@ coordinator.
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
-from pydantic import ValidationError
 
-from fedcore._util.process.log import log_repeated
 from fedcore.federation.hub.proxy import forward
-from fedcore.federation.hub_signatures import sign_offers, sign_results
-from fedcore.federation.offers import Offer, SiteReport
-from fedcore.http_server.bodies import RequestBody, send_response
-from fedcore.http_server.connection import connection_of
-from fedcore.protocol.auth.keys import Challenger, claimed_site
+from fedcore.federation.site_endpoint import SiteCaller, SiteEndpoint
+from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.auth.tokens import read_key
-from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
+from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, RPC_PATH, FaultCode
-from fedcore.protocol.xmlrpc import encode_fault, encode_response, parse_call
 
 if TYPE_CHECKING:
     from aiohttp import ClientSession
 
     from fedcore.federation.hub.scheduler import HubRunner, ServedJob
-    from fedcore.http_server.connection import ClientConnection
-    from fedcore.protocol.xmlrpc import MethodCall
-
-_MAX_CALL_BYTES = 2 * 2**20
-"""A site may report on a thousand jobs."""
+    from fedcore.federation.offers import Offer, SiteReport
 
 
 class SitePort:
@@ -46,8 +35,8 @@ class SitePort:
     def routes(self) -> list[web.RouteDef]:
         """Return the routes."""
         return [
-            web.post(HUB_PATH + RPC_PATH, self._serve),
-            web.post("/jobs/{job}" + HUB_PATH + RPC_PATH, self._serve),
+            web.post(HUB_PATH + RPC_PATH, self._serve_offers),
+            web.post("/jobs/{job}" + HUB_PATH + RPC_PATH, self._serve_files),
             web.route("*", "/jobs/{job}/{rest:[A-Za-z0-9/._-]+}", self._forward),
         ]
 
@@ -59,86 +48,58 @@ class SitePort:
             await self._runner.polls.wait_until(lambda: job.listening or job.process is None)
             if job.listening is not None:
                 url = f"{job.listening.url}/{request.match_info['rest']}"
-        return await forward(self._session, request, url)
+        return await forward(self._session, request, url, self._runner.is_revoked)
 
-    async def _serve(self, request: web.Request) -> web.StreamResponse:
-        job = self._runner.jobs.get(request.match_info.get("job", ""))
-        if job is None and "job" in request.match_info:
+    async def _serve_offers(self, request: web.Request) -> web.StreamResponse:
+        return await _OfferEndpoint(self._runner).serve(self._challenger, request)
+
+    async def _serve_files(self, request: web.Request) -> web.StreamResponse:
+        job = self._runner.jobs.get(request.match_info["job"])
+        if job is None:
             raise web.HTTPNotFound
-        call_text = await RequestBody(request).read_all(_MAX_CALL_BYTES)
-        try:
-            result = await self._call(parse_call(call_text), job, connection_of(request))
-            body = encode_response(result)
-        except RpcFaultError as fault:
-            body = encode_fault(fault.code, fault.message)
-        except (InvalidXmlError, ValidationError) as error:
-            body = encode_fault(FaultCode.BAD_REQUEST, str(error)[:256])
-        except OSError as error:
-            log_repeated("call_failed", "hub", error=repr(error))
-            body = encode_fault(FaultCode.BUSY, "the hub cannot answer at the moment")
-        return await send_response(request, body, "text/xml")
+        return await _JobFileEndpoint(self._runner, job).serve(job.challenger, request)
 
-    async def _call(
-        self, call: MethodCall, job: ServedJob | None, connection: ClientConnection
-    ) -> Any:
-        challenger = self._challenger if job is None else job.challenger
-        match call.method, call.params:
-            case "fedcore.challenge", [str(question)]:
-                return asdict(challenger.challenge(question))
-            case "fedcore.jobs", [str(token), dict(report), str(seen)] if job is None:
-                site = self._identify(challenger, token, connection)
-                with connection.watched():
-                    offers = await self._poll(site, SiteReport.model_validate(report), seen)
-                return sign_offers(challenger, token, offers)
-            case "fedcore.project", [str(token)] if job is not None:
-                if self._identify(challenger, token, connection) not in job.sites:
-                    raise RpcFaultError(FaultCode.UNAUTHORIZED, "the job does not name this site")
-                if job.request.project is None:
-                    raise RpcFaultError(
-                        FaultCode.BAD_REQUEST, "this job offers no code to its sites"
-                    )
-                return job.folder.archive.read_bytes()
-            case "fedcore.results", [str(token)] if job is not None:
-                site = self._identify(challenger, token, connection)
-                if not job.status.has_ended:
-                    raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
-                if site not in job.status.participants:
-                    raise RpcFaultError(
-                        FaultCode.UNAUTHORIZED, "this site has not taken part in the job"
-                    )
-                return sign_results(challenger, token, job.folder.site_results.read_bytes())
-            case "fedcore.model", [str(token), int(index), int(part)] if job is not None:
-                return self._runner.sign_model(
-                    job, self._identify(challenger, token, connection), token, index, part
-                )
-            case _:
-                raise RpcFaultError(
-                    FaultCode.BAD_REQUEST,
-                    "this is a hub: a site can only fetch its offers, their code and their results",
-                )
 
-    async def _poll(self, site: str, report: SiteReport, seen: str) -> list[Offer]:
+class _MemberEndpoint(SiteEndpoint):
+    """Admits the sites that have joined the federation."""
+
+    def __init__(self, runner: HubRunner) -> None:
+        self._runner = runner
+
+    def keys_of(self, site: str) -> list[str]:
+        key = self._runner.federation.keys.get(site)
+        return [] if key is None else [key]
+
+
+class _OfferEndpoint(_MemberEndpoint):
+    """Exchanges a site's report for its offers."""
+
+    async def offers(self, caller: SiteCaller, report: SiteReport, seen: str) -> list[Offer]:
         runner = self._runner
-        key = runner.federation.keys[site]
-        runner.take_report(site, report)
-        offers = await runner.polls.next_offers(lambda: runner.offers(site), seen)
-        # The organizer may have locked the site out while it waited.
-        if runner.federation.keys.get(site) != key:
-            raise RpcFaultError(FaultCode.UNAUTHORIZED, "this key has been revoked")
-        return offers
+        runner.take_report(caller.name, report)
+        return await runner.polls.next_offers(lambda: runner.offers(caller.name), seen)
 
-    def _identify(self, challenger: Challenger, token: str, connection: ClientConnection) -> str:
-        name = claimed_site(token)
-        if not challenger.asks(token, name, self._runner.federation.keys.get(name)):
-            log_repeated(
-                "site_refused",
-                name if name in self._runner.federation.sites else "unknown",
-                address=connection.address,
-            )
-            raise RpcFaultError(
-                FaultCode.UNAUTHORIZED,
-                "no site with this name and key is known here; ask the organizer",
-            )
-        challenger.accept(token)
-        connection.authenticate()
-        return name
+
+class _JobFileEndpoint(_MemberEndpoint):
+    """Serves the files of one job, also while it has no coordinator."""
+
+    def __init__(self, runner: HubRunner, job: ServedJob) -> None:
+        super().__init__(runner)
+        self._job = job
+
+    def project(self, caller: SiteCaller) -> bytes:
+        if caller.name not in self._job.sites:
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "the job does not name this site")
+        if self._job.request.project is None:
+            raise RpcFaultError(FaultCode.BAD_REQUEST, "this job offers no code to its sites")
+        return self._job.folder.archive.read_bytes()
+
+    async def results(self, caller: SiteCaller) -> bytes:
+        if not self._job.status.has_ended:
+            raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
+        if caller.name not in self._job.status.participants:
+            raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site has not taken part in the job")
+        return self._job.folder.site_results.read_bytes()
+
+    async def model(self, caller: SiteCaller, index: int, part: int) -> dict[str, Any]:
+        return self._runner.sign_model(self._job, caller.name, caller.token, index, part)

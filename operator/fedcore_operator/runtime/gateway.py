@@ -3,6 +3,9 @@
 It runs beside HAProxy in the gateway's pod, and never reads Secrets: the operator publishes the
 coordinators' public keys in the status of the jobs. It also makes HAProxy reload renewed
 certificates.
+
+Namespaces are tenants. One reaches a site only through its own FederatedSite, gets an equal share
+of that site's offers, and learns only about its own jobs and studies.
 """
 
 from __future__ import annotations
@@ -11,9 +14,9 @@ import asyncio
 import os
 import signal
 import sys
-from dataclasses import asdict
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from functools import cache
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -21,23 +24,35 @@ from aiohttp import web
 from pydantic import ValidationError
 
 from fedcore._util.files.fingerprint import fingerprint
-from fedcore._util.process.log import log_event, log_repeated
+from fedcore._util.process.log import log_event
 from fedcore._util.process.options import InvalidOptionsError
-from fedcore.federation.hub_signatures import sign_offers
-from fedcore.federation.offering import LongPolls, make_offer
-from fedcore.federation.offers import DELIVERING, QUEUED, Offer, OfferedProject, SiteReport
-from fedcore.protocol.auth.keys import Challenger, claimed_site
+from fedcore.federation.offering import MAX_LIST_BYTES, LongPolls, OfferQuota, make_offer
+from fedcore.federation.offers import (
+    DELIVERING,
+    MAX_JOBS,
+    MAX_OPEN_OFFERS,
+    MAX_REASON_CHARS,
+    QUEUED,
+    Offer,
+    OfferedProject,
+    SiteReport,
+    qualify_study,
+)
+from fedcore.federation.site_endpoint import SiteCaller, SiteEndpoint
+from fedcore.http_server.limits import HttpLimits, raise_file_limit
+from fedcore.http_server.server import HttpServer
+from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.auth.tokens import read_key
-from fedcore.protocol.errors import InvalidXmlError, RpcFaultError
+from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, RPC_PATH, FaultCode
 from fedcore.protocol.reasons import Phase
-from fedcore.protocol.xmlrpc import encode_fault, encode_response, parse_call
 from fedcore.spec import KIND
 from fedcore.spec.federated_site import (
     MAX_NOTES,
     SITE_KIND,
     RefusedJob,
     SiteNote,
+    SiteSpec,
     SiteStatus,
     admitted,
 )
@@ -52,7 +67,6 @@ from fedcore_operator.runtime.logging import configure_logging
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from fedcore.protocol.xmlrpc import MethodCall
     from fedcore.spec import Spec
     from fedcore_operator.clients.kubernetes_api import KubernetesApi
 
@@ -61,8 +75,9 @@ _EXIT_NOT_READY = 4
 _RETRY_SECONDS = 2.0
 _CHECK_SECONDS = 10.0
 """How often to look for renewed certificates."""
-_MAX_CALL_BYTES = 512 * 1024
-"""A site may report its reasons for refusing up to a thousand jobs."""
+_MAX_CONNECTIONS = 2000
+"""Half of HAProxy's, so that polls leave room for workers."""
+_OVER_QUOTA = "not offered yet: earlier jobs fill this namespace's share of the site's offers"
 _FRESH = timedelta(seconds=15)
 """After this long without a report, a site may be talking to another replica."""
 _ENDED_FOR = timedelta(days=30)
@@ -79,6 +94,7 @@ def run_hub() -> int:
         print(f"error: {error}", file=sys.stderr)
         return _EXIT_USAGE
     configure_logging(settings)
+    raise_file_limit()
     # The first process of a container ignores it otherwise.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
@@ -94,21 +110,19 @@ def run_hub() -> int:
 async def _run(settings: HubSettings, hub_key: str) -> None:
     kube = await connect(lambda *_: None)
     namespaces = settings.namespaces or (None,)
-    hub = Hub(kube, Challenger(hub_key), namespaces)
-    runner = web.AppRunner(hub.application(), access_log=None)
+    gateway = GatewayServer(kube, Challenger(hub_key), namespaces, settings.hub_port)
     try:
-        await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", settings.hub_port).start()
-        log_event("hub_started", key=hub.key, port=settings.hub_port)
+        await gateway.http.start()
+        log_event("hub_started", key=gateway.key, port=settings.hub_port)
         async with asyncio.TaskGroup() as group:
             for namespace in namespaces:
-                group.create_task(hub.jobs.follow(namespace))
-                group.create_task(hub.sites.follow(namespace))
+                group.create_task(gateway.jobs.follow(namespace))
+                group.create_task(gateway.sites.follow(namespace))
             if settings.proxy_socket:
                 files = [Path(file) for file in settings.proxy_files]
                 group.create_task(_renew_certificates(settings.proxy_socket, files))
     finally:
-        await runner.cleanup()
+        await gateway.http.close()
         await kube.close()
 
 
@@ -142,6 +156,7 @@ class Mirror(dict[JobKey, _T]):
                 version = response.body["metadata"]["resourceVersion"]
                 async for event in self._kube.watch(self._kind, namespace, version):
                     self._store(event["type"], event["object"])
+                    self._on_change()
             else:
                 error = response.status.message[:256]
                 log_event("objects_unreadable", at="warning", kind=self._kind, error=error)
@@ -156,6 +171,7 @@ class Mirror(dict[JobKey, _T]):
         for raw in listed.values():
             self._store("MODIFIED", raw)
         self.unlisted.discard(namespace)
+        self._on_change()
 
     def _store(self, change: str, raw: Mapping[str, Any]) -> None:
         parsed = None if change == "DELETED" else self._parse(raw)
@@ -163,95 +179,91 @@ class Mirror(dict[JobKey, _T]):
             self.pop(object_key(raw), None)
         else:
             self[object_key(raw)] = parsed
-        self._on_change()
 
 
-class Hub:
-    """Serves the sites' requests."""
+@dataclass(slots=True)
+class _OpenJob:
+    """A job with sites. Each change of its object replaces this record."""
+
+    job: Job
+    offer_errors: dict[str, str] = field(default_factory=dict)
+    """Why it has no valid offer for a site. Finding that out in each poll would be costly."""
+
+
+@dataclass(slots=True)
+class _NamespaceOffers:
+    """What one namespace has for a site."""
+
+    offers: list[Offer]
+    skipped: list[RefusedJob]
+
+
+class GatewayServer(SiteEndpoint):
+    """Answers the polls of sites, on a port on loopback."""
 
     def __init__(
-        self, kube: KubernetesApi, challenger: Challenger, namespaces: Iterable[str | None]
+        self,
+        kube: KubernetesApi,
+        challenger: Challenger,
+        namespaces: Iterable[str | None],
+        port: int,
     ) -> None:
         self._kube = kube
-        self._challenger = challenger
         self.key = challenger.public
+        routes = [web.post(HUB_PATH + RPC_PATH, partial(self.serve, challenger))]
+        limits = HttpLimits(max_connections=min(HttpLimits().connections, _MAX_CONNECTIONS))
+        self.http = HttpServer("127.0.0.1", port, routes, limits=limits)
         self._polls = LongPolls()
         self.jobs = Mirror(kube, KIND, _open_job, namespaces, self._polls.notify)
-        self.sites = Mirror(kube, SITE_KIND, parse_site, namespaces, self._polls.notify)
+        self.sites = Mirror(kube, SITE_KIND, parse_site, namespaces, self._on_sites_changed)
         self._written: dict[JobKey, SiteStatus] = {}
         self._ready: dict[str, dict[str, tuple[bool, datetime]]] = {}
         """Whether a site is ready and when it said so, by the UID of the job and the name of the
         site."""
         self._status_writes: set[asyncio.Task[None]] = set()
 
-    def application(self) -> web.Application:
-        """Return the application that serves the XML-RPC calls."""
-        app = web.Application(client_max_size=_MAX_CALL_BYTES)
-        app.router.add_post(HUB_PATH + RPC_PATH, self._serve)
-        return app
+    def keys_of(self, site: str) -> set[str]:
+        """Return the keys of all FederatedSites with this name.
 
-    async def _serve(self, request: web.Request) -> web.Response:
-        try:
-            call = parse_call(await request.read())
-            body = encode_response(await self._call(call))
-        except RpcFaultError as fault:
-            body = encode_fault(fault.code, fault.message)
-        except (InvalidXmlError, ValidationError) as error:
-            body = encode_fault(FaultCode.BAD_REQUEST, str(error)[:256])
-        return web.Response(body=body, content_type="text/xml")
-
-    async def _call(self, call: MethodCall) -> Any:
-        match call.method, call.params:
-            case "fedcore.challenge", [str(question)]:
-                return asdict(self._challenger.challenge(question))
-            case "fedcore.jobs", [str(token), dict(report), str(seen)]:
-                return await self._answer(token, SiteReport.model_validate(report), seen)
-            case _:
-                raise RpcFaultError(
-                    FaultCode.BAD_REQUEST,
-                    "this is a hub: it answers fedcore.challenge and fedcore.jobs",
-                )
-
-    async def _answer(self, token: str, report: SiteReport, seen: str) -> dict[str, str]:
-        """Return the jobs of this token's site, once they are not those ``seen``."""
+        A suspended site may still poll, because that is how it learns that its jobs are gone.
+        """
         if self.jobs.unlisted or self.sites.unlisted:
             raise RpcFaultError(FaultCode.BUSY, "the hub is starting")
-        name = claimed_site(token)
+        return {spec.public_key for key, spec in self.sites.items() if key.name == site}
 
-        @cache
-        def is_proven(public_key: str | None) -> bool:
-            return self._challenger.asks(token, name, public_key)
+    async def offers(self, caller: SiteCaller, report: SiteReport, seen: str) -> list[Offer]:
+        """Record a site's report, and return its offers once they are not those ``seen``."""
+        if caller.public_key not in self._active_keys():
+            caller.connection.revoke()
 
-        # A site may have a FederatedSite in several namespaces, or be named only in a job.
-        site_keys = [
-            key
-            for key, site in self.sites.items()
-            if key.name == name and is_proven(site.public_key)
-        ]
-
-        def list_offers() -> list[Offer]:
-            return list(self._offers(name, is_proven, report))
-
-        offers = list_offers()
-        if not (site_keys or offers):
-            log_repeated("site_refused", name)
-            raise RpcFaultError(
-                FaultCode.UNAUTHORIZED,
-                "no site with this name and key is known here; ask the organizer",
-            )
-        self._challenger.accept(token)
-        self._record_readiness(name, offers, report)
-        for key in site_keys:  # the site need not wait for this
-            task = asyncio.create_task(self._write_status(key, offers, report))
+        for site_key, listing in self._offers_by_namespace(caller, report).items():
+            self._record_readiness(caller.name, listing.offers, report)
+            # The site need not wait for the API server.
+            status = _site_status(site_key.namespace, listing, report)
+            task = asyncio.create_task(self._write_status(site_key, status))
             self._status_writes.add(task)
             task.add_done_callback(self._status_writes.discard)
-        offers = await self._polls.next_offers(list_offers, seen)
-        return sign_offers(self._challenger, token, offers)
+
+        def list_offers() -> list[Offer]:
+            listings = self._offers_by_namespace(caller, report).values()
+            return [offer for listing in listings for offer in listing.offers]
+
+        return await self._polls.next_offers(list_offers, seen)
+
+    def _active_keys(self) -> set[str]:
+        now = datetime.now(UTC)
+        return {spec.public_key for spec in self.sites.values() if spec.is_active(now)}
+
+    def _on_sites_changed(self) -> None:
+        active = self._active_keys()
+        self.http.revoke(lambda client: client not in active)
+        self._polls.notify()
 
     def _record_readiness(self, name: str, offers: Iterable[Offer], report: SiteReport) -> None:
         now = datetime.now(UTC)
         # Keep the reports about existing jobs only.
-        self._ready = {job.uid: self._ready.get(job.uid, {}) for job in self.jobs.values()}
+        uids = [entry.job.uid for entry in self.jobs.values()]
+        self._ready = {uid: self._ready.get(uid, {}) for uid in uids}
         for offer in offers:
             is_ready = report.states.get(offer.uid) == "ready"
             was_ready, _ = self._ready[offer.uid].get(name, (False, now))
@@ -259,43 +271,75 @@ class Hub:
             if is_ready != was_ready:
                 self._polls.notify()
 
-    def _offers(
-        self, name: str, is_proven: Callable[[str | None], bool], report: SiteReport
-    ) -> Iterable[Offer]:
-        """Yield an offer for each job that admits the site."""
-        now = datetime.now(UTC)
-        for job in self.jobs.values():
-            members = {member.name: member for member in job.spec.workers.sites}
-            if name not in members:
-                continue
-            phase = _phase_for(job, name, report, now)
-            if not phase:
-                continue
-            # The site must have the key that the job or its namespace has registered for it.
-            registered = {
-                key.name: site for key, site in self.sites.items() if key.namespace == job.namespace
-            }
-            site = admitted(members[name], registered, now)
-            if site.suspended or not is_proven(site.public_key):
-                continue
+    def _offers_by_namespace(
+        self, caller: SiteCaller, report: SiteReport
+    ) -> dict[JobKey, _NamespaceOffers]:
+        """Return a site's offers for each of its FederatedSites."""
+        # Another namespace may have given the same name to another organization.
+        site_keys = [
+            key
+            for key, spec in self.sites.items()
+            if key.name == caller.name and spec.public_key == caller.public_key
+        ]
+        # The shares do not depend on any job, so one namespace cannot displace another's offers.
+        shares = len(site_keys)
+        listings = {}
+        for key in sorted(site_keys, key=lambda key: key.namespace):
+            quota = OfferQuota(max(MAX_OPEN_OFFERS // shares, 1), MAX_LIST_BYTES // shares)
+            listings[key] = self._list_offers(key.namespace, caller.name, report, quota)
+        return listings
 
-            status = job.status
-            spec = with_sites(job, registered, status.coordinator.public_key, now).spec
-            yield make_offer(
-                spec,
-                name,
-                answered=self._ready_sites(job, now),
-                has_ended=is_finished(status),
-                uid=job.uid,
-                name=job.name,
-                namespace=job.namespace,
-                path=f"/jobs/{job.namespace}/{job.name}",
-                coordinator_key=status.coordinator.public_key,
-                project=_offered_project(job.spec),
-                submitted=job.created_at.timestamp(),
-                phase=phase,
-                restarts=status.continuation.count if status.continuation else 0,
-            )
+    def _list_offers(
+        self, namespace: str, site: str, report: SiteReport, quota: OfferQuota
+    ) -> _NamespaceOffers:
+        """Return the offers of a namespace to a site, the oldest first, as far as they fit."""
+        now = datetime.now(UTC)
+        registered = {
+            key.name: spec for key, spec in self.sites.items() if key.namespace == namespace
+        }
+        entries = [entry for key, entry in self.jobs.items() if key.namespace == namespace]
+        entries.sort(key=lambda entry: entry.job.created_at)
+        skipped = []
+        for entry in entries:
+            job = entry.job
+            phase = _phase_for(job, site, report, now)
+            if not phase or not _admits(job, site, registered, now):
+                continue
+            if not quota.is_exceeded and site not in entry.offer_errors:
+                try:
+                    quota.add(self._make_offer(job, site, registered, phase, now))
+                except Exception as error:  # noqa: BLE001 - one tenant's job must not stop the others
+                    entry.offer_errors[site] = _describe_invalid_offer(error)
+
+            # Tell the namespace why the site does not hear of a job.
+            if site in entry.offer_errors:
+                skipped.append(
+                    RefusedJob(job=job.name, reason=entry.offer_errors[site], final=True)
+                )
+            elif quota.is_exceeded:
+                skipped.append(RefusedJob(job=job.name, reason=_OVER_QUOTA))
+        return _NamespaceOffers(quota.offers, skipped)
+
+    def _make_offer(
+        self, job: Job, site: str, registered: Mapping[str, SiteSpec], phase: str, now: datetime
+    ) -> Offer:
+        status = job.status
+        spec = with_sites(job, registered, status.coordinator.public_key, now).spec
+        return make_offer(
+            spec,
+            site,
+            answered=self._ready_sites(job, now),
+            has_ended=is_finished(status),
+            uid=job.uid,
+            name=job.name,
+            namespace=job.namespace,
+            path=f"/jobs/{job.namespace}/{job.name}",
+            coordinator_key=status.coordinator.public_key,
+            project=_offered_project(job.spec),
+            submitted=job.created_at.timestamp(),
+            phase=phase,
+            restarts=status.continuation.count if status.continuation else 0,
+        )
 
     def _ready_sites(self, job: Job, now: datetime) -> list[str]:
         """Return the names of the sites that are ready for a job."""
@@ -309,31 +353,8 @@ class Hub:
                 ready[name] = is_ready
         return [name for name, is_ready in ready.items() if is_ready]
 
-    async def _write_status(self, key: JobKey, offers: Iterable[Offer], report: SiteReport) -> None:
-        """Write a site's report to its FederatedSite, unless that would change nothing."""
-        jobs = []
-        refused = []
-        notes = []
-        for offer in offers:
-            if offer.namespace != key.namespace or offer.phase in {Phase.SUCCEEDED, Phase.FAILED}:
-                continue
-            if offer.uid in report.refused:
-                is_final = report.states.get(offer.uid) in {"refused", "declined"}
-                reason = report.refused[offer.uid]
-                refused.append(RefusedJob(job=offer.name, reason=reason, final=is_final))
-            else:
-                jobs.append(offer.name)
-            if note := report.notes.get(offer.uid):
-                notes.append(SiteNote(job=offer.name, note=note))
-        status = SiteStatus(
-            # Without the seconds, the same report is written at most once a minute.
-            last_seen=datetime.now(UTC).replace(second=0),
-            version=report.version,
-            jobs=tuple(jobs),
-            refused=tuple(refused),
-            notes=tuple(notes[:MAX_NOTES]),
-            studies=report.studies,
-        )
+    async def _write_status(self, key: JobKey, status: SiteStatus) -> None:
+        """Write the status of a FederatedSite, unless that would change nothing."""
         if self._written.get(key) == status:
             return
         response = await self._kube.write_site_status(key.namespace, key.name, status)
@@ -342,6 +363,57 @@ class Hub:
         else:
             error = response.status.message[:256]
             log_event("site_status_unwritten", at="warning", site=key.name, error=error)
+
+
+def _admits(job: Job, site: str, registered: Mapping[str, SiteSpec], now: datetime) -> bool:
+    """Return whether a job names a site, and neither it nor its namespace has suspended it."""
+    for member in job.spec.workers.sites:
+        if member.name == site:
+            return not admitted(member, registered, now).suspended
+    return False
+
+
+def _describe_invalid_offer(error: Exception) -> str:
+    problem = str(error)
+    if isinstance(error, ValidationError):
+        first = error.errors()[0]
+        problem = " ".join([*map(str, first["loc"]), first["msg"]])
+    return f"the gateway cannot offer this job: {problem}"[:MAX_REASON_CHARS]
+
+
+def _site_status(namespace: str, listing: _NamespaceOffers, report: SiteReport) -> SiteStatus:
+    """Return the part of a site's report that concerns one namespace."""
+    jobs = []
+    refused = []
+    notes = []
+    for offer in listing.offers:
+        if offer.phase in {Phase.SUCCEEDED, Phase.FAILED}:
+            continue
+        if offer.uid in report.refused:
+            is_final = report.states.get(offer.uid) in {"refused", "declined"}
+            reason = report.refused[offer.uid]
+            refused.append(RefusedJob(job=offer.name, reason=reason, final=is_final))
+        else:
+            jobs.append(offer.name)
+        if note := report.notes.get(offer.uid):
+            notes.append(SiteNote(job=offer.name, note=note))
+    refused += listing.skipped
+
+    prefix = qualify_study(namespace, "")
+    studies = {
+        study.removeprefix(prefix): version
+        for study, version in report.studies.items()
+        if study.startswith(prefix)
+    }
+    return SiteStatus(
+        # Without the seconds, the same report is written at most once a minute.
+        last_seen=datetime.now(UTC).replace(second=0),
+        version=report.version,
+        jobs=tuple(jobs),
+        refused=tuple(refused[:MAX_JOBS]),
+        notes=tuple(notes[:MAX_NOTES]),
+        studies=studies,
+    )
 
 
 def _offered_project(spec: Spec) -> OfferedProject | None:
@@ -373,14 +445,14 @@ def _phase_for(job: Job, site: str, report: SiteReport, now: datetime) -> str:
     return status.phase if time_since_end < _ENDED_FOR else ""
 
 
-def _open_job(raw: Mapping[str, Any]) -> Job | None:
+def _open_job(raw: Mapping[str, Any]) -> _OpenJob | None:
     """Parse a job if it has sites and has been started."""
     # Sites must approve the spec that the coordinator has, and not an edit that was refused.
     job = last_accepted(parse_job(raw))
     if job is None or job.deleting:
         return None
     has_started = job.status.coordinator.public_key
-    return job if job.spec.workers.sites and has_started else None
+    return _OpenJob(job) if job.spec.workers.sites and has_started else None
 
 
 async def _renew_certificates(socket: str, files: list[Path]) -> None:

@@ -252,9 +252,9 @@ def test_a_known_client_may_idle_but_not_send_a_head_slowly(serve):
     with running.connect() as client:
         client.request("POST", "/RPC2", STATUS)
         client.answer()
-        with running.connect() as stranger:
+        with running.connect() as outsider:
             # Its deadline was later than the one that the client had at first.
-            assert stranger.closed()
+            assert outsider.closed()
         client.send(b"GET / HT")
         assert client.answer()[0] == 408
 
@@ -513,6 +513,33 @@ def test_anonymous_bytes_are_bounded_over_all(serve):
         assert running.app.refusals == ["busy"] * 3
 
 
+def test_a_workers_unfinished_calls_are_bounded(serve):
+    running = serve(owner_bytes=100_000)
+    call, other = (
+        encode_call("fedcore.submit", [session, 1, {"weights": bytes(60_000)}])
+        for session in (SESSION, OTHERS[0])
+    )
+    with running.connect() as first, running.connect() as second, running.connect() as third:
+        for client in first, second:
+            client.request("POST", "/RPC2", call[:-1], Content_Length=len(call))
+        eventually(lambda: running.app.refusals == ["busy"])
+        third.request("POST", "/RPC2", other)
+        assert third.answer()[0] == 200
+
+
+def test_a_revoked_client_gets_its_pending_answer_and_loses_its_connections(running):
+    with running.connect() as idle, running.connect() as parked:
+        idle.request("POST", "/RPC2", STATUS)
+        idle.answer()
+        parked.request("POST", "/RPC2", POLL)
+        eventually(lambda: running.app.parked == 1)
+        running.loop.call_soon_threadsafe(running.server.revoke, lambda client: client == SESSION)
+        assert idle.closed()
+        running.release()
+        assert parked.answer()[0] == 200
+        assert parked.closed()
+
+
 # -- parked polls ----------------------------------------------------------------------------------
 
 
@@ -579,7 +606,7 @@ def test_five_hundred_idle_connections_do_not_starve_a_worker(serve):
         ),
     ],
 )
-def test_strangers_who_hold_back_a_body_do_not_starve_a_worker(serve, sent):
+def test_unauthenticated_clients_who_hold_back_a_body_do_not_starve_a_worker(serve, sent):
     running = serve(max_connections=64)
     with contextlib.ExitStack() as stack:
         parked = stack.enter_context(running.connect())

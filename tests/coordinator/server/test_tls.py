@@ -180,7 +180,7 @@ def test_a_handshake_that_does_not_go_on_ends_like_a_slow_head(serve, files, par
 @pytest.mark.parametrize(
     "part", [pytest.param(0, id="silent"), pytest.param(50, id="half-way through the handshake")]
 )
-def test_strangers_in_a_handshake_make_room(serve, files, part):
+def test_unauthenticated_clients_in_a_handshake_make_room(serve, files, part):
     running = serve(max_connections=32)
     with contextlib.ExitStack() as stack:
         worker = stack.enter_context(running.connect())
@@ -188,9 +188,9 @@ def test_strangers_in_a_handshake_make_room(serve, files, part):
         worker.answer()
         greeting = hello(files)[:part]
         for _ in range(100):
-            stranger = stack.enter_context(running.reach())
+            outsider = stack.enter_context(running.reach())
             with contextlib.suppress(ConnectionError):
-                stranger.sendall(greeting)
+                outsider.sendall(greeting)
         newcomer = stack.enter_context(running.connect())
         for client in (worker, newcomer):
             client.request("POST", "/RPC2", STATUS)

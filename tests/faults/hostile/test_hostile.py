@@ -184,7 +184,7 @@ def test_gzip_bomb_is_refused_unopened(coordinator, unharmed):
 @pytest.mark.parametrize(
     "bomb", [entity_bomb(), one_large_entity()], ids=["entities in entities", "one large entity"]
 )
-@pytest.mark.parametrize("known", [True, False], ids=["of a worker", "of a stranger"])
+@pytest.mark.parametrize("known", [True, False], ids=["of a worker", "of an outsider"])
 def test_entity_bomb_is_a_fault(coordinator, unharmed, bomb, known):
     headers = {"Content-Type": "text/xml"}
     if known:
@@ -203,14 +203,14 @@ def test_entity_bomb_is_a_fault(coordinator, unharmed, bomb, known):
 
 
 @plain_and_tls
-def test_strangers_get_nothing(coordinator, unharmed):
-    stranger = Worker(coordinator, 0)
+def test_unauthenticated_clients_get_nothing(coordinator, unharmed):
+    outsider = Worker(coordinator, 0)
     with pytest.raises(xmlrpc.client.Fault, match="unauthorized"):
-        stranger.register(token="guess")
-    stranger.session = "guess"
-    assert stranger.put(1, unharmed, save(model(9.0)))[0] == 401
+        outsider.register(token="guess")
+    outsider.session = "guess"
+    assert outsider.put(1, unharmed, save(model(9.0)))[0] == 401
     with pytest.raises(xmlrpc.client.Fault, match="unknown_session"):
-        stranger.task()
+        outsider.task()
     head = (
         b"POST /RPC2 HTTP/1.1\r\nHost: x\r\nContent-Type: text/xml\r\nContent-Length: 900000\r\n"
         b"\r\n"
@@ -250,9 +250,9 @@ def test_five_hundred_idle_connections_and_a_slow_sender_starve_nobody(coordinat
             f"Authorization: Bearer {slow_worker.session}\r\nFedcore-Base: {open_round}\r\n"
             "Content-Length: 2000000\r\n\r\nx".encode()
         )
-        stranger = Worker(coordinator, 5)
+        outsider = Worker(coordinator, 5)
         with pytest.raises(xmlrpc.client.Fault, match="busy: index 5 is too high"):
-            stranger.register()
+            outsider.register()
         assert coordinator.progress()["registered"] == 2
         assert prompt.deliver(1, open_round, save(model(1.0))) == "accepted"
         assert slow_worker.rpc.fedcore.status(slow_worker.session)["round"] == 1

@@ -6,8 +6,10 @@ from aiohttp import web
 from fedcore.federation.hub.proxy import forward, open_session
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.xmlrpc import encode_call
-from support.http_app import SESSION, Running, patient_limits
+from support.http_app import OTHERS, SESSION, Running, patient_limits
 from support.waiting import eventually
+
+REVOKED = OTHERS[0]
 
 
 @pytest.fixture
@@ -20,7 +22,9 @@ def running():
         session = open_session()
 
         async def route(request):
-            return await forward(session, request, coordinator_url + request.path)
+            return await forward(
+                session, request, coordinator_url + request.path, lambda client: client == REVOKED
+            )
 
         server = HttpServer("127.0.0.1", 0, [web.route("*", "/{rest:.*}", route)])
         await server.start()
@@ -40,7 +44,9 @@ def test_the_coordinator_can_refuse_a_body_that_has_not_been_sent(running):
         assert client.answer()[0] == 413
 
 
-@pytest.mark.parametrize(("session", "connection"), [(SESSION, None), ("guess", "close")])
+@pytest.mark.parametrize(
+    ("session", "connection"), [(SESSION, None), ("guess", "close"), (REVOKED, "close")]
+)
 def test_only_a_client_that_the_coordinator_knows_keeps_its_connection(
     running, session, connection
 ):

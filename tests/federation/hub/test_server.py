@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import ssl
 import threading
 from contextlib import AsyncExitStack, ExitStack, closing
 from http.client import HTTPConnection
@@ -24,11 +25,14 @@ from fedcore.federation.site.joining import join_federation
 from fedcore.federation.site.policy import SitePolicy
 from fedcore.federation.site.runner import SiteRunner
 from fedcore.federation.site.settings import SiteSettings
+from fedcore.federation.site_endpoint import MAX_CALL_BYTES
 from fedcore.http_server import limits
 from fedcore.jobs.hub.backend import HubJobHandle
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.protocol.errors import RpcFaultError
+from fedcore.protocol.xmlrpc import encode_call, parse_response
 from fedcore.version import build_version
+from support.http_app import Client
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
 
@@ -74,6 +78,19 @@ class Hub:
         )
         self.step()
         return read_offers(self.federation.invitation.hub_key, *answer)
+
+    def connect(self):
+        """Return a raw connection. All come from one address, as they do behind a proxy."""
+        address = urlsplit(self.federation.invitation.address)
+        tls = ssl.create_default_context(cafile=self.federation.hub.authority)
+        sock = socket.create_connection((address.hostname, address.port), HANG_SECONDS)
+        return Client(tls.wrap_socket(sock, server_hostname=address.hostname))
+
+    def encode_poll(self, site, seen=""):
+        key_file = self.federation.folder / site / f"{site}.key"
+        with self.client("/site") as client:
+            token = prove_identity(client, key_file, site, 0, 0, self.federation.invitation.hub_key)
+        return encode_call("fedcore.jobs", [token, {}, seen])
 
     def page(self, path=None, **headers):
         with closing(HTTPConnection(urlsplit(self.runner.page).netloc)) as connection:
@@ -183,21 +200,74 @@ def test_the_organizer_sees_who_has_yet_to_approve(hub, fedcore):
 
 
 @pytest.fixture
-def few_strangers(monkeypatch):
+def few_unauthenticated_clients(monkeypatch):
     monkeypatch.setattr(limits, "_MAX_UNAUTHENTICATED", 4)
 
 
-def test_strangers_cannot_lock_a_site_out(few_strangers, hub):
+def test_unauthenticated_clients_cannot_lock_a_site_out(few_unauthenticated_clients, hub):
     address = urlsplit(hub.federation.invitation.address)
     with ExitStack() as stack:
-        strangers = [
+        outsiders = [
             stack.enter_context(
                 socket.create_connection((address.hostname, address.port), timeout=5)
             )
             for _ in range(12)
         ]
-        assert all(stranger.recv(1) == b"" for stranger in strangers[:8])
+        assert all(outsider.recv(1) == b"" for outsider in outsiders[:8])
         assert hub.poll("a")
+
+
+LONG_REPORT = {"refused": {str(number): "x" * 200 for number in range(1000)}}
+
+
+@pytest.mark.parametrize(
+    ("length", "problem"), [(MAX_CALL_BYTES, "unauthorized"), (MAX_CALL_BYTES + 1, "too_large")]
+)
+def test_a_long_call_without_a_token_is_refused_before_it_has_arrived(hub, length, problem):
+    with hub.connect() as client:
+        client.request("POST", "/site/RPC2", b" " * 9000, Content_Length=length)
+        with pytest.raises(RpcFaultError, match=problem):
+            parse_response(client.answer()[2])
+        assert hub.call("a", "fedcore.jobs", LONG_REPORT, "")
+
+
+def test_unfinished_bodies_are_charged_to_their_site(hub, monkeypatch):
+    refusals = []
+    monkeypatch.setattr(
+        "fedcore.http_server.server.log_repeated", lambda *_, reason, **__: refusals.append(reason)
+    )
+    with ExitStack() as stack:
+        for _ in range(5):
+            call = hub.encode_poll("b", "x" * (MAX_CALL_BYTES - 1000))
+            client = stack.enter_context(hub.connect())
+            client.request("POST", "/site/RPC2", Content_Length=len(call))
+            client.flood(call[:-1], 1)
+        eventually(lambda: "busy" in refusals)
+        assert hub.call("a", "fedcore.jobs", LONG_REPORT, "")
+
+
+@pytest.fixture
+def few_connections(monkeypatch):
+    monkeypatch.setattr(limits, "_MAX_DESCRIPTORS", 48)  # which leaves 12 connections
+
+
+def test_a_site_cannot_take_all_connections_and_loses_them_if_revoked(few_connections, hub):
+    """security-one-client-locks-sites-out-of-the-hub."""
+
+    def poll(site, client):
+        client.request("POST", "/site/RPC2", hub.encode_poll(site))
+        assert parse_response(client.answer()[2])["jobs"]
+        return client
+
+    with ExitStack() as stack:
+        honest = poll("a", stack.enter_context(hub.connect()))
+        held = [poll("b", stack.enter_context(hub.connect())) for _ in range(16)]
+        assert held[0].closed()
+        assert hub.poll("c")
+        hub.federation.hub.remove("b")
+        hub.step()
+        assert all(client.closed() for client in held)
+        poll("a", honest)
 
 
 def test_a_port_in_use_is_named(fedcore):

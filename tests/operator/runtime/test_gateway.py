@@ -6,14 +6,15 @@ import json
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from aiohttp import web
 
 from fedcore.client.transport.http import HttpClient
 from fedcore.federation.hub_signatures import digest_offers, encode_offers, read_offers
+from fedcore.federation.offers import MAX_OPEN_OFFERS, MAX_RESULTS_BYTES
 from fedcore.protocol.auth.keys import (
     Challenger,
     check_challenge,
@@ -24,7 +25,7 @@ from fedcore.protocol.auth.keys import (
 )
 from fedcore.protocol.errors import RpcFaultError
 from fedcore_operator.clients.kubernetes_api import ApiResponse
-from fedcore_operator.runtime.gateway import Hub
+from fedcore_operator.runtime.gateway import GatewayServer
 from support.waiting import eventually_async
 
 HUB_KEY = "a key for this test, and for no other"
@@ -92,46 +93,48 @@ def keys(tmp_path):
         create_site_key(tmp_path / name)
         return read_site_key(tmp_path / name)
 
-    return key("hospital"), key("stranger")
+    return key("hospital"), key("outsider")
 
 
 @asynccontextmanager
 async def serving(cluster):
     """Run the hub; give what asks it for the jobs of a site."""
-    hub = Hub(cluster, Challenger(HUB_KEY), [None])
-    runner = web.AppRunner(hub.application())
-    await runner.setup()
-    server = web.TCPSite(runner, "127.0.0.1", 0)
-    await server.start()
-    url = f"http://127.0.0.1:{runner.addresses[0][1]}/site"
+    hub = GatewayServer(cluster, Challenger(HUB_KEY), [None], port=0)
+    await hub.http.start()
+    url = f"{hub.http.url}/site"
+    clients = []
+    thread = ThreadPoolExecutor(1)  # only the thread that has opened a connection can close it
     following = [asyncio.create_task(mirror.follow(None)) for mirror in (hub.jobs, hub.sites)]
 
     def ask(name, key, report, seen):
         client = HttpClient(url)
+        clients.append(client)
         challenge = client.call("fedcore.challenge", ("why",))
         assert check_challenge(hub.key, "why", challenge["nonce"], challenge["signature"])
         token = prove(key, name, 0, 0, challenge["nonce"], hub.key)
-        try:
-            return read_offers(hub.key, token, client.call("fedcore.jobs", (token, report, seen)))
-        finally:
-            client.close()
+        answer = client.call("fedcore.jobs", (token, report, seen), max_bytes=MAX_RESULTS_BYTES)
+        return read_offers(hub.key, token, answer)
 
     async def jobs(name, key, report=None, seen="", **more):
         await eventually_async(lambda: not hub.jobs.unlisted and not hub.sites.unlisted)
-        return await asyncio.to_thread(
-            ask, name, key, {"version": "1.2", "refused": report or {}, **more}, seen
+        return await asyncio.get_running_loop().run_in_executor(
+            thread, ask, name, key, {"version": "1.2", "refused": report or {}, **more}, seen
         )
 
+    jobs.server = hub.http
     try:
         yield jobs
     finally:
         for task in following:
             task.cancel()
-        await runner.cleanup()
+        await hub.http.close()
+        for client in clients:
+            thread.submit(client.close)
+        thread.shutdown()
 
 
 def test_a_site_learns_of_the_jobs_that_name_it_and_the_organiser_of_the_site(keys):
-    hospital, stranger = keys
+    hospital, outsider = keys
 
     async def scenario():
         cluster = Cluster()
@@ -157,7 +160,7 @@ def test_a_site_learns_of_the_jobs_that_name_it_and_the_organiser_of_the_site(ke
         }
         cluster.objects["FederatedSite"] = [
             site("study", "hospital", hospital),
-            site("elsewhere", "hospital", stranger),
+            site("elsewhere", "hospital", outsider),
         ]
         async with serving(cluster) as jobs:
             offers = await jobs("hospital", hospital, {"study-stroke": "not approved"})
@@ -169,7 +172,7 @@ def test_a_site_learns_of_the_jobs_that_name_it_and_the_organiser_of_the_site(ke
                 ("/jobs/study/stroke", (0,), COORDINATOR),
             ]
             await jobs("hospital", hospital, {"study-stroke": "not approved"})
-            assert [one.path for one in await jobs("hospital", stranger)] == [
+            assert [one.path for one in await jobs("hospital", outsider)] == [
                 "/jobs/elsewhere/sepsis"
             ]
         minute = datetime.now(UTC).replace(second=0, microsecond=0)
@@ -193,23 +196,25 @@ def test_a_site_learns_of_the_jobs_that_name_it_and_the_organiser_of_the_site(ke
     asyncio.run(scenario())
 
 
-def test_a_suspended_site_gets_no_jobs_and_a_stranger_no_answer(keys):
-    hospital, stranger = keys
+def test_a_suspended_site_gets_no_jobs_and_an_outsider_no_answer(keys):
+    hospital, outsider = keys
 
     async def scenario():
         cluster = Cluster()
         cluster.objects["FederatedJob"] = [job("study", "sepsis", "hospital")]
         cluster.objects["FederatedSite"] = [site("study", "hospital", hospital)]
         async with serving(cluster) as jobs:
-            for name, key in (("hospital", stranger), ("bank", hospital)):
+            for name, key in (("hospital", outsider), ("bank", hospital)):
                 with pytest.raises(
                     RpcFaultError, match="no site with this name and key is known here"
                 ):
                     await jobs(name, key)
             assert len(await jobs("hospital", hospital)) == 1
+            await eventually_async(lambda: jobs.server.connections == 1)
             suspended = site("study", "hospital", hospital, suspended=True)
             cluster.changes["FederatedSite"].put_nowait({"type": "MODIFIED", "object": suspended})
             assert await jobs("hospital", hospital) == ()
+            await eventually_async(lambda: jobs.server.connections == 0)
 
     asyncio.run(scenario())
 
@@ -393,3 +398,69 @@ def test_a_poll_is_held_until_the_offers_change(keys, monkeypatch):
             assert [offer.name for offer in await poll] == ["new"]
 
     asyncio.run(scenario())
+
+
+# -- tenants (security-tenant-cuts-a-site-off-the-gateway) -----------------------------------------
+
+
+def poll_tenants(key, other_jobs, **report):
+    """Poll for a site of the namespaces bone and heart, the second of which has one job.
+
+    Return the offers as "namespace/name", and the site's status by namespace.
+    """
+
+    async def scenario():
+        cluster = Cluster()
+        cluster.objects["FederatedJob"] = [*other_jobs, job("heart", "fit", "hospital")]
+        cluster.objects["FederatedSite"] = [
+            site(name, "hospital", key) for name in ("bone", "heart")
+        ]
+        async with serving(cluster) as jobs:
+            offers = await jobs("hospital", key, **report)
+        statuses = {namespace: status for namespace, _, status in cluster.statuses}
+        return [f"{offer.namespace}/{offer.name}" for offer in offers], statuses
+
+    return asyncio.run(scenario())
+
+
+def test_a_key_in_a_job_does_not_reach_a_site(keys):
+    member = {"name": "hospital", "indexes": "0", "publicKey": public_text(keys[0])}
+    uninvited = job("other", "fit", workers={"replicas": 1, "sites": [member]})
+    offers, statuses = poll_tenants(keys[0], [uninvited])
+    assert offers == ["heart/fit"]
+    assert "other" not in statuses
+
+
+def test_a_namespace_sees_only_its_own_studies(keys):
+    studies = {"heart/risk": "1", "bone/risk": "2", "heart/valves": "3", "bones/hips": "4"}
+    _, statuses = poll_tenants(keys[0], [], studies=studies)
+    assert statuses["bone"]["studies"] == {"risk": "2"}
+    assert statuses["heart"]["studies"] == {"risk": "1", "valves": "3"}
+
+
+def test_an_invalid_offer_is_skipped_and_its_namespace_is_told(keys):
+    variable = {"categories": [f"answer number {number}" for number in range(20)]}
+    study = {"codebook": {"variables": {f"item{number}": variable for number in range(900)}}}
+    large = job("bone", "large", "hospital", study=study, task={"analysis": "statistics"})
+    offers, statuses = poll_tenants(keys[0], [large, job("bone", "small", "hospital")])
+    assert offers == ["bone/small", "heart/fit"]
+    (refusal,) = statuses["bone"]["refused"]
+    assert (refusal["job"], refusal["final"]) == ("large", True)
+    assert "an offer may have at most" in refusal["reason"]
+    assert "large" not in str(statuses["heart"])
+
+
+@pytest.mark.parametrize(
+    ("count", "parameters", "offered"),
+    [
+        pytest.param(MAX_OPEN_OFFERS, {}, MAX_OPEN_OFFERS // 2, id="many jobs"),
+        pytest.param(9, {f"p{n}": "&" * 4000 for n in range(60)}, 3, id="texts that XML inflates"),
+        pytest.param(1, {"p": "\ufffe\\\uffff"}, 1, id="characters that XML lacks"),
+    ],
+)
+def test_a_namespace_cannot_displace_the_offers_of_another(keys, count, parameters, offered):
+    task = {"entrypoint": "a:b", "parameters": parameters}
+    jobs = [job("bone", f"job-{number}", "hospital", task=task) for number in range(count)]
+    offers, statuses = poll_tenants(keys[0], jobs)
+    assert offers == [*(f"bone/job-{number}" for number in range(offered)), "heart/fit"]
+    assert len(statuses["bone"].get("refused", ())) == count - offered

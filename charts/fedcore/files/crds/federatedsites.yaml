@@ -97,7 +97,7 @@ spec:
                       type: string
                       maxLength: 253
                     reason:
-                      description: The reason given by the site.
+                      description: The reason given by the site, or why the gateway does not offer it the job.
                       type: string
                       maxLength: 1024
                     final:
@@ -124,7 +124,7 @@ spec:
                   required: [job, note]
                 x-kubernetes-list-type: atomic
               studies:
-                description: The version of each study's frozen data; empty after a refresh.
+                description: The version of the frozen data of each study in this namespace; empty after a refresh.
                 type: object
                 maxProperties: 1000
                 additionalProperties:

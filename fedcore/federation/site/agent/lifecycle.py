@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.client.exit_status import ExitReason, PublicCause, after_stop
-from fedcore.federation.offers import DELIVERING
+from fedcore.federation.offers import DELIVERING, MAX_OPEN_OFFERS
 from fedcore.federation.site.agent.observation import (
     DataPrepared,
     ReportWritten,
@@ -25,9 +25,6 @@ if TYPE_CHECKING:
     from fedcore.federation.site.policy import HubAddress
 
 ENDED = {Phase.SUCCEEDED, Phase.FAILED}
-MAX_OPEN_OFFERS = 100
-"""How many jobs of one hub a site keeps without having agreed to them. Offers and archives have a
-limited size, so this bounds the space that they take."""
 MAX_CHANGES_PER_DAY = 1000
 """How many offers one hub may make or change in a day. Each adds lines to the audit log."""
 KEPT_EXCESSES = 20

@@ -16,6 +16,7 @@ from fedcore.federation.offers import (
     MAX_REASON_CHARS,
     QUEUED,
     SiteReport,
+    qualify_study,
 )
 from fedcore.federation.site.agent.lifecycle import ENDED, take_events, take_offers
 from fedcore.federation.site.agent.plan import JobProcesses, SitePlan
@@ -296,7 +297,9 @@ def _data_versions(plan: SitePlan, observed: SiteObservation, hub_key: str) -> d
             continue
         version = study.frozen.version if study.frozen else ""
         is_refreshed = study.frozen_at < observed.decisions_on(study.id).last_time("refreshed")
-        versions[study.name] = version if version in used and not is_refreshed else ""
+        versions[qualify_study(study.namespace, study.name)] = (
+            version if version in used and not is_refreshed else ""
+        )
     return versions
 
 

@@ -18,7 +18,7 @@ from fedcore.federation.hub_signatures import digest_offers, read_offers, read_r
 from fedcore.federation.offers import DELIVERING, MAX_RESULTS_BYTES, QUEUED, Offer, SiteReport
 from fedcore.federation.site.identity import prove_identity
 from fedcore.protocol.errors import RpcFaultError
-from fedcore.protocol.messages import HUB_PATH, FaultCode
+from fedcore.protocol.messages import HUB_PATH, SITE_REPORT_PATH, FaultCode
 from fedcore.protocol.reasons import Phase
 from fedcore.version import build_version
 from fedcore.worker.allowlist import SITE_REPORT
@@ -191,7 +191,7 @@ class HubWatcher(threading.Thread):
 
     def _report_to_coordinator(self, offer: Offer) -> None:
         """Send the report, and learn whether another process has used the site's key."""
-        _, contested = self._call(offer, "", "fedcore.report", self._dump(offer.uid))
+        _, contested = self._call(offer, SITE_REPORT_PATH, "fedcore.report", self._dump(offer.uid))
         if isinstance(contested, int) and contested != self._contested.get(offer.uid):
             self._contested[offer.uid] = contested
             self._publish(*self.answer)
