@@ -34,7 +34,7 @@ def refusing_unfit_data() -> Iterator[None]:
     try:
         yield
     except DataRuleError as error:
-        raise TaskRefusedError(error.rule.format(error.variable), str(error)) from error
+        raise TaskRefusedError(error.rule.explain(error.variable), str(error)) from error
 
 
 def split_rows(

@@ -71,7 +71,7 @@ class Reference:
         if self.study.thresholds == "site" and len(self.outside):
             sides = self.by_site(self.used) + self.by_site(self.outside)
             if any(people(rows) == 1 for rows, _ in sides):
-                broken.add(DataRule.DOMINANCE)  # the subset singles out a person
+                broken.add(DataRule.SUBSET)  # the subset singles out a person
         return broken
 
     def analyze(self, analysis, broken_rules, **parameters):
@@ -122,7 +122,7 @@ def find_small(rows, rules, group, model):
     events = rows[rows.died == 1]
     if model == "cox" and len(events):
         if people(events) < rules.min_category_count:
-            return {DataRule.SPREAD}
+            return {DataRule.OUTCOME}
         if people(rows[rows.days >= events.days.min()]) < rules.min_count:
             return {DataRule.PEOPLE}
     if group and rows.groupby(group)["id"].nunique().min() < rules.min_category_count:
@@ -133,9 +133,9 @@ def find_small(rows, rules, group, model):
         if parameters > rules.max_parameter_ratio * people(rows):
             return {DataRule.PARAMETERS}
     if model == "logistic" and 0 < people(events) < rules.min_category_count:
-        return {DataRule.SPREAD}
+        return {DataRule.OUTCOME}
     if model == "logistic" and 0 < people(rows[rows.died == 0]) < rules.min_category_count:
-        return {DataRule.SPREAD}
+        return {DataRule.OUTCOME}
     return set()
 
 

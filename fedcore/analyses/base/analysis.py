@@ -189,6 +189,7 @@ class Analysis:
             raise InvalidParameterError("codebook", "", allowed, problem) from None
         self.sites = parameters.text("sites", "").split()
         self.is_pooled = parameters.choice("thresholds", "site", ("site", "pooled")) == "pooled"
+        self.is_rehearsal = parameters.choice("rehearse", "false", ("false", "true")) == "true"
         self.pooled_rules = NO_THRESHOLDS
         self._site_warnings: list[str] = []
         self._person = parameters.text("person", "") or None
@@ -273,10 +274,18 @@ class Analysis:
 
     # -- at a site ---------------------------------------------------------------------------------
 
+    @property
+    def local_rules(self) -> DatasetRules:
+        """The rules of a worker without a policy: none, or in a rehearsal a site's defaults."""
+        thresholds = DatasetRules() if self.is_rehearsal else NO_THRESHOLDS
+        return replace(thresholds, person=self._person)
+
     def load_rows(self, context: Context) -> SiteRows:
         """Return a worker's cohort with its thresholds, or raise `DataRuleError`."""
         self.disclosure.enforce(context.dataset)
-        rules = context.dataset or replace(NO_THRESHOLDS, person=self._person)
+        if self.is_rehearsal and context.dataset is not None:
+            raise TaskRefusedError("a site has its own thresholds; remove the parameter rehearse")
+        rules = context.dataset or self.local_rules
         if self._person not in {None, rules.person}:
             raise TaskRefusedError(
                 "a site names its own person column; remove the parameter person"
@@ -315,7 +324,7 @@ class Analysis:
         sums["rows.account"][:] = encode_account(rows)
         sums["rows.checks"][:] = [checksum, checksum**2, *flags]
         if self.is_pooled:
-            rules = rules or NO_THRESHOLDS
+            rules = rules or self.local_rules
             positions = np.searchsorted(_THRESHOLDS[:-1], [rules.min_count, rules.min_cell_count])
             sums["rows.thresholds"][[0, 1], positions] = 1
         return sums

@@ -48,7 +48,7 @@ class SiteRows:
         Each row's position in ``cohort``.
     weights : float64 ndarray of shape (rows,), or None
     rules : DatasetRules
-        The thresholds. All are 1 without a policy, and with pooled thresholds.
+        The thresholds. All are 1 without a policy or a rehearsal, and with pooled thresholds.
     site : int
         The site's position in `Analysis.sites`.
     warnings : set of str

@@ -35,6 +35,9 @@ class AnalysisTask:
         except DataRuleError as error:
             # The first request raises it again, and the job then names all such sites.
             self._refusal = error.with_traceback(None)
+            if analysis.is_rehearsal:  # say what a site would tell the organizer
+                reason = error.rule.explain(error.variable)
+                self._refusal = DataRuleError(reason, error.rule, error.variable)
 
     def samples(self) -> int:
         """Return the number of rows that the analysis uses, or 1 if it uses none."""

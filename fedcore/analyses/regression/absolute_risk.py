@@ -46,7 +46,8 @@ def check_times(frame: ModelFrame, times: Sequence[float]) -> None:
     assert variable is not None
     # Surv(days + 1, died) would move the times that the site has agreed to.
     if frame.is_guarded and variable.expression.operation != "<column>":
-        raise DisclosureRiskError(f"with times, derive {variable.name} in the codebook")
+        message = f"with times, derive {variable.name} in the codebook"
+        raise DisclosureRiskError(message, DataRule.STEP, variable.name)
     if frame.time.max() < times[-1] * (1 - TIME_TOLERANCE):
         message = f"the time {times[-1]:g} is beyond the site's follow-up"
         raise DataRuleError(message, DataRule.VALUES, variable.name)
@@ -57,7 +58,9 @@ def check_times(frame: ModelFrame, times: Sequence[float]) -> None:
         people = frame.rows.count_people((periods == period) & (frame.outcome == 1))
         if 0 < people < needed:
             raise DisclosureRiskError(
-                f"fewer than {needed} people have events in the period up to {time:g} (minCount)"
+                f"fewer than {needed} people have events in the period up to {time:g} (minCount)",
+                DataRule.PERIOD,
+                variable.name,
             )
 
 
@@ -83,7 +86,7 @@ def cumulative_hazard(model: SiteModel, predictor: Floats, times: Sequence[float
             largest = max(by_event.max(), by_risk.max())
             if frame.is_guarded and largest > MAX_LEVERAGE * steps.sum():
                 message = "one person dominates the baseline hazard"
-                raise DisclosureRiskError(message, DataRule.DOMINANCE)
+                raise DisclosureRiskError(message, DataRule.DOMINANCE, "the baseline hazard")
     return np.cumsum(increases)
 
 

@@ -6,17 +6,12 @@ data to the analysis, International Journal of Epidemiology 43, 2014.
 
 from __future__ import annotations
 
-from contextlib import suppress
-from itertools import combinations, product
+from itertools import product
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
-import polars as pl
 
 from fedcore.analyses.errors import DataRule, DisclosureRiskError
-from fedcore.analyses.expressions.evaluation import evaluate
-from fedcore.analyses.expressions.parser import Expression
-from fedcore.analyses.regression.blocks import Floats, LazyMatrix, RowIndex, join_columns
 from fedcore.analyses.regression.design import (
     DesignColumn,
     choose_levels,
@@ -24,8 +19,12 @@ from fedcore.analyses.regression.design import (
     list_terms,
     name_term,
 )
-from fedcore.analyses.regression.leverage import ColumnSpace
 from fedcore.analyses.regression.model_frame import EVENT_MODELS, ModelFrame, number_cells
+from fedcore.analyses.regression.singling_out import (
+    check_dominance,
+    check_outcome_products,
+    check_subgroups,
+)
 from fedcore.analyses.regression.weight_checks import (
     check_effective_size,
     check_weighted_columns,
@@ -35,47 +34,57 @@ from fedcore.analyses.regression.weight_checks import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
 
     from numpy.typing import NDArray
 
     from fedcore.analyses.base.rows import SiteRows
-    from fedcore.analyses.regression.formula import FormulaVariable
+    from fedcore.analyses.regression.blocks import Floats
 
 MAX_LEVELS = 40
 """Maximum number of categories of a predictor, and of strata, at a site with a policy."""
 _FIRST_ROWS = 4096
-_CHOOSING = ("ifelse", "coalesce", "pmin", "pmax")
+"""Number of rows in which `_check_spread` looks for a quick answer."""
 
 
 def check_frame(frame: ModelFrame) -> None:
-    """Raise `DisclosureRiskError` if sums over these rows must not leave, at any coefficients."""
+    """Raise `DisclosureRiskError` if sums over these rows must not leave, at any coefficients.
+
+    The error names only the first rule that fails, since each tells something about the rows.
+    """
+    rows = frame.rows
     formula = frame.formula
-    if not frame.rows.rules.has_thresholds:
+    if not rows.rules.has_thresholds:
         return
+
+    # 1. Each group that is counted needs enough people. Curves send nothing but counts.
     _check_people(frame)
+    _check_strata(frame)
     _check_categories(frame)
     if frame.model == "curves":
         return
-    check_size(frame.rows, list_columns(formula, choose_levels(formula, frame.category_counts)))
+
+    # 2. A model with nearly as many parameters as people would reproduce their rows.
+    own_levels = choose_levels(formula, frame.category_counts)
+    check_size(rows, list_columns(formula, own_levels))
+
+    # A site that allows categories of one person has waived the remaining rules.
     if not frame.is_guarded:
         return
 
-    _check_entries(frame)
-
-    # With all categories of the codebook, this covers the columns of any request.
+    # 3. No variable may set only a few people apart. With all categories of the codebook, these
+    # columns cover those of any request.
     columns = list_columns(formula, choose_levels(formula))
-    if formula.time is None:
-        _check_spread(frame.rows, formula.outcome.name, frame.outcome)
-    for offset in (*map(frame.compute, formula.offsets), frame.offset):
-        _check_spread(frame.rows, "the offset", offset)
-    for term, values in _each_column(frame, columns):
-        _check_spread(frame.rows, term, values)
+    _check_entries(frame)
+    _check_spreads(frame, columns)
     _check_knots(frame)
-    _check_dominance(frame, columns)
+
+    # 4. Nor may several variables together single out one person.
+    check_dominance(frame, columns)
     if frame.weights is not None:
-        check_weighted_columns(frame.summed_columns(columns), frame.weights, frame.rows.people)
-    _check_products(frame, columns)
+        check_weighted_columns(frame.summed_columns(columns), frame.weights, rows.people)
+    check_subgroups(frame)
+    check_outcome_products(frame, columns)
 
 
 def check_size(rows: SiteRows, columns: Sequence[DesignColumn]) -> None:
@@ -89,28 +98,25 @@ def check_size(rows: SiteRows, columns: Sequence[DesignColumn]) -> None:
         raise DisclosureRiskError(message, DataRule.PARAMETERS)
 
 
-def check_subset(rows: SiteRows, subset: FormulaVariable, is_chosen: NDArray[np.bool_]) -> None:
-    """Decline if a part of a subset, given as bool of shape (rows,), singles out a person."""
-    if rows.rules.min_category_count > 1:
-        steps = [values for _, values in _compute_steps(rows.table, [subset])]
-        columns = join_columns(is_chosen.astype(float), *steps)
-        ColumnSpace(columns, rows.people).check("the conditions of the subset")
-
-
 def _check_people(frame: ModelFrame) -> None:
+    """Count the people in all rows, with and without weights, and in a Cox model's risk sets."""
     rows = frame.rows
     needed = max(rows.rules.min_count, rows.rules.min_category_count)
     setting = "minCount" if needed == rows.rules.min_count else "minCategoryCount"
     if rows.count_people() < needed:
         raise DisclosureRiskError(f"fewer than {needed} people have complete rows ({setting})")
+
+    # Weights can reduce many people to a few.
     if rows.weights is not None:
         check_weights(rows.weights, rows.people, needed)
         _check_weighted_cells(rows, frame.stratum, "a stratum")
         if frame.model in EVENT_MODELS:
             _check_weighted_cells(rows, frame.outcome, "an outcome")
+
+    # A Cox model sums only over the events, and over those who are at risk at one.
     if frame.model == "cox" and frame.at_risk:
         people = rows.count_people(frame.outcome == 1)
-        _require(rows, people, "events occurred in", DataRule.SPREAD, frame.formula.outcome.name)
+        _require(rows, people, "events occurred in", DataRule.OUTCOME, frame.formula.outcome.name)
         if rows.count_people(np.concatenate(frame.at_risk)) < needed:
             raise DisclosureRiskError(
                 f"fewer than {needed} people are at risk at any event ({setting})"
@@ -125,6 +131,7 @@ def _check_entries(frame: ModelFrame) -> None:
     name = frame.formula.start.name
     _check_spread(rows, name, frame.start)
 
+    # Find who enters after the first event of their stratum, and the size of each risk set.
     is_late = np.zeros(len(rows), bool)
     sizes_by_stratum = []
     for members in frame.at_risk:
@@ -146,34 +153,54 @@ def _check_entries(frame: ModelFrame) -> None:
         raise DisclosureRiskError(f"no risk set has {rows.rules.min_count} people (minCount)")
 
 
-def _check_categories(frame: ModelFrame) -> None:
-    rows = frame.rows
-    if frame.stratum.max() >= MAX_LEVELS:
-        raise DisclosureRiskError(f"there are more than {MAX_LEVELS} strata", DataRule.STRATUM)
-    _require(rows, _people_by_cell(rows, frame.stratum).min(), "a stratum has", DataRule.STRATUM)
+def _check_strata(frame: ModelFrame) -> None:
+    """Decline too many strata, or a small one."""
+    name = ":".join(variable.name for variable in frame.formula.strata)
+    sizes = _people_by_cell(frame.rows, frame.stratum)
+    if len(sizes) > MAX_LEVELS:
+        raise DisclosureRiskError(f"there are more than {MAX_LEVELS} strata", DataRule.LEVELS, name)
+    _require(frame.rows, sizes.min(), "a stratum has", DataRule.STRATUM, name)
 
-    # A number with only two values counts as categorical.
-    discrete = []
+
+def _check_categories(frame: ModelFrame) -> None:
+    """Decline too many categories, a small one, or a small cell of an interaction."""
+    rows = frame.rows
     for index, variable in enumerate(frame.formula.predictors):
         if np.count_nonzero(frame.category_counts[index]) > MAX_LEVELS:
             message = f"{variable.name} has more than {MAX_LEVELS} categories"
-            raise DisclosureRiskError(message, DataRule.VALUES, variable.name)
-        values = frame.predictors[index]
-        if variable.categories or np.isin(values, (values.min(), values.max())).all():
-            discrete.append(index)
+            raise DisclosureRiskError(message, DataRule.LEVELS, variable.name)
 
-    # Check each of them, and the cells of their interactions.
-    terms = [[index] for index in discrete] + list_terms(frame.formula)
-    crossings = [tuple(index for index in term if index in discrete) for term in terms]
-    for indexes in dict.fromkeys(filter(None, crossings)):
+    for indexes in _list_categorical_terms(frame):
         name = name_term(frame.formula, indexes)
         cells = number_cells([frame.predictors[index] for index in indexes], len(rows))
-        people = _people_by_cell(rows, cells).min()
-        _require(rows, people, f"a category of {name} has", DataRule.CATEGORY, name)
+        smallest = _people_by_cell(rows, cells).min()
+        _require(rows, smallest, f"a category of {name} has", DataRule.CATEGORY, name)
         _check_weighted_cells(rows, cells, f"a category of {name}")
 
 
+def _list_categorical_terms(frame: ModelFrame) -> list[list[int]]:
+    """Return the index of each categorical predictor, and then the indexes of those that interact.
+
+    For ``age * sex * ward``, these stand for ``sex``, ``ward`` and ``sex:ward``.
+    """
+    categorical = []
+    for index, variable in enumerate(frame.formula.predictors):
+        # A number with only two values divides the rows as categories do.
+        values = frame.predictors[index]
+        is_binary = np.isin(values, (values.min(), values.max())).all()
+        if variable.categories or is_binary:
+            categorical.append(index)
+
+    terms = [[index] for index in categorical]
+    for term in list_terms(frame.formula):
+        categorical_part = [index for index in term if index in categorical]
+        if categorical_part and categorical_part not in terms:
+            terms.append(categorical_part)
+    return terms
+
+
 def _check_weighted_cells(rows: SiteRows, cells: NDArray[Any], subject: str) -> None:
+    """Decline weights that leave a cell with too small an effective size."""
     if rows.weights is None:
         return
     needed = rows.rules.min_category_count
@@ -190,120 +217,53 @@ def _check_knots(frame: ModelFrame) -> None:
         subject = f"a range between the knots of {variable.name} has"
         for low, high in product([-np.inf, *variable.knots[:-2]], [*variable.knots[2:], np.inf]):
             people = frame.rows.count_people((low < values) & (values < high))
-            _require(frame.rows, people, subject, DataRule.SPREAD, variable.name)
+            _require(frame.rows, people, subject, DataRule.KNOTS, variable.name)
 
 
-def _check_spread(rows: SiteRows, name: str, values: Floats) -> None:
+def _check_spreads(frame: ModelFrame, columns: Sequence[DesignColumn]) -> None:
+    """Apply `_check_spread` to the outcome, to each offset and their sum, and to each column."""
+    rows = frame.rows
+    formula = frame.formula
+    if formula.time is None:  # `_check_people` counts the events of a Cox model
+        _check_spread(rows, formula.outcome.name, frame.outcome, DataRule.OUTCOME)
+    for offset in formula.offsets:
+        _check_spread(rows, "the offset", frame.compute(offset))
+    _check_spread(rows, "the offset", frame.offset)
+    for column in columns:
+        _check_spread(rows, column.term, frame.design_column(column))
+
+
+def _check_spread(
+    rows: SiteRows, name: str, values: Floats, rule: DataRule = DataRule.SPREAD
+) -> None:
     """Decline a variable that is constant except for a few people."""
-    # Usually, a row of each of the first people shows that enough differ from any one value.
+    # Usually, one row of each of the first people shows that enough differ from any one value.
     _, sample = np.unique(rows.people[:_FIRST_ROWS], return_index=True)
     _, repeats = np.unique(values[sample], return_counts=True)
-    if len(sample) - repeats.max() >= rows.rules.min_category_count or not np.ptp(values):
+    differing_in_sample = len(sample) - repeats.max()
+    if differing_in_sample >= rows.rules.min_category_count:
         return
+
+    # A constant sets nobody apart.
+    if values.min() == values.max():
+        return
+
     _, codes = np.unique(values, return_inverse=True)
-    people = rows.count_people(codes != _people_by_cell(rows, codes).argmax())
-    _require(rows, people, f"{name} differs from its most common value in", DataRule.SPREAD, name)
-
-
-def _check_dominance(frame: ModelFrame, columns: Sequence[DesignColumn]) -> None:
-    """Check the leverage. Intermediate results count, or adding a known column would hide them."""
-    summed = frame.summed_columns(columns)
-    steps = [values for _, values in _compute_steps(frame.rows.table, frame.formula.variables())]
-    strata = np.arange(frame.stratum.max() + 1)
-
-    def join(block: RowIndex) -> Floats:
-        others = [values[block] for values in (frame.offset, *steps)]
-        return join_columns(summed[block], *others, frame.stratum[block, None] == strata)
-
-    ColumnSpace(LazyMatrix(len(summed), join), frame.rows.people).check("the formula's variables")
-
-
-def _check_products(frame: ModelFrame, columns: Sequence[DesignColumn]) -> None:
-    """Check the products of two variables, which the derivatives sum and leverage does not see."""
-    formula = frame.formula
-
-    def check_overlap(first: str, second: str, is_in_both: NDArray[np.bool_]) -> None:
-        people = frame.rows.people[is_in_both]
-        if len(people) and not np.ptp(people):
-            message = f"{first} and {second} together single out one person"
-            raise DisclosureRiskError(message, DataRule.DOMINANCE)
-
-    variables = [*formula.predictors, *formula.offsets]
-    outcomes = [frame.outcome != 0]
-    if frame.model in EVENT_MODELS:
-        outcomes.append(frame.outcome == 0)
-    else:
-        variables.append(formula.outcome)
-
-    # Two subgroups that the formula itself defines.
-    subgroups = []
-    for name, values in _compute_steps(frame.rows.table, variables):
-        subgroups.append((name, values != 0))
-        if np.isin(values, (0, 1)).all():
-            subgroups.append((name, values == 0))
-    for (first, is_in_first), (second, is_in_second) in combinations(subgroups, 2):
-        check_overlap(first, second, is_in_first & is_in_second)
-
-    # A column of numbers and an outcome.
-    for term, values in _each_column(frame, columns):
-        if not np.isin(values, (0, 1)).all():
-            for has_outcome in outcomes:
-                check_overlap(term, formula.outcome.name, has_outcome & (values != 0))
-
-
-def _each_column(
-    frame: ModelFrame, columns: Sequence[DesignColumn]
-) -> Iterator[tuple[str, Floats]]:
-    for column in columns:
-        yield column.term, frame.design([column])[:].ravel()
-
-
-def _compute_steps(
-    table: pl.DataFrame, variables: Sequence[FormulaVariable]
-) -> Iterator[tuple[str, NDArray[Any]]]:
-    """Yield each intermediate result as numbers or indicators, with the name of its variable."""
-    steps = {
-        step: variable.name
-        for variable in variables
-        for step in _list_steps(variable.expression, table.clear())
-    }
-    for step, name in steps.items():
-        column = evaluate(step, table)
-        values = column.to_physical().cast(pl.Float64).to_numpy()
-        if column.dtype == pl.Enum:
-            for code in np.unique(values):
-                yield name, values == code
-        else:
-            yield name, np.nan_to_num(values, posinf=0, neginf=0).clip(-1e100, 1e100)
-
-
-def _list_steps(expression: Expression, schema: pl.DataFrame) -> Iterator[Expression]:
-    for part in expression.walk():
-        if part.operation in {"<column>", "<keyword>"} or not part.columns():
-            continue
-        yield part
-        if part.operation not in _CHOOSING:
-            continue
-
-        # Such a function can return a known argument for everyone but one person.
-        sign = "-" if evaluate(part, schema).dtype == pl.Float64 else "!="
-        for operand in part.operands:
-            argument = operand.operands[0] if operand.operation == "<keyword>" else operand
-            yield Expression("is.na", (argument,))
-            difference = Expression(sign, (part, argument))
-            with suppress(ValueError):  # the test of ifelse may have another type
-                evaluate(difference, schema)
-                yield difference
+    most_common = _people_by_cell(rows, codes).argmax()
+    differing = rows.count_people(codes != most_common)
+    _require(rows, differing, f"{name} differs from its most common value in", rule, name)
 
 
 def _people_by_cell(rows: SiteRows, cells: NDArray[np.intp]) -> NDArray[np.intp]:
-    # np.unique hashes integers, which is much slower than sorting them.
+    """Count the people in each cell, given each row's cell as integers of shape (rows,)."""
+    # Find the distinct pairs of person and cell. np.unique hashes, which is slower than sorting.
     pairs = np.sort(rows.people * len(rows) + cells)
     is_first = np.diff(pairs, prepend=-1) > 0
     return np.bincount(pairs[is_first] % len(rows))
 
 
-def _require(rows: SiteRows, people: int, subject: str, rule: DataRule, variable: str = "") -> None:
+def _require(rows: SiteRows, people: int, subject: str, rule: DataRule, variable: str) -> None:
+    """Decline a number of people that is neither zero nor enough for a category."""
     needed = rows.rules.min_category_count
     if 0 < people < needed:
         message = f"{subject} fewer than {needed} people (minCategoryCount)"

@@ -110,10 +110,18 @@ class ColumnSpace:
             return np.asarray(centered[:, :-1] @ coefficients + shift)
         return np.asarray((centered @ self._to_basis) @ (self._coordinates @ coefficients) + shift)
 
-    def check(self, subject: str, weights: Floats | None = None) -> None:
+    def check(
+        self,
+        subject: str,
+        weights: Floats | None = None,
+        *,
+        rule: DataRule = DataRule.DOMINANCE,
+        term: str = "the model",
+    ) -> None:
         """Raise `DeclinedError` if a person's leverage is too high.
 
-        ``weights`` is float64 of shape (rows,), and not negative.
+        ``weights`` is float64 of shape (rows,), and not negative. ``subject`` is for the steward;
+        the organizer is told only ``rule`` and ``term``.
         """
         if weights is None:
             weights = np.ones(len(self._people))
@@ -152,7 +160,8 @@ class ColumnSpace:
                 raise DisclosureRiskError(
                     f"one person dominates {subject} (leverage above {MAX_LEVERAGE:g}); look for "
                     "outliers and rare categories",
-                    DataRule.DOMINANCE,
+                    rule,
+                    term,
                 )
 
 

@@ -123,10 +123,18 @@ class ModelFrame:
 
         return LazyMatrix(len(self.rows), compute)
 
+    def design_column(self, column: DesignColumn) -> Floats:
+        """Return one column of the design matrix, as float64 of shape (rows,)."""
+        return self.design([column])[:].ravel()
+
+    def summed_offset(self) -> Floats:
+        """Return the offset, or a Poisson model's exposure, as float64 of shape (rows,)."""
+        return np.exp(self.offset.clip(max=200)) if self.model == "poisson" else self.offset
+
     def summed_columns(self, columns: Sequence[DesignColumn]) -> LazyMatrix:
-        """Return the design, the outcome and the offset. Poisson's offset becomes the exposure."""
+        """Return the design, the outcome and the `summed_offset`."""
         design = self.design(columns)
-        offset = np.exp(self.offset.clip(max=200)) if self.model == "poisson" else self.offset
+        offset = self.summed_offset()
         return LazyMatrix(
             len(design),
             lambda block: join_columns(design[block], self.outcome[block], offset[block]),

@@ -10,8 +10,9 @@ import polars as pl
 
 from fedcore.analyses.errors import DataRule, DataRuleError, DisclosureRiskError, EmptySubsetError
 from fedcore.analyses.expressions.evaluation import evaluate, evaluate_condition
-from fedcore.analyses.regression.disclosure_checks import check_frame, check_subset
+from fedcore.analyses.regression.disclosure_checks import check_frame
 from fedcore.analyses.regression.model_frame import EVENT_MODELS, ModelFrame
+from fedcore.analyses.regression.singling_out import check_subset
 from fedcore.analyses.regression.weight_checks import MAX_WEIGHT, require_positive
 from fedcore.tasks.errors import DeclinedError
 
@@ -83,7 +84,8 @@ def select_frame(
             check_frame(ModelFrame(left_out, formula, model))
         except DeclinedError as error:
             message = f"among the rows that are left out, {error}"
-            raise DisclosureRiskError(message, DataRule.LEFT_OUT) from None
+            term = error.variable if isinstance(error, DataRuleError) else ""
+            raise DisclosureRiskError(message, DataRule.LEFT_OUT, term or "the model") from None
     return frame
 
 

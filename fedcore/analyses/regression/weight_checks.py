@@ -45,8 +45,7 @@ def check_effective_size(
         if 0 < effective_size(*sum_weights(shares, people)) < needed:
             raise DisclosureRiskError(
                 f"in effect, the weights keep or leave out fewer than {needed} people of {subject}",
-                DataRule.SPREAD,
-                "weights",
+                DataRule.WEIGHTS,
             )
 
 
@@ -57,7 +56,7 @@ def check_weights(weights: Floats, people: NDArray[np.int64], needed: int) -> No
     is_unusual = weights != np.median(weights)
     if 0 < len(np.unique(people[is_unusual])) < needed:
         message = f"the weights are equal for all but fewer than {needed} people"
-        raise DisclosureRiskError(message, DataRule.SPREAD, "weights")
+        raise DisclosureRiskError(message, DataRule.WEIGHTS)
 
 
 def check_weighted_columns(columns: Matrix, weights: Floats, people: NDArray[np.int64]) -> None:
@@ -67,4 +66,6 @@ def check_weighted_columns(columns: Matrix, weights: Floats, people: NDArray[np.
         values = columns[block]
         return join_columns(values, values * weights[block, None], weights[block])
 
-    ColumnSpace(LazyMatrix(len(people), join), people).check("the weighted sums")
+    ColumnSpace(LazyMatrix(len(people), join), people).check(
+        "the weighted sums", rule=DataRule.WEIGHTS
+    )

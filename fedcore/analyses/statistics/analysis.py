@@ -109,7 +109,7 @@ class TableOne(Analysis):
 
     def load_rows(self, context: Context) -> SiteRows:
         """Also keep the site's own thresholds, which its column has even if others are pooled."""
-        self._site_rules = context.dataset or NO_THRESHOLDS
+        self._site_rules = context.dataset or self.local_rules
         return super().load_rows(context)
 
     def prepare(self, rows: SiteRows) -> list[SummaryColumns]:
@@ -236,7 +236,7 @@ def _keep_first_rows(rows: SiteRows, order: str) -> None:
         raise DataRuleError(message, DataRule.VALUES, order)
     # The later rows are the difference from the table of all rows.
     if 0 < rows.count_people(~is_first) < rows.rules.min_count:
-        raise DisclosureRiskError("too few people have later rows", DataRule.LEFT_OUT)
+        raise DisclosureRiskError("too few people have later rows", DataRule.LEFT_OUT, order)
     rows.keep_subset(is_first)
 
 

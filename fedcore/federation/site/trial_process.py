@@ -246,7 +246,7 @@ class _SiteTrial:
     def _set_cause(self, rule: DataRule, variable: str = "") -> None:
         # Other code could put records into the fields of an error.
         if self._grant.disclosure.is_built_in:
-            self._outcome.cause = rule.format(variable)
+            self._outcome.cause = rule.explain(variable)
 
     def _warn(self, problem: str, remedy: str) -> None:
         self._outcome.warnings += (Finding(problem=problem, remedy=remedy),)

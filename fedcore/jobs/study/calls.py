@@ -14,6 +14,8 @@ from fedcore.jobs.errors import JobError
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.local.backend import LocalBackend
 from fedcore.jobs.messenger import TerminalMessenger
+from fedcore.protocol.causes import REDACTED_PERMANENT_DECLINE
+from fedcore.protocol.events import UpdateDeclined
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import JOB, worker_name
 from fedcore.reporting.write_report import read_summary
@@ -22,16 +24,22 @@ from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import dump_yaml
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.jobs.interface import Backend, JobHandle
+    from fedcore.jobs.interface import Backend, Holdup, JobHandle
     from fedcore.jobs.places import Place
     from fedcore.spec import StudySpec
 
 _LABEL = "study-call"
 _QUIET_SECONDS = 20.0
 """Every job waits briefly for the sites' trials, which is not worth a message."""
+_OTHER_SITES_SECONDS = 60.0
+"""How long a refused job waits for the other sites' answers. A steward may take days."""
+_DECLINED_MIDWAY = (
+    "Only its own log says why. In a regression, the usual causes are an outlier, or a category "
+    "with hardly any events: transform or merge those, or use pooled thresholds"
+)
 _DECISIVE: dict[str, Any] = {
     "codebook": True,
     "terms": {"name", "dataset", "pooled_thresholds"},
@@ -151,14 +159,18 @@ def _wait(job: JobHandle, sites: Sequence[str]) -> None:
     """Say what a job waits for until it has succeeded. Otherwise raise `JobError`."""
     quiet_until = time.monotonic() + _QUIET_SECONDS
     said = set()
-    for event in job.events(follow=True):
+    declines = {}
+    events = job.events(follow=True)
+    for event in events:
+        if isinstance(event, UpdateDeclined):
+            declines[event.worker] = event.reason
         if event is not None:
             continue
         holdups = job.holdups()
-        refusals = [holdup.sentence for holdup in holdups if holdup.is_refusal]
-        if refusals:
+        if any(holdup.is_refusal for holdup in holdups):
+            answers = _collect_answers(job, events, holdups)
             job.stop()
-            raise JobError("\n".join(refusals))
+            raise JobError("\n".join(holdup.sentence for holdup in answers))
         for holdup in holdups:
             if holdup not in said and time.monotonic() >= quiet_until:
                 TerminalMessenger().say(holdup.sentence)
@@ -167,7 +179,39 @@ def _wait(job: JobHandle, sites: Sequence[str]) -> None:
     summary = job.summary()
     if summary.reason == EndReason.INTERRUPTED:
         raise JobError(f"{job.name} was stopped")
+    if summary.reason == EndReason.STRATEGY_FAILED and declines:
+        raise JobError("\n".join(_describe_declines(declines, sites)))
     if summary.phase != Phase.SUCCEEDED:
         workers = ", ".join(f"{worker_name(index)} is {site}" for index, site in enumerate(sites))
         legend = f" ({workers})" if job.place == "local" else ""
         raise JobError(f"{summary.message}{legend}\n`{job.command('why')}` has details")
+
+
+def _collect_answers(
+    job: JobHandle, events: Iterator[object], holdups: list[Holdup]
+) -> list[Holdup]:
+    """After a first refusal, return all sites that refuse, and any that do not answer in time.
+
+    Otherwise the organizer would spend a job on finding each of them.
+    """
+    deadline = time.monotonic() + _OTHER_SITES_SECONDS
+    for _ in events:
+        latest = job.holdups()
+        # A job that has ended lists no sites any more.
+        if not any(holdup.is_refusal for holdup in latest):
+            break
+        holdups = latest
+        have_all_answered = all(holdup.is_refusal for holdup in holdups)
+        if have_all_answered or time.monotonic() >= deadline:
+            break
+    return holdups
+
+
+def _describe_declines(reasons: Mapping[str, str], sites: Sequence[str]) -> Iterator[str]:
+    """Yield a line for each site that has declined a request, given the reasons by worker."""
+    for index, site in enumerate(sites):
+        reason = reasons.get(worker_name(index))
+        if reason == REDACTED_PERMANENT_DECLINE:
+            yield f"{site} has declined a request. {_DECLINED_MIDWAY}"
+        elif reason is not None:
+            yield f"{site} has {reason}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from pydantic.alias_generators import to_camel
 
@@ -66,6 +66,9 @@ class Study:
         For a local study: a folder whose tables are named after the sites, or each site's path.
     person : str, optional
         For a local study: the column that identifies people. Real sites name their own.
+    rehearse : bool, default False
+        For a local study: apply a site's default thresholds to each table, to see what real sites
+        would refuse or withhold.
     namespace : str, optional
         On Kubernetes, if not the current one.
 
@@ -84,18 +87,22 @@ class Study:
         *,
         data: str | Path | Mapping[str, str | Path] | None = None,
         person: str | None = None,
+        rehearse: bool = False,
         namespace: str | None = None,
     ) -> None:
         if on == "local" and not data:
             raise RunError('a local study needs data; for real sites, pass on="hub"')
         if on != "local" and (data or person):
             raise RunError("sites have their own tables; leave out data and person")
+        if on != "local" and rehearse:
+            raise RunError("sites have their own thresholds; leave out rehearse")
         if on != "kubernetes" and namespace:
             raise RunError('namespace needs on="kubernetes"')
         self._file = Path(file).absolute()
         self._place = Place(on, namespace)
         self._data = data
         self._person = person
+        self._rehearse = rehearse
         self._run_dirs: dict[str, Path] = {}
         """The latest answer to each question of this session."""
         self._pooled: dict[Path, AnalysisResult] = {}
@@ -112,100 +119,345 @@ class Study:
         TerminalMessenger().say("All sites are ready, and their tables fit the codebook.")
 
     def table_one(
-        self, variables: str | Sequence[str] | None = None, by: str | None = None, **options: Any
+        self,
+        variables: str | Sequence[str] | None = None,
+        by: str | None = None,
+        *,
+        by_site: bool = False,
+        baseline: str | None = None,
+        weights: str | StudyFit | None = None,
+        thresholds: Literal["site", "pooled"] | None = None,
+        sites: str | Sequence[str] = (),
+        title: str | None = None,
     ) -> StudyResult:
-        """Describe the cohort.
+        """Describe the cohort with counts, means and approximate quartiles.
+
+        Numbers have the units of the codebook. A figure that could reveal individuals is withheld,
+        and one that lacks a site is marked (docs/guides/statistics.md).
 
         Parameters
         ----------
         variables : str or sequence of str, optional
-            By default, all.
+            By default, all but free text.
         by : str, optional
-            A categorical variable, whose groups get a column each.
-        **options
-            As for `analyze`, such as ``by_site=True``.
+            A variable with 2 to 8 categories, which get a column each and are compared by
+            standardized mean differences. Rows that lack it are left out.
+        by_site : bool, default False
+            Add a table with a column for each site. Real sites need the term ``resultsBySite``.
+        baseline : str, optional
+            Use only the row of each person in which this variable is lowest. By default, each row
+            counts.
+        weights : str or StudyFit, optional
+            A positive variable, or a logistic fit of the treatment, whose unstabilized inverse
+            probabilities are used. This adds a table of the weighted groups of ``by``.
+        thresholds : {"site", "pooled"}, optional
+            Whether thresholds apply to each site's sums, or only to their totals. By default, they
+            are pooled if the terms have ``pooledThresholds``.
+        sites : str or sequence of str, optional
+            By default, all. Leaving out a real site needs the term ``resultsBySite``.
+        title : str, optional
+            The name of the result, also in the report.
 
         Returns
         -------
         StudyResult
-            With the tables ``table_1`` and ``statistics``.
-        """
-        return self.analyze("statistics", variables=variables, by=by, **options)
+            With the tables ``table_1`` and ``statistics``, and any ``by_site`` and ``balance``.
 
-    def glm(self, formula: str, family: str = "gaussian", **options: Any) -> StudyFit:
-        """Fit a generalized linear model.
+        Raises
+        ------
+        RunError
+            An argument does not fit the codebook or the terms, or a site refuses the job.
+
+        References
+        ----------
+        Yang and Dalton, A unified approach to measuring the effect size between two groups using
+        SAS, SAS Global Forum 2012 (standardized differences of categories).
+        """
+        return self.analyze(
+            "statistics",
+            variables=variables,
+            by=by,
+            by_site=by_site,
+            baseline=baseline,
+            weights=weights,
+            thresholds=thresholds,
+            sites=sites,
+            title=title,
+        )
+
+    def glm(
+        self,
+        formula: str,
+        family: str = "gaussian",
+        *,
+        subset: str | None = None,
+        weights: str | StudyFit | None = None,
+        standard_errors: Literal["model", "robust", "clustered"] | None = None,
+        confidence: float = 0.95,
+        ridge: float | None = None,
+        heterogeneity: bool = False,
+        thresholds: Literal["site", "pooled"] | None = None,
+        sites: str | Sequence[str] = (),
+        title: str | None = None,
+    ) -> StudyFit:
+        """Fit a generalized linear model by maximum likelihood, like R's ``glm`` on pooled rows.
 
         Parameters
         ----------
         formula : str
-            Such as ``disease ~ age + sex``.
+            Such as ``disease ~ age + sex`` (docs/reference/analyses.md). Rows with a missing value
+            are left out. If the outcome has two categories, the second is the event.
         family : {"gaussian", "binomial", "poisson"}, default "gaussian"
-            The distribution, which has its canonical link.
-        **options
-            As for `analyze`, such as ``confidence=0.9``. ``weights`` names a variable, or is a
-            logistic fit of the treatment, whose inverse probabilities are used.
+            The distribution. Its link is the identity, the logit or the logarithm, respectively.
+        subset : str, optional
+            A condition that selects rows, such as ``age >= 65``.
+        weights : str or StudyFit, optional
+            A positive variable, or a logistic fit of the treatment, whose unstabilized inverse
+            probabilities are used. Standard errors treat the weights as known.
+        standard_errors : {"model", "robust", "clustered"}, optional
+            From the information matrix, the HC0 sandwich, or a sandwich by person. The default is
+            "clustered" with ``rowsPerPerson: many``, else "robust" with weights, else "model".
+        confidence : float, default 0.95
+            The level of the confidence intervals, between 0 and 1.
+        ridge : float, optional
+            An L2 penalty on the unstandardized coefficients. Such a fit has no standard errors.
+        heterogeneity : bool, default False
+            Compare the sites' own estimates. Real sites need the term ``resultsBySite``.
+        thresholds : {"site", "pooled"}, optional
+            Whether thresholds apply to each site's sums, or only to their totals. By default, they
+            are pooled if the terms have ``pooledThresholds``.
+        sites : str or sequence of str, optional
+            By default, all. Leaving out a real site needs the term ``resultsBySite``.
+        title : str, optional
+            The name of the result, also in the report.
 
         Returns
         -------
         StudyFit
-            The fit of the pooled rows.
+            Its ``params`` are on the scale of the link, per unit of the codebook.
+
+        Raises
+        ------
+        RunError
+            An argument does not fit the codebook or the terms, or a site refuses the job.
+            Also if the model has no unique estimates, because of separation or collinearity.
+
+        References
+        ----------
+        McCullagh and Nelder, Generalized Linear Models, second edition, 1989.
         """
         if family not in _MODELS:
             raise RunError(f"there is no family {family}; choose from {', '.join(_MODELS)}")
-        model = _MODELS[family]
-        return StudyFit(*self._analyze("regression", model=model, formula=formula, **options))
+        run_dir, result = self._analyze(
+            "regression",
+            model=_MODELS[family],
+            formula=formula,
+            subset=subset,
+            weights=weights,
+            standard_errors=standard_errors,
+            confidence=confidence,
+            ridge=ridge,
+            heterogeneity=heterogeneity,
+            thresholds=thresholds,
+            sites=sites,
+            title=title,
+        )
+        return StudyFit(run_dir, result)
 
-    def cox(self, formula: str, **options: Any) -> StudyFit:
-        """Fit a proportional hazards model.
+    def cox(
+        self,
+        formula: str,
+        *,
+        times: float | Sequence[float] | None = None,
+        subset: str | None = None,
+        weights: str | StudyFit | None = None,
+        standard_errors: Literal["model", "robust", "clustered"] | None = None,
+        confidence: float = 0.95,
+        ridge: float | None = None,
+        heterogeneity: bool = False,
+        thresholds: Literal["site", "pooled"] | None = None,
+        sites: str | Sequence[str] = (),
+        title: str | None = None,
+    ) -> StudyFit:
+        """Fit a proportional hazards model, stratified by site, with Efron's method for ties.
 
         Parameters
         ----------
         formula : str
-            Such as ``Surv(days, died) ~ age + arm``.
-        **options
-            As for `analyze`.
+            Such as ``Surv(days, died) ~ age + arm``, or with ``Surv(start, stop, died)`` for late
+            entry. ``strata(sex)`` adds strata. Rows with a missing value are left out.
+        times : float or sequence of float, optional
+            Up to 20 times at which to estimate absolute risk, in the unit of the time in ``Surv``.
+            Real sites need them as the term ``riskTimes``. The model cannot have ``strata()``.
+        subset : str, optional
+            A condition that selects rows, such as ``age >= 65``.
+        weights : str or StudyFit, optional
+            A positive variable, or a logistic fit of the treatment, whose unstabilized inverse
+            probabilities are used. Standard errors treat the weights as known.
+        standard_errors : {"model", "robust", "clustered"}, optional
+            From the information matrix, the HC0 sandwich, or a sandwich by person. The default is
+            "clustered" with ``rowsPerPerson: many``, else "robust" with weights, else "model".
+            Unweighted rows with a start are clustered only if they overlap or repeat events.
+        confidence : float, default 0.95
+            The level of the confidence intervals, between 0 and 1.
+        ridge : float, optional
+            An L2 penalty on the unstandardized coefficients. Such a fit has no standard errors.
+        heterogeneity : bool, default False
+            Compare the sites' own estimates. Real sites need the term ``resultsBySite``.
+        thresholds : {"site", "pooled"}, optional
+            Whether thresholds apply to each site's sums, or only to their totals. By default, they
+            are pooled if the terms have ``pooledThresholds``.
+        sites : str or sequence of str, optional
+            By default, all. Leaving out a real site needs the term ``resultsBySite``.
+        title : str, optional
+            The name of the result, also in the report.
 
         Returns
         -------
         StudyFit
-            The fit, which is stratified by site.
-        """
-        return StudyFit(*self._analyze("regression", model="cox", formula=formula, **options))
+            Its ``params`` are log hazard ratios, per unit of the codebook.
 
-    def kaplan_meier(self, formula: str, **options: Any) -> StudyResult:
-        """Estimate survival curves.
+        Raises
+        ------
+        RunError
+            An argument does not fit the codebook or the terms, or a site refuses the job.
+            Also if the model has no unique estimates, because of separation or collinearity.
+
+        References
+        ----------
+        Cox, Regression Models and Life-Tables, JRSS B 34, 1972.
+
+        Efron, The Efficiency of Cox's Likelihood Function for Censored Data, JASA 72, 1977.
+        """
+        run_dir, result = self._analyze(
+            "regression",
+            model="cox",
+            times=times,
+            formula=formula,
+            subset=subset,
+            weights=weights,
+            standard_errors=standard_errors,
+            confidence=confidence,
+            ridge=ridge,
+            heterogeneity=heterogeneity,
+            thresholds=thresholds,
+            sites=sites,
+            title=title,
+        )
+        return StudyFit(run_dir, result)
+
+    def kaplan_meier(
+        self,
+        formula: str,
+        *,
+        bin_width: float,
+        max_time: float,
+        subset: str | None = None,
+        confidence: float = 0.95,
+        thresholds: Literal["site", "pooled"] | None = None,
+        sites: str | Sequence[str] = (),
+        title: str | None = None,
+    ) -> StudyResult:
+        """Estimate survival curves with log-log intervals, and compare them by a log-rank test.
+
+        A curve shows single events, so real sites have to allow the level ``detailed``.
 
         Parameters
         ----------
         formula : str
-            Such as ``Surv(days, died) ~ arm``.
-        **options
-            As for `analyze`, such as ``bin_width=90, max_time=720``.
+            Such as ``Surv(days, died) ~ arm``, or with ``~ 1`` for a single curve.
+        bin_width : float
+            Times are rounded up to multiples of this, in the unit of the time in ``Surv``.
+        max_time : float
+            Later times are censored here. It has the same unit, and spans at most 5,000 bins.
+        subset : str, optional
+            A condition that selects rows, such as ``age >= 65``.
+        confidence : float, default 0.95
+            The level of the confidence intervals, between 0 and 1.
+        thresholds : {"site", "pooled"}, optional
+            Whether thresholds apply to each site's sums, or only to their totals. By default, they
+            are pooled if the terms have ``pooledThresholds``.
+        sites : str or sequence of str, optional
+            By default, all. Leaving out a real site needs the term ``resultsBySite``.
+        title : str, optional
+            The name of the result, also in the report.
 
         Returns
         -------
         StudyResult
-            With the curves as a figure.
-        """
-        return self.analyze("curves", formula=formula, **options)
+            With a figure, and the tables ``groups``, ``survival`` and any ``log_rank_test``.
 
-    def analyze(self, analysis: str, **options: Any) -> StudyResult:
-        """Run any built-in analysis.
+        Raises
+        ------
+        RunError
+            An argument does not fit the codebook or the terms, or a site refuses the job.
+
+        References
+        ----------
+        Kaplan and Meier, Nonparametric Estimation from Incomplete Observations, JASA 53, 1958.
+        """
+        return self.analyze(
+            "curves",
+            formula=formula,
+            bin_width=bin_width,
+            max_time=max_time,
+            subset=subset,
+            confidence=confidence,
+            thresholds=thresholds,
+            sites=sites,
+            title=title,
+        )
+
+    def analyze(
+        self,
+        analysis: str,
+        *,
+        strategy: Mapping[str, Any] | None = None,
+        thresholds: Literal["site", "pooled"] | None = None,
+        sites: str | Sequence[str] = (),
+        title: str | None = None,
+        **parameters: Any,
+    ) -> StudyResult:
+        """Run any built-in analysis by its name.
 
         Parameters
         ----------
         analysis : str
-            A value of ``spec.task.analysis``.
-        **options
-            Its task parameters; write ``max_depth`` for ``maxDepth``. ``sites`` selects some of
-            the sites, if the terms allow that. ``strategy`` is a dict of strategy parameters.
+            A value of ``spec.task.analysis``, such as "incidence" or "boosting".
+        strategy : mapping, optional
+            For boosting: ``trees``, ``learning_rate``, ``lambda``, ``gamma`` and
+            ``min_child_weight``, as in XGBoost.
+        thresholds : {"site", "pooled"}, optional
+            Whether thresholds apply to each site's sums, or only to their totals. By default, they
+            are pooled if the terms have ``pooledThresholds``.
+        sites : str or sequence of str, optional
+            By default, all. Leaving out a real site needs the term ``resultsBySite``.
+        title : str, optional
+            The name of the result, also in the report.
+        **parameters
+            Those of the analysis (docs/reference/analyses.md). Incidence has those of
+            `kaplan_meier`. Boosting has ``target``, ``features``, ``objective``, ``max_depth``,
+            ``max_bins`` and ``validation_fraction``.
 
         Returns
         -------
         StudyResult
             Its tables, figures and warnings.
+
+        Raises
+        ------
+        RunError
+            An argument does not fit the codebook or the terms, or a site refuses the job.
         """
-        return StudyResult(*self._analyze(analysis, **options))
+        run_dir, result = self._analyze(
+            analysis,
+            strategy=strategy,
+            thresholds=thresholds,
+            sites=sites,
+            title=title,
+            **parameters,
+        )
+        return StudyResult(run_dir, result)
 
     @_as_run_error()
     def validate(
@@ -225,7 +477,12 @@ class Study:
         Returns
         -------
         StudyResult
-            With the metrics of each site.
+            With the metrics of each site (docs/guides/validation.md).
+
+        Raises
+        ------
+        RunError
+            An argument does not fit the codebook or the terms, or a site refuses the job.
         """
         job = load_job(fit.run_dir / JOB)
         fitted = job.spec.task
@@ -252,6 +509,12 @@ class Study:
         -------
         StudyResult
             With each site's measures, their mean by random effects, and a forest plot.
+
+        Raises
+        ------
+        RunError
+            The fit has only one site or the term ``site``, the terms do not let a site be left
+            out, or a site refuses a job.
         """
         job = load_job(fit.run_dir / JOB)
         sites = job.spec.task_parameters["sites"].split()
@@ -357,6 +620,8 @@ class Study:
             spec["security"] = {"secureAggregation": _masking(terms)}
         if self._person:
             task["parameters"]["person"] = self._person
+        if self._rehearse:
+            task["parameters"]["rehearse"] = "true"
 
         store = self._file.parent / RUNS / ".calls"
         call = StudyCall(self._place, store, study, spec=spec, sites=sites, inputs=inputs)

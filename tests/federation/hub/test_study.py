@@ -175,8 +175,9 @@ def test_a_session_asks_each_site_once_and_everyone_gets_the_results(federation,
     eventually(lambda: not federation.hub.read_server().data["a"]["ages"])
     assert study.glm("age ~ ill").run_dir != fit.run_dir
 
-    with pytest.raises(RunError, match="refuses the job: "):
-        study.glm("ill ~ age", subset="age < 32")
+    with pytest.raises(RunError, match="refuses the job: ") as raised:
+        study.glm("ill ~ age", subset="age < 31")
+    assert all(f"{site} refuses the job: " in str(raised.value) for site in "abc")
     assert jobs()[-1].current_status().has_ended
 
 

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from fedcore.analyses.errors import DataRule
 from fedcore.tasks.job_disclosure_level import find_disclosure
 from tests.federation.site.test_consent import VARIABLES, analysis, regression, site  # noqa: F401 - a fixture
 
@@ -18,31 +19,31 @@ FIT = {
 @pytest.mark.parametrize(
     ("offer", "rules", "cause"),
     [
-        (regression("ill ~ ward"), {}, "a category of ward has too few people"),
+        (regression("ill ~ ward"), {}, DataRule.CATEGORY.explain("ward")),
         (
             analysis("validation", {"fit": json.dumps(FIT)}),
             {},
-            "a category of ward has too few people",
+            DataRule.CATEGORY.explain("ward"),
         ),
         (
             regression("ill ~ weight", variables={"ill": {}, "weight": {}}),
             {},
             "the table has no column weight",
         ),
-        (regression("age ~ ill"), {}, "the model cannot use the values of age"),
-        (regression('ward == "usual" ~ age'), {}, 'too few people differ in ward == "usual"'),
-        (regression(), {"minCount": 121}, "the job would use too few people"),
-        (regression(), {"minSamples": 121}, "the job would use too few people"),
-        (regression(), {"maxParameterRatio": 0.01}, "the model has too many parameters"),
+        (regression("age ~ ill"), {}, DataRule.VALUES.explain("age")),
+        (regression('ward == "usual" ~ age'), {}, DataRule.OUTCOME.explain('ward == "usual"')),
+        (regression(), {"minCount": 121}, DataRule.PEOPLE.explain()),
+        (regression(), {"minSamples": 121}, DataRule.PEOPLE.explain()),
+        (regression(), {"maxParameterRatio": 0.01}, DataRule.PARAMETERS.explain()),
         (
             regression("ill ~ I(1 / (id + 0.001))", variables=VARIABLES | {"id": {}}),
             {},
-            "a sum depends too much on one person",
+            DataRule.DOMINANCE.explain("I(1 / (id + 0.001))"),
         ),
         (
             regression(parameters={"subset": "id > 4"}, variables=VARIABLES | {"id": {}}),
             {},
-            "the rows outside the subset are below a threshold",
+            DataRule.LEFT_OUT.explain("the model"),
         ),
         (
             analysis("statistics", {}),

@@ -1,10 +1,13 @@
 """`fedcore.Study` on this machine. tests/federation/hub/test_study.py has real sites."""
 
+import inspect
+
 import numpy as np
 import pandas as pd
 import pytest
 
 import fedcore
+from fedcore.analyses.errors import DataRule
 from fedcore.jobs.local.codebook import add_codebook
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import Draft, InvalidJobError, check_draft
@@ -73,11 +76,15 @@ def test_a_fit_is_that_of_statsmodels_and_is_stored_until_a_mapping_changes(rows
     [
         (lambda study: study.glm("ill ~ weight"), "weight"),
         (lambda study: study.glm("ill ~ age", family="gamma"), "choose from gaussian"),
-        (lambda study: study.cox("Surv(days, ill) ~ age", tie_method="exact"), "tieMethod"),
-        (lambda study: study.kaplan_meier("Surv(days, ill) ~ 1", bin_width=30.0), "maxTime"),
+        (lambda study: study.analyze("statistics", tie_method="exact"), "tieMethod"),
+        (
+            lambda study: study.kaplan_meier("Surv(days, ill) ~ 1", bin_width=30.0, max_time=0),
+            "maxTime",
+        ),
         (lambda study: study.table_one(["age", "height"]), "height"),
         (lambda study: study.table_one("age", sites="bern"), "no table for bern"),
         (lambda study: study.analyze("anova"), "choose from statistics"),
+        (lambda _: fedcore.Study(on="hub", rehearse=True), "leave out rehearse"),
         (lambda study: study.report(), "nothing to report"),
     ],
 )
@@ -119,3 +126,39 @@ def test_a_cross_validation_is_pooled_and_reported(rows):
     report = study.report().read_text()
     assert "Performance at the site left out" in report
     assert report.index("performance by center") < report.index("only the authors can fill in")
+
+
+@pytest.mark.parametrize(
+    ("method", "valid"),
+    [
+        ("table_one", {}),
+        ("glm", {"formula": "days ~ age"}),
+        ("cox", {"formula": "Surv(days, ill) ~ age"}),
+        ("kaplan_meier", {"formula": "Surv(days, ill) ~ 1", "bin_width": 30, "max_time": 90}),
+    ],
+)
+def test_every_keyword_reaches_its_analysis(rows, method, valid):
+    call = getattr(fedcore.Study(data="tables"), method)
+    for name in inspect.signature(call).parameters.keys() - {"title"}:
+        with pytest.raises(fedcore.RunError, match="nonsense"):
+            call(**valid | {name: "nonsense"})
+    with pytest.raises(TypeError, match="ties"):
+        call(**valid, ties="exact")
+
+
+@pytest.mark.long
+def test_a_rehearsal_names_every_site_that_would_refuse(rows, tmp_path):
+    common = rows.assign(sex="female")[:50]
+    for site, men in {"bern": 1, "chur": 20, "sion": 2}.items():
+        pd.concat([common, rows[-men:].assign(sex="male")]).to_csv(f"{site}.csv", index=False)
+    data = {path.stem: path for path in tmp_path.glob("*.csv")}
+    unchecked = fedcore.Study(data=data).glm("days ~ sex")
+
+    study = fedcore.Study(data=data, rehearse=True)
+    with pytest.raises(fedcore.RunError) as raised:
+        study.glm("days ~ sex")
+    reason = DataRule.CATEGORY.explain("sex")
+    expected = [f"{site} has declined: {reason}" for site in ("bern", "sion")]
+    assert str(raised.value).splitlines() == expected
+    pooled = study.glm("days ~ sex", thresholds="pooled")
+    np.testing.assert_allclose(pooled.params, unchecked.params)
