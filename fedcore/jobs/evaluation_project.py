@@ -97,7 +97,9 @@ def evaluation_project(
             model_path = MODEL if ships else str(model.absolute())
             data = evaluation_job(job, model_path, hash_file(model), ships=ships)
             if job.spec.task.analysis == "regression":
-                data["spec"]["task"] = validation_task(job, run_dir)
+                study = StudySpec.model_validate(data["spec"].get("study", {}))
+                may_plot = not ships or allows_calibration_plot(study)
+                data["spec"]["task"] = validation_task(job, run_dir, may_plot=may_plot)
                 del data["spec"]["workers"]["evaluators"]
             code = find_code(job, run_dir, project, folder)
         except (ValueError, OSError, InvalidJobError, ProjectError) as error:
@@ -115,13 +117,26 @@ def evaluation_project(
         yield EvaluationProject(folder / JOB, code)
 
 
-def validation_task(job: FederatedJob, run_dir: Path) -> dict[str, Any]:
-    """Return the task that validates a finished regression, on the same kind of rows."""
+def allows_calibration_plot(study: StudySpec) -> bool:
+    """Return whether a study's sites have agreed to send risks by group."""
+    is_detailed = study.terms is not None and study.terms.disclosure == "detailed"
+    return is_detailed and "calibration" in study.metrics
+
+
+def validation_task(job: FederatedJob, run_dir: Path, *, may_plot: bool = False) -> dict[str, Any]:
+    """Return the task that validates a finished regression, on the same kind of rows.
+
+    With ``may_plot``, it asks for a calibration plot if the model predicts risks.
+    """
+    from fedcore.analyses.regression.fitted import FittedModel  # needs polars
+
     fitted = job.spec.task
     parameters = {
         name: value for name, value in fitted.parameters.items() if name in {"subset", "person"}
     }
     parameters["fit"] = (run_dir / RESULTS / "fit.json").read_text("utf-8")
+    if may_plot and FittedModel.model_validate_json(parameters["fit"]).predicts_risks:
+        parameters["calibration"] = "true"
     task = fitted.model_dump(include={"dataset"}, exclude_none=True)
     return task | {"analysis": "validation", "parameters": parameters}
 

@@ -14,6 +14,12 @@ import numpy as np
 from pydantic import BaseModel
 
 from fedcore._util.text import count
+from fedcore.analyses.base.people_flow import (
+    PeopleFlow,
+    decode_people_flow,
+    encode_people_flow,
+    people_flow_size,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -50,6 +56,17 @@ class RowAccount(BaseModel):
     """The people who have the used rows."""
     held_out: int = 0
     """The used rows that have validated a model, and not trained it."""
+    people_flow: PeopleFlow | None = None
+    """The steps up to the cohort, in people. None for an analysis with a ``subset``."""
+
+    @property
+    def counts_people(self) -> bool:
+        """Whether each number up to the cohort is known to be the same for rows and people."""
+        people = self.people_flow
+        if people is None or any(people.is_partial):
+            return False
+        rows = [self.eligible, self.blank, *(step.rows for step in self.excluded)]
+        return rows == [people.eligible, people.blank, *people.removed]
 
     @property
     def eligible(self) -> int:
@@ -107,7 +124,7 @@ def _show(rows: int, *, is_partial: bool) -> str:
 
 def account_size(rules: Sequence[str]) -> int:
     """Return the length of an encoded account, given the eligibility rules."""
-    return 7 + 3 * len(rules)
+    return 7 + 3 * len(rules) + people_flow_size(len(rules))
 
 
 def encode_account(rows: SiteRows) -> NDArray[np.int64]:
@@ -125,7 +142,7 @@ def encode_account(rows: SiteRows) -> NDArray[np.int64]:
     for excluded, people in zip(cohort.excluded, cohort.excluded_people, strict=True):
         is_withheld = 0 < people < rows.rules.min_cell_count
         numbers += [0, 0, 1] if is_withheld else [excluded, people, 0]
-    return np.array(numbers, np.int64)
+    return np.array(numbers + encode_people_flow(rows), np.int64)
 
 
 def decode_account(
@@ -134,7 +151,9 @@ def decode_account(
     """Read the sum of the sites' accounts, which is int64 of shape (`account_size`,)."""
     sites, blank, incomplete, outside_subset, used, people, empty_sites = totals[:7].tolist()
     excluded = []
-    steps = totals[7:].reshape(-1, 3).tolist()
+    flow_start = 7 + 3 * len(rules)
+    steps = totals[7:flow_start].reshape(-1, 3).tolist()
+    affected = [excluded_people for _, excluded_people, _ in steps]
     for rule, (rows, excluded_people, withholding_sites) in zip(rules, steps, strict=True):
         if 0 < excluded_people < min_cell_count:
             excluded.append(Exclusion(rule, 0, is_partial=True))
@@ -149,4 +168,5 @@ def decode_account(
         outside_subset=outside_subset,
         used=used,
         people=people,
+        people_flow=decode_people_flow(totals[flow_start:].tolist(), affected, min_cell_count),
     )

@@ -51,6 +51,8 @@ class SiteRows:
         The thresholds. All are 1 without a policy or a rehearsal, and with pooled thresholds.
     site : int
         The site's position in `Analysis.sites`.
+    has_chosen_subset : bool
+        Whether a condition of the organizer has narrowed them down.
     warnings : set of str
         Add those of `Analysis.possible_warnings` that apply here. No other text leaves.
     """
@@ -67,6 +69,7 @@ class SiteRows:
         self.weights: NDArray[np.float64] | None = None
         self.incomplete = 0
         self.outside_subset = 0
+        self.has_chosen_subset = False
         self.warnings: set[str] = set()
 
     def __len__(self) -> int:

@@ -41,6 +41,10 @@ class CohortAccount(BaseModel):
     """For each eligibility rule, the rows that have met all earlier ones, but not this one."""
     excluded_people: list[int] = []
     """The people whose rows these are."""
+    removed_people: list[int] = []
+    """Those of them who have no row left."""
+    blank_people: int = 0
+    """People who have only blank rows."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +97,7 @@ def build_cohort(
     # 2. Drop the blank rows, and then apply one rule after the other.
     is_kept = table.select(pl.any_horizontal(pl.all().is_not_null())).to_series()
     account = CohortAccount(blank=int((~is_kept).sum()))
+    account.blank_people = _count_removed(ids, ~is_kept, is_kept)
     table = derive(table, codebook.derived)
     for rule in codebook.include:
         is_met = evaluate_condition(parse_expression(rule), table)
@@ -101,6 +106,7 @@ def build_cohort(
         account.excluded.append(rows)
         account.excluded_people.append(rows if ids is None else ids.filter(is_excluded).n_unique())
         is_kept &= is_met
+        account.removed_people.append(_count_removed(ids, is_excluded, is_kept))
     if not is_kept.all():
         table = table.filter(is_kept)
         ids = None if ids is None else ids.filter(is_kept)
@@ -110,6 +116,15 @@ def build_cohort(
     if mismatches:
         raise MismatchError(mismatches)
     return StudyCohort(table, ids, np.flatnonzero(is_kept.to_numpy()), account)
+
+
+def _count_removed(ids: pl.Series | None, is_dropped: pl.Series, is_kept: pl.Series) -> int:
+    """Return the number of people who have a dropped row, and no kept one."""
+    if ids is None or not is_dropped.any():
+        return int(is_dropped.sum())
+    before = ids.filter(is_dropped | is_kept).drop_nulls().n_unique()
+    after = ids.filter(is_kept).drop_nulls().n_unique()
+    return before - after
 
 
 def _find_column_mismatches(

@@ -36,7 +36,7 @@ def read_frozen_cohort(path: Path, codebook: Codebook, person: str | None) -> St
     files = table_files(path)
     table = pl.concat(pl.read_parquet(typed_file(file), glob=False) for file in files).rechunk()
     nobody = [0] * len(codebook.include)
-    account = CohortAccount(excluded=nobody, excluded_people=nobody)
+    account = CohortAccount(excluded=nobody, excluded_people=nobody, removed_people=nobody)
     with suppress(FileNotFoundError):
         account = CohortAccount.model_validate_json(files[0].with_name(ACCOUNT_FILE).read_bytes())
     ids = None if person is None else table[person].cast(pl.String)

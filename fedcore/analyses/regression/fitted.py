@@ -50,6 +50,11 @@ class FittedModel(BaseModel):
     subset: str = ""
     is_weighted: bool = False
 
+    @property
+    def predicts_risks(self) -> bool:
+        """Whether it gives each row the probability of an event."""
+        return self.model == "logistic" or self.baseline is not None
+
     def find_levels(self, formula: ModelFormula) -> Levels:
         """Return the codes of `levels`, or raise ValueError if the codebook lacks any."""
         levels = []

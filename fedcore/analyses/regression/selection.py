@@ -67,6 +67,7 @@ def select_frame(
         left_out = copy.copy(rows)
         left_out.keep_subset(~is_chosen)
         rows.keep_subset(is_chosen)
+        rows.has_chosen_subset = True
         if not rows:
             raise EmptySubsetError("no complete row is in the subset")
 

@@ -6,7 +6,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.text import join_names
@@ -23,7 +23,7 @@ from fedcore.runs.state import RunState
 from fedcore.spec.loading import load_job
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Mapping, Sequence
 
     from fedcore.protocol.events import SiteEvaluated
     from fedcore.protocol.interval_types import Uncertainty
@@ -33,6 +33,21 @@ if TYPE_CHECKING:
 
 _MAX_TABLE_MODEL_BYTES = 2**28
 """A larger model is not loaded just to find out that it does not describe itself."""
+
+
+class UnansweredCall(NamedTuple):
+    """An analysis that was asked for, but refused or not finished."""
+
+    name: str
+    question: str
+    reason: str
+
+
+def describe_question(parameters: Mapping[str, str]) -> str:
+    """Return what tells an analysis from others of its kind, given its task parameters."""
+    prefixes = {"formula": "", "variables": "", "target": "", "by": "by ", "subset": "where "}
+    parts = [prefix + parameters[name] for name, prefix in prefixes.items() if parameters.get(name)]
+    return ", ".join(parts)
 
 
 @dataclass
@@ -60,6 +75,20 @@ class StudyJob:
     def has_succeeded(self) -> bool:
         """Whether its results count."""
         return self.summary.phase == Phase.SUCCEEDED
+
+    @property
+    def sites(self) -> list[str]:
+        """The names of its sites, or of those for which a local study's workers stand in."""
+        if self.spec.workers.sites or not self.spec.task.analysis:
+            return [site.name for site in self.spec.workers.sites]
+        return self.spec.task.parameters.get("sites", "").split()
+
+    @property
+    def question(self) -> str:
+        """Its formula or variables, or the model that it validates."""
+        if self.spec.validates and self.source is not None:
+            return f"the model of {self.source.name}"
+        return describe_question(self.spec.task.parameters) if self.spec.task.analysis else ""
 
     @property
     def outcome(self) -> str:

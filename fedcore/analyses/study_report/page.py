@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.text import count, join_names, metric_value
-from fedcore.analyses.study_report.jobs import link_jobs, read_job
+from fedcore.analyses.study_report.cohorts import group_by_cohort
+from fedcore.analyses.study_report.comparison import compare_models
+from fedcore.analyses.study_report.jobs import UnansweredCall, link_jobs, read_job
 from fedcore.analyses.study_report.results import read_result, result_section
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import REPORT
@@ -48,7 +50,11 @@ def write_job_report(run_dir: Path, summary: RunSummary) -> Path:
 
 
 def write_study_report(
-    jobs: Sequence[StudyJob], file: Path, title: str = "", pooled: Sequence[AnalysisResult] = ()
+    jobs: Sequence[StudyJob],
+    file: Path,
+    title: str = "",
+    pooled: Sequence[AnalysisResult] = (),
+    unanswered: Sequence[UnansweredCall] = (),
 ) -> list[str]:
     """Write one page, and return its notes on jobs without results. Raise ValueError or OSError."""
     if file.suffix.lower() != ".html":
@@ -62,14 +68,25 @@ def write_study_report(
     notes = [
         f"{job.name} has no results here ({job.outcome})." for job in jobs if not job.has_succeeded
     ]
+    if unanswered:
+        notes.append(f"{count(len(unanswered), 'analysis', 'analyses')} got no result; see below.")
+    unfinished = [
+        UnansweredCall(job.name, job.question, job.summary.message or job.outcome)
+        for job in jobs
+        if not job.has_succeeded
+    ]
     done = [job for job in jobs if job.has_succeeded]
     done.sort(key=lambda job: job.spec.validates)
+    comparisons = compare_models({job.name: job.result for job in done if job.result})
     html = render_template(
         "analyses/study_report/templates/study.html.j2",
         page=Page(title, title, notes=notes, is_document=True),
         studies=studies,
         jobs=jobs,
         done=done,
+        unanswered=[*unanswered, *unfinished],
+        cohorts=group_by_cohort(done),
+        comparison=Section("Models side by side", lead=list(comparisons)),
         results=map(_results, done),
         pooled=pooled,
         result_section=result_section,

@@ -15,8 +15,15 @@ from fedcore.analyses.regression.fitted import read_fit
 from fedcore.analyses.regression.formula import ModelFormula, columns_of, read_formula
 from fedcore.analyses.regression.selection import list_warnings, select_frame
 from fedcore.analyses.regression.site_model import SiteModel
+from fedcore.analyses.validation.calibration import (
+    MAX_GROUPS,
+    draw_calibration,
+    group_risks,
+    tabulate_calibration,
+)
 from fedcore.analyses.validation.measures import MEASURES, compare_risks, measure
 from fedcore.analyses.validation.pooling import HEAD, with_interval
+from fedcore.tasks.errors import InvalidParameterError
 from fedcore.tasks.parameters import Parameters
 
 if TYPE_CHECKING:
@@ -66,6 +73,13 @@ class Validation(Analysis):
             f"predicts, with standard errors: {', '.join(self._metrics)}."
         )
 
+        self._has_plot = parameters.choice("calibration", "false", ("false", "true")) == "true"
+        if self._has_plot and not self.fit.predicts_risks:
+            allowed = "true for a logistic model, or a Cox model with times"
+            raise InvalidParameterError("calibration", "true", allowed, "the fit predicts no risks")
+        if self._has_plot:
+            self.leaves += " Also the size, predicted risk and observed risk of up to ten groups."
+
     def _check_formula(self, formula: ModelFormula) -> None:
         if formula.start:
             raise ValueError("rows with a start time cannot be validated; use Surv(time, event)")
@@ -78,7 +92,16 @@ class Validation(Analysis):
     def disclosure(self) -> Disclosure:
         """What the job reveals. Its sites have the role of validation sites."""
         risks = ["observed_expected"] if self.risk_times else []
-        return replace(super().disclosure, measures=(*MEASURES[self.fit.model], *risks))
+        measures = (*MEASURES[self.fit.model], *risks)
+        if not self._has_plot:
+            return replace(super().disclosure, measures=measures)
+        # The organizer chooses the model, and with it who is in which group.
+        return replace(
+            super().disclosure,
+            base_level="detailed",
+            measures=(*measures, "calibration"),
+            warning="the risk groups of two similar models can differ by one person's outcome",
+        )
 
     def prepare(self, rows: SiteRows) -> ModelFrame:
         """Return the variables of the complete rows."""
@@ -95,12 +118,18 @@ class Validation(Analysis):
         return frame
 
     def _no_figures(self) -> Weights:
-        return {"figures": np.zeros((len(self.sites), len(self._metrics), 3))}
+        zeros: Weights = {"figures": np.zeros((len(self.sites), len(self._metrics), 3))}
+        if self._has_plot:
+            zeros["calibration"] = np.zeros((len(self.sites), MAX_GROUPS, 4))
+        return zeros
 
     @site_sum(all_rows=True, zeros=_no_figures)
     @np.errstate(all="ignore")
     def performance(self, frame: ModelFrame) -> Weights:
-        """Return rows, estimates and standard errors, as float64 of shape (sites, metrics, 3)."""
+        """Return rows, estimates and standard errors, as float64 of shape (sites, metrics, 3).
+
+        For a calibration plot, also return `group_risks`.
+        """
         # A measure at chosen coefficients is a sum like those of a fit, so it has their checks.
         model = SiteModel(frame, self.fit.find_levels(self.formula))
         coefficients = np.array(self.fit.coefficients)
@@ -118,6 +147,8 @@ class Validation(Analysis):
             has_error = np.isfinite(variance) and _DEPENDENT not in frame.rows.warnings
             if np.isfinite(value):
                 cells[:] = [len(frame.rows), value, np.sqrt(variance) if has_error else 0]
+        if self._has_plot:
+            sums["calibration"][frame.rows.site] = group_risks(frame, predictor, self.fit.baseline)
         return sums
 
     def run(self) -> Steps[AnalysisResult]:
@@ -134,7 +165,7 @@ class Validation(Analysis):
                     warnings.append(f"{metric} cannot be estimated at {site}")
         table = ResultTable(title="Performance, with 95% intervals", head=HEAD, rows=rows)
         subset = f" where {self.formula.subset.text}" if self.formula.subset else ""
-        return AnalysisResult(
+        result = AnalysisResult(
             title=f"Validation for {self.formula.label_outcome(self.codebook)}",
             methods=(
                 f"The {self.fit.model} model {self.fit.formula} was applied without refitting to "
@@ -145,14 +176,36 @@ class Validation(Analysis):
             tables={"performance": table},
             warnings=warnings,
         )
+        if self._has_plot:
+            self._add_calibration(result, totals)
+        return result
+
+    def _add_calibration(self, result: AnalysisResult, totals: Weights) -> None:
+        table = tabulate_calibration(self.sites, totals["calibration"], self.fit.baseline)
+        result.tables["calibration"] = table
+        result.methods += (
+            " For the calibration plot, each site's rows were grouped by tenths of predicted risk, "
+            "and groups with too few people, events or follow-up were merged with a neighbor."
+        )
+        for site in self.sites:
+            if site not in table.column("site"):
+                result.warnings.append(f"{site} has too little data for the calibration plot")
 
     def draw(self, result: AnalysisResult) -> dict[str, Figure]:
-        """Return a forest plot with a panel for each measure, if there are several sites."""
+        """Return a forest plot if there are several sites, and any calibration plot."""
+        figures = {}
+        rows = result.tables["performance"].rows
+        if len(rows) > len(self._metrics):
+            figures["forest_plot"] = self._draw_forest(rows)
+        calibration = result.tables.get("calibration")
+        if calibration is not None and calibration.rows:
+            figures["calibration_plot"] = draw_calibration(calibration)
+        return figures
+
+    def _draw_forest(self, rows: list[Any]) -> Figure:
+        """Return a figure with a panel for each measure."""
         from matplotlib.figure import Figure
 
-        rows: list[Any] = result.tables["performance"].rows
-        if len(rows) == len(self._metrics):
-            return {}
         figure = Figure(
             figsize=(7, 0.6 * len(self._metrics) + 0.25 * len(rows)), layout="constrained"
         )
@@ -160,4 +213,4 @@ class Validation(Analysis):
         for site, _, metric, value, _, low, high in reversed(rows):
             panels[metric].plot([low, value, high], [site] * 3, "s-C0", markevery=[1])
             panels[metric].set(xlabel=metric, ymargin=0.2)
-        return {"forest_plot": figure}
+        return figure

@@ -64,16 +64,22 @@ def compare_risks(
     """Yield observed over expected risk at each time, for float64 of shape (rows,)."""
     frame = model.frame
     cumulative_hazard(model, np.zeros_like(predictor), baseline.times)  # for its checks
-    times, events = np.unique(frame.time[frame.outcome == 1], return_counts=True)
-    at_risk = len(predictor) - np.searchsorted(np.sort(frame.time), times)
     for time, hazard in zip(baseline.times, baseline.cumulative_hazard, strict=True):
-        is_past = times * (1 - TIME_TOLERANCE) <= time
-        survival = (1 - events / at_risk)[is_past].prod()
-        greenwood = (events / at_risk / (at_risk - events))[is_past].sum()
+        survival, variance = kaplan_meier(frame.time, frame.outcome == 1, time)
         risks = -np.expm1(-hazard * np.exp(predictor - baseline.center))
         # A chosen baseline must not turn the risks into a step at one person.
         model.check(Derivatives(0, np.zeros(0), np.zeros(0), [risks * (1 - risks)]))
-        yield (1 - survival) / risks.mean(), greenwood * (survival / risks.mean()) ** 2
+        yield (1 - survival) / risks.mean(), variance / risks.mean() ** 2
+
+
+def kaplan_meier(times: Floats, has_event: NDArray[np.bool_], horizon: float) -> Estimate:
+    """Return the survival with Greenwood's variance, for float64 and bool of shape (rows,)."""
+    event_times, events = np.unique(times[has_event], return_counts=True)
+    at_risk = len(times) - np.searchsorted(np.sort(times), event_times)
+    is_past = event_times * (1 - TIME_TOLERANCE) <= horizon
+    survival = (1 - events / at_risk)[is_past].prod()
+    greenwood = (events / at_risk / (at_risk - events))[is_past].sum()
+    return survival, greenwood * survival**2
 
 
 def _recalibrate(model: SiteModel, columns: Floats, offset: Floats) -> Estimate:

@@ -18,7 +18,7 @@ _Z = 1.959963984540054
 
 def _rescale(metric: str, value: float, error: float) -> tuple[float, float, Callable[[Any], Any]]:
     """Return an estimate and its error on a scale without bounds, and the way back."""
-    if metric in {"roc_auc", "concordance", "brier_score"}:
+    if metric in {"roc_auc", "concordance", "brier_score", "risk"}:
         logit = np.log(value / (1 - value))
         return logit, error / (value * (1 - value)), lambda logit: 1 / (1 + np.exp(-logit))
     if metric in {"calibration_slope", "calibration_intercept"}:
@@ -63,6 +63,10 @@ def pool_folds(folds: Sequence[AnalysisResult]) -> AnalysisResult:
         rows.append(["all sites", int(sizes.sum()), metric, restore(mean), None, *limits])
 
     performance = ResultTable(title="Performance at the site left out", head=HEAD, rows=rows)
+    tables = {"performance": performance, "heterogeneity": spread}
+    if "calibration" in folds[0].tables:
+        groups = [row for fold in folds for row in fold.tables["calibration"].rows]
+        tables["calibration"] = folds[0].tables["calibration"].model_copy(update={"rows": groups})
     return AnalysisResult(
         title="Cross-validation by site",
         methods=(
@@ -70,7 +74,7 @@ def pool_folds(folds: Sequence[AnalysisResult]) -> AnalysisResult:
             "error were pooled by random effects (DerSimonian and Laird), on the scales of their "
             "intervals."
         ),
-        tables={"performance": performance, "heterogeneity": spread},
+        tables=tables,
         warnings=[warning for fold in folds for warning in fold.warnings],
         analysis=folds[0].analysis,
         parameters=folds[0].parameters,

@@ -10,12 +10,12 @@ from pydantic.alias_generators import to_camel
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore.analyses.base.result import FIT_FILE
-from fedcore.analyses.study_report.jobs import read_job
+from fedcore.analyses.study_report.jobs import UnansweredCall, describe_question, read_job
 from fedcore.analyses.study_report.page import write_study_report
 from fedcore.analyses.study_report.results import create_analysis, read_result
 from fedcore.analyses.validation.pooling import pool_folds
 from fedcore.jobs.errors import JobError
-from fedcore.jobs.evaluation_project import validation_task
+from fedcore.jobs.evaluation_project import allows_calibration_plot, validation_task
 from fedcore.jobs.local.runs import RUNS
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.jobs.places import Place
@@ -37,14 +37,18 @@ if TYPE_CHECKING:
 _MODELS = {"gaussian": "linear", "binomial": "logistic", "poisson": "poisson"}
 
 
+def _explain(error: JobError) -> str:
+    # The job file to which the problems point is not the user's.
+    problems = [f"{problem.field}: {problem.message}" for problem in error.problems]
+    return "\n".join(problems) or error.message
+
+
 @contextmanager
 def _as_run_error() -> Iterator[None]:
     try:
         yield
     except JobError as error:
-        # The job file to which the problems point is not the user's.
-        problems = [f"{problem.field}: {problem.message}" for problem in error.problems]
-        raise RunError("\n".join(problems) or error.message) from None
+        raise RunError(_explain(error)) from None
     except (InvalidJobError, ValueError, OSError) as error:
         raise RunError(str(error)) from None
 
@@ -105,6 +109,7 @@ class Study:
         self._rehearse = rehearse
         self._run_dirs: dict[str, Path] = {}
         """The latest answer to each question of this session."""
+        self._unanswered: dict[str, UnansweredCall] = {}
         self._pooled: dict[Path, AnalysisResult] = {}
         self._read()
 
@@ -461,7 +466,12 @@ class Study:
 
     @_as_run_error()
     def validate(
-        self, fit: StudyResult, sites: str | Sequence[str] = (), outcome: str | None = None
+        self,
+        fit: StudyResult,
+        sites: str | Sequence[str] = (),
+        outcome: str | None = None,
+        *,
+        calibration: bool | None = None,
     ) -> StudyResult:
         """Measure how well a model predicts, without fitting it again.
 
@@ -473,6 +483,9 @@ class Study:
             By default, the ``validationSites`` of the terms.
         outcome : str, optional
             For a regression: another left side of its formula.
+        calibration : bool, optional
+            For a logistic model, or a Cox model with ``times``: whether to plot observed against
+            predicted risks. By default, yes if the terms allow it, or if the data is your own.
 
         Returns
         -------
@@ -487,23 +500,29 @@ class Study:
         job = load_job(fit.run_dir / JOB)
         fitted = job.spec.task
         if fitted.analysis == "regression":
-            parameters = validation_task(job, fit.run_dir)["parameters"]
+            parameters = self._validation_parameters(fit, calibration=calibration)
             return self.analyze("validation", sites=sites, outcome=outcome, **parameters)
         if outcome:
             raise RunError("only a regression can be validated on another outcome")
+        if calibration is not None:
+            raise RunError(
+                "calibration is for regressions; other models follow the study's metrics"
+            )
         model = fit.run_dir / MODEL
         task = {"analysis": fitted.analysis, "parameters": dict(fitted.parameters)}
         run_dir = self._run({"task": task}, sites, model)
         return StudyResult(run_dir, read_job(run_dir).validation())
 
     @_as_run_error()
-    def cross_validate(self, fit: StudyFit) -> StudyResult:
+    def cross_validate(self, fit: StudyFit, *, calibration: bool | None = None) -> StudyResult:
         """Fit a regression without each site in turn, and validate it there.
 
         Parameters
         ----------
         fit : StudyFit
             The regression. Each of its sites costs two jobs.
+        calibration : bool, optional
+            As for `validate`.
 
         Returns
         -------
@@ -525,7 +544,8 @@ class Study:
 
         # Find what would stop a later job, before any site is asked.
         codebook = {"codebook": job.spec.task_parameters["codebook"]}
-        create_analysis("validation", validation_task(job, fit.run_dir)["parameters"] | codebook)
+        parameters = self._validation_parameters(fit, calibration=calibration)
+        create_analysis("validation", parameters | codebook)
         terms = self._read().terms
         if terms is not None and not self._data:
             _check_folds(terms, len(sites) - 1)
@@ -538,7 +558,8 @@ class Study:
                 "parameters": job.spec.task.parameters | {"title": title},
             }
             run_dir = self._run({"task": task}, [name for name in sites if name != site])
-            validation = self.validate(StudyFit(run_dir, read_result(run_dir)), site)
+            fold = StudyFit(run_dir, read_result(run_dir))
+            validation = self.validate(fold, site, calibration=calibration)
             folds.append(read_result(validation.run_dir))
         pooled = pool_folds(folds)
         pooled.title += f": {job.spec.task.parameters['formula']}"
@@ -560,9 +581,19 @@ class Study:
             That file.
         """
         write_study_report(
-            [*map(read_job, self._run_dirs.values())], Path(file), pooled=[*self._pooled.values()]
+            [*map(read_job, self._run_dirs.values())],
+            Path(file),
+            pooled=[*self._pooled.values()],
+            unanswered=[*self._unanswered.values()],
         )
         return Path(file)
+
+    def _validation_parameters(
+        self, fit: StudyResult, *, calibration: bool | None
+    ) -> dict[str, Any]:
+        may_plot = bool(self._data) or allows_calibration_plot(self._read())
+        task = validation_task(load_job(fit.run_dir / JOB), fit.run_dir, may_plot=may_plot)
+        return {**task["parameters"], **_as_parameters({"calibration": calibration})}
 
     def _read(self) -> StudySpec:
         study = load_settings(self._file, StudySpec)
@@ -625,7 +656,16 @@ class Study:
 
         store = self._file.parent / RUNS / ".calls"
         call = StudyCall(self._place, store, study, spec=spec, sites=sites, inputs=inputs)
-        run_dir = call.complete("validation" if model else task["analysis"])
+        name = "validation" if model else task["analysis"]
+        try:
+            run_dir = call.complete(name)
+        except JobError as error:
+            # A report of only the analyses that worked would be selective.
+            title = task["parameters"].get("title", name)
+            asked = describe_question(task["parameters"])
+            self._unanswered[question] = UnansweredCall(title, asked, _explain(error))
+            raise
+        self._unanswered.pop(question, None)
         self._run_dirs[question] = run_dir
         return run_dir
 
