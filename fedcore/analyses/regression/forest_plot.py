@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from matplotlib import rc_context
 from matplotlib.figure import Figure
-from matplotlib.ticker import LogLocator, NullLocator
+from matplotlib.ticker import LogLocator, MaxNLocator, NullLocator
 
 if TYPE_CHECKING:
     from fedcore.analyses.base.result import AnalysisResult
@@ -39,7 +39,11 @@ def draw_forest(result: AnalysisResult, ratio: str | None) -> Figure:
     if ratio:
         axes.set_xscale("log")
         left, right = axes.get_xlim()
-        axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if right < 500 * left else (1,)))
+        # In a narrow range, 1 would be the only logarithmic tick.
+        if right < 5 * left:
+            axes.xaxis.set_major_locator(MaxNLocator(6, steps=(1, 2, 5, 10)))
+        else:
+            axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5) if right < 500 * left else (1,)))
         axes.xaxis.set_minor_locator(NullLocator())
         axes.xaxis.set_major_formatter("{x:g}")
     axes.set_yticks(range(len(rows)), [row["label"] for row in rows])

@@ -120,7 +120,8 @@ def draw_calibration(table: ResultTable) -> Figure:
     top = min(1, max(axes.get_xlim()[1], axes.get_ylim()[1]))
     axes.plot([0, top], [0, top], "--", color="gray", linewidth=1, zorder=0)
     axes.set(xlim=(0, top), ylim=(0, top), title=table.title)
-    axes.set(xlabel="Predicted risk", ylabel="Observed risk, with 95% interval")
+    intervals = " (95% CI)" if any(table.column("std_error")) else ""
+    axes.set(xlabel="Predicted risk", ylabel=f"Observed risk{intervals}")
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(frameon=False)
     return figure

@@ -591,7 +591,8 @@ class Study:
     def _validation_parameters(
         self, fit: StudyResult, *, calibration: bool | None
     ) -> dict[str, Any]:
-        may_plot = bool(self._data) or allows_calibration_plot(self._read())
+        is_unrestricted = bool(self._data) and not self._rehearse
+        may_plot = is_unrestricted or allows_calibration_plot(self._read())
         task = validation_task(load_job(fit.run_dir / JOB), fit.run_dir, may_plot=may_plot)
         return {**task["parameters"], **_as_parameters({"calibration": calibration})}
 

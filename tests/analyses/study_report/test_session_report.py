@@ -54,7 +54,7 @@ def test_it_has_cohorts_models_side_by_side_calibration_and_refusals(tmp_path, m
     # The validation at a training site has no diagram of its own.
     assert re.findall("<h3>Cohort at (.*?)<", page) == ["north and south", "west"]
     assert "Read at 2 sites people: 274, rows: 822" in text
-    assert re.search("Not age >= 18 . people: 46, rows: 138", text)
+    assert "Not age >= 18 people: 46, rows: 138" in text
     assert "Eligible people: 228, rows: 684" in text
 
     cells = []
