@@ -27,7 +27,7 @@ from bench.figures import machine, require_kernels, spread, tell
 from bench.job import FEDCORE
 from bench.ports import free_port
 from fedcore import Study
-from fedcore.federation.site.records import SiteStore
+from fedcore.federation.site.store.site_store import SiteStore
 from fedcore.spec import API_VERSION, KIND
 
 _HERE = Path(__file__).parents[1]

@@ -19,6 +19,7 @@ from bench.federation.processes import HUB, STEWARD, LocalFederation
 from bench.figures import machine, tell
 from fedcore.analyses.cohort.files import mapping_file
 from fedcore.federation.hub.jobs import list_jobs
+from fedcore.federation.site.decisions import Approval
 from fedcore.federation.site.joining import add_dataset
 from fedcore.supervision.processes import COMMAND
 
@@ -107,18 +108,12 @@ def _complete(federation: LocalFederation, *words: str) -> None:
 
 def _count(steward: Steward) -> dict[str, int]:
     site = steward.site()
-    subjects = steward.store.read_decisions().values()
-    entries = [entry for decisions in subjects for entry in decisions.history]
-    # The approval of a study is also recorded for the job that was shown, with the same time.
-    approval_times = {entry.at for entry in entries if entry.action == "approved"}
-    approvals = [decisions.approval for decisions in subjects if decisions.approval]
-    override_times = {
-        approval.at for approval in approvals if approval.accepted_people or approval.warnings
-    }
+    approvals = [entry for entry in steward.store.read_decisions() if isinstance(entry, Approval)]
+    overrides = [entry for entry in approvals if entry.accepted_people or entry.warnings]
     return {
         "jobs": sum(job.started_at is not None for job in site.jobs),
-        "approvals": len(approval_times),
-        "warnings_overridden": len(override_times),
-        "cohorts": len(site.released),
+        "approvals": len(approvals),
+        "warnings_overridden": len(overrides),
+        "cohorts": len(steward.store.read_released()),
         "data_versions": len({version for job in site.jobs for version in job.used_data}),
     }

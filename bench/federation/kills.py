@@ -123,7 +123,7 @@ def _check_refused(federation: LocalFederation, excess: HubJob) -> None:
     for site in _SITES:
         record = federation.record(site, excess)
         assert record is not None
-        exceeded = [difference.term for difference in record.differences]
+        exceeded = [difference.term for difference in record.verdict.differences]
         _require(
             record.started_at is None and exceeded == ["jobs"],
             f"{site} has not refused {excess.id}, which exceeds the study's allowance",

@@ -14,8 +14,8 @@ import psutil
 from bench.ports import free_port
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.site.joining import add_dataset, join_federation
-from fedcore.federation.site.records import SiteStore
 from fedcore.federation.site.steward import Steward
+from fedcore.federation.site.store.site_store import SiteStore
 from fedcore.jobs.hub.add_job import add_job
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.messenger import TerminalMessenger

@@ -149,7 +149,7 @@ class Service:
 
 def _has_code(steward: Steward) -> bool:
     site = steward.store.read_site()
-    return site is not None and any(job.files for job in site.jobs)
+    return site is not None and any(job.verdict.files for job in site.jobs)
 
 
 class Study:
@@ -353,7 +353,7 @@ def measure_study(
             "coordinator_restarts": end.resume if end else None,
             "resumed_by_organizer": study.job.read_request().continuations,
             "further_approvals_needed": sum(
-                Steward(folder / name / "site").job("soak").held_at > 0 for name in study.names
+                bool(Steward(folder / name / "site").job("soak").holds) for name in study.names
             ),
             "requests_repeated": sum("repeated" in line for line in audit),
             "stragglers_canceled": sum(

@@ -20,7 +20,7 @@ from fedcore.cli.hints import HintingCommand
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from fedcore.federation.console.request import JobRequest, StudyStatus
+    from fedcore.federation.console.request import RequestStatus, StudyStatus
     from fedcore.federation.site.settings import SiteSettings
     from fedcore.federation.site.steward import Steward
 
@@ -378,8 +378,8 @@ def trial(
     """Carry out a trial for fedcore site run."""
     from fedcore.federation.site.trial_process import try_offer
 
-    try_offer(folder, site_dir, job_dir)
-    os._exit(0)  # the task may have left threads behind
+    exit_code = try_offer(folder, site_dir, job_dir)
+    os._exit(exit_code)  # the task may have left threads behind
 
 
 @app.command(hidden=True)
@@ -450,27 +450,29 @@ def _find_only_key(folder: Path) -> Path:
 def jobs(*, state_dir: _StateDir = _STATE) -> None:
     """List this site's studies and their jobs."""
     from fedcore.federation.console.request import SiteOverview
+    from fedcore.federation.site.causes import CauseKind, VerdictCause
 
     with _steward(state_dir) as steward:
-        site = steward.site()
+        site = steward.site(with_archive=False)
         problem = steward.store.find_write_problem()
         for url, error in site.hubs.items():
             if error:
                 print(printable(f"{url}: {error}"), file=sys.stderr)
         if problem:
             print(f"{problem}, so this list may be out of date", file=sys.stderr)
-        if not site.jobs:
-            print("no jobs are offered")
+        for offer in site.unreadable:
+            print(f"{offer.name}: refused ({offer.problem})")
         overview = SiteOverview(steward)
+        if not overview.requests and not site.unreadable:
+            print("no jobs are offered")
         for study in overview.studies.values():
             # A job without terms is its own study, and needs no heading.
             if study.record.id not in overview.requests:
                 _show(study=study)
             for request in study.requests:
                 # A site that cannot write pauses its jobs, and cannot record that either.
-                if problem and request.job.state in {"approved", "paused"}:
-                    request.job.state = "paused"
-                    request.job.why = problem
+                if problem and request.record.state in {"approved", "paused"}:
+                    request.record.verdict.causes = (VerdictCause(CauseKind.FAULT, problem),)
                 _show(request=request)
             print()
 
@@ -481,21 +483,28 @@ def _show(**subjects: object) -> None:
     print(render("terminal.txt.j2", **subjects), end="")
 
 
-def _find(steward: Steward, name: str) -> tuple[StudyStatus, JobRequest | None]:
+def _find(steward: Steward, name: str) -> tuple[StudyStatus, RequestStatus | None]:
     """Return the study with this name, or else the job with this name and its study."""
-    from fedcore.federation.console.request import SiteOverview
+    from fedcore.federation.console.request import SiteOverview, read_request
 
-    study_id, job = steward.find(name)
-    overview = SiteOverview(steward)
-    return overview.studies[study_id], overview.requests[job.id] if job else None
+    study_id, record = steward.find(name)
+    study = SiteOverview(steward, with_archive=False).studies[study_id]
+    return study, read_request(steward, record.id) if record else None
 
 
-def _only(requests: list[JobRequest], question: str) -> JobRequest:
+def _find_request(steward: Steward, name: str) -> RequestStatus:
+    """Return the job with this name, or else the request of the study with this name."""
+    study, request = _find(steward, name)
+    own_requests = [request for request in study.requests if request.job is None]
+    return request or _only(own_requests, "request of its own")
+
+
+def _only(requests: list[RequestStatus], question: str) -> RequestStatus:
     """Return the one request that a study's name stands for, or raise ValueError."""
     if not requests:
         raise ValueError(f"the study has no {question}; fedcore site jobs shows what its jobs need")
     if len(requests) > 1:
-        ids = ", ".join(request.job.id for request in requests)
+        ids = ", ".join(request.record.id for request in requests)
         raise ValueError(f"the study's jobs have different {question}; name one of {ids}")
     return requests[0]
 
@@ -517,34 +526,34 @@ def _signer(by: str) -> str:
 
 
 @_command("try study", name="try")
-def try_job(*, job: _Job, state_dir: _StateDir = _STATE) -> None:
-    """Try a job on this site's data.
+def try_job(*, name: _Name, state_dir: _StateDir = _STATE) -> None:
+    """Try a job on this site's data, or check the table against a study's codebook.
 
     Nothing is sent. Code that is not built in has to be approved first.
 
     Exit codes: 0 passed, 1 failed, 2 it cannot be tried.
     """
     from fedcore._util.files.lock import lock_file
+    from fedcore.federation.console.request import read_request
 
     with _steward(state_dir) as steward:
-        job_id = steward.job(job).id
-        requested_at = time.time()
-        steward.request_trial(job_id)
+        record_id = _find_request(steward, name).record.id
+        steward.request_trial(record_id)
         # `fedcore site run` carries out the trial. Wait for its result.
         while True:
-            record = steward.job(job_id)
-            result = record.trial
-            if result and result.at >= requested_at and result.state != "running":
+            request = read_request(steward, record_id)
+            if not request.is_trying:
                 break
-            if record.state == "ended" or record.trial_refused_at >= requested_at:
-                raise ValueError(f"{job} cannot be tried: it is {record.state} ({record.why})")
             # The lock is free only if the site is not running.
             lock = lock_file(steward.store.run_lock)
             if lock is not None:
                 os.close(lock)
                 raise ValueError("the trial will run when you start fedcore site run")
             time.sleep(_POLL_SECONDS)
-        _, request = _find(steward, job_id)
+        record = request.record
+        result = record.trial
+        if result is None or record.state == "ended" or not record.verdict.is_approvable:
+            raise ValueError(f"{name} cannot be tried: it is {record.state} ({record.why})")
     _show(request=request)
     raise typer.Exit(int(result.state == "failed"))
 
@@ -560,11 +569,11 @@ def review(*, name: _Name, by: _By = "", state_dir: _StateDir = _STATE, yes: _Ye
         study, request = _find(steward, name)
         by_archive = {
             waiting.job.offer.code_sha256: waiting
-            for waiting in study.requests
+            for waiting in study.jobs
             if "review" in waiting.job.needs
         }
         request = request or _only(list(by_archive.values()), "code to review")
-        chosen = request.job
+        chosen = request.record
         files = steward.code(chosen.id)
         for file in files:
             print(f"==> {file.name} ({file.change})")
@@ -621,6 +630,8 @@ def approve(
     again; --ask-each and --no-metrics then stay in force. A job without terms is approved exactly
     as it is.
     """
+    from fedcore.federation.console.request import JobRequest
+
     flags = {
         "metrics": no_metrics and "--no-metrics",
         "comparison": share_comparison and "--share-comparison",
@@ -629,23 +640,23 @@ def approve(
     }
     with _steward(state_dir) as steward:
         study, request = _find(steward, name)
-        names_study = request is None or request.job.id == study.record.id
+        names_study = request is None or request.record.id == study.record.id
         if refresh or (names_study and study.state == "paused"):
             _refuse_unused(flags, set())
             _resume_or_refresh(steward, study, _signer(by), refresh=refresh, yes=yes)
             return
 
         request = request or _only(study.proposals, "terms to approve")
-        job = request.job
-        if job.state in {"waiting", "declined"}:
+        record = request.record
+        if record.state in {"waiting", "declined"}:
             _refuse_unused(flags, request.choices)
             _show(request=request, is_question=True)
             with suppress(ValueError):  # the trial explains why a table does not fit
-                changes = steward.source_changes(study.record, job)
+                changes = steward.source_changes(study.record, record)
                 if changes is not None:
                     _show(changes=changes)
-            if job.risk and not force:
-                raise ValueError(f"{job.risk}; pass --force to accept that, or decline")
+            if record.verdict.risk and not force:
+                raise ValueError(f"{record.verdict.risk}; pass --force to accept that, or decline")
             if not yes:
                 typer.confirm("Take part?", abort=True)
 
@@ -655,16 +666,16 @@ def approve(
             ask_each |= earlier.ask_each
             no_metrics |= earlier.sharing.metrics != earlier.offer.study.metrics
         steward.approve(
-            job.id,
-            job.version,
+            record.id,
+            record.version,
             _signer(by),
             metrics=not no_metrics,
             comparison=share_comparison,
             ask_each=ask_each,
             force=force,
         )
-    if job.source == "hub" and not request.reviews(job.offer):
-        print(f"approved; its code still needs fedcore site review {job.id}")
+    if isinstance(request, JobRequest) and request.lacks_review:
+        print(f"approved; its code still needs fedcore site review {record.id}")
     else:
         print("approved")
 
@@ -727,7 +738,7 @@ def decline(
 @_command("tell study")
 def tell(
     *,
-    job: _Job,
+    name: _Name,
     text: Annotated[
         str, typer.Argument(help="What to send. Default: the job's latest error.")
     ] = "",
@@ -740,10 +751,10 @@ def tell(
     An error may quote the data, so this is the only way that it leaves the site.
     """
     with _steward(state_dir) as steward:
-        chosen = steward.job(job)
+        chosen = _find_request(steward, name).record
         message = text or chosen.error
         if not message:
-            raise ValueError(f"{job} has no error; pass the text to send")
+            raise ValueError(f"{name} has no error; pass the text to send")
         print(printable(message))
         if not (text or yes):
             typer.confirm("This may quote the data. Send it to the organizer?", abort=True)

@@ -1,6 +1,7 @@
 """Exceptions of federations.
 
 ValueError
+├── SiteStoreError         a site cannot read or write its store
 └── ProtocolMismatchError  a hub and a site have different protocols of a built-in analysis
 """
 
@@ -9,6 +10,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from fedcore.version import build_version
+
+
+class SiteStoreError(ValueError):
+    """A site cannot read or write its store. The message is for the site's people."""
+
+    def __init__(self, message: str, *, is_disk_full: bool = False) -> None:
+        super().__init__(message)
+        self.is_disk_full = is_disk_full
 
 
 @dataclass(eq=False)

@@ -87,7 +87,7 @@ def find_excess(
     # After an amendment, a job may still carry earlier terms. Those chose its copy of the table,
     # which other code can read in full, and the sums that its workers join.
     carried = offer.study.terms or terms
-    yield from find_amendments(_list_codebook(offer.study), _list_codebook(study))
+    yield from _compare_codebooks(offer.study, study)
     if terms.members == "all" and carried.members != "all":
         yield TermDifference("members", carried.members, terms.members)
 
@@ -131,6 +131,13 @@ def find_excess(
         yield TermDifference("comparison", asked=True, agreed=False)
     yield from _check_role(terms, offer, disclosure, site)
     yield from _check_arguments(terms, offer)
+
+
+def _compare_codebooks(asked: StudySpec, agreed: StudySpec) -> list[TermDifference]:
+    # A site does this in every pass, and listing hundreds of variables is slow.
+    if asked.codebook == agreed.codebook:
+        return []
+    return find_amendments(_list_codebook(asked), _list_codebook(agreed))
 
 
 def _check_risk_times(terms: StudyTerms, disclosure: Disclosure) -> Iterator[TermDifference]:

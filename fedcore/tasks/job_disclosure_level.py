@@ -5,14 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from fedcore.protocol.disclosure import MEANINGS, declared_level, exceeds
+from fedcore.protocol.disclosure import MEANINGS, Level, declared_level, exceeds
 from fedcore.tasks.entrypoint import load_entrypoint
 from fedcore.tasks.errors import EntrypointError, TaskRefusedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from fedcore.protocol.disclosure import Level
     from fedcore.spec import Spec
     from fedcore.tasks.disclosure_thresholds import DatasetRules
     from fedcore.tasks.entrypoint import Entrypoint

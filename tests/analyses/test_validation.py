@@ -69,7 +69,7 @@ def test_a_site_validates_only_with_that_role_or_with_results_by_site(consent, s
         world.lies["study"] = offer.study.model_copy(update={"terms": terms})
     world.offer(job)
     if consent == "none":
-        assert [difference.term for difference in world.record(job).differences] == [
+        assert [difference.term for difference in world.record(job).verdict.differences] == [
             "validationSites"
         ]
     else:

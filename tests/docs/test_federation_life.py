@@ -102,7 +102,7 @@ class LongLivedFederation(WarmFederation):
 
     def jobs_used(self, job):
         study_id = self.record(SITES[0], job).study_id
-        return len(self.steward(SITES[0]).study(study_id).bookings)
+        return self.steward(SITES[0]).study(study_id).charges
 
     def copies(self, site):
         studies = self.steward(site).site().studies.values()

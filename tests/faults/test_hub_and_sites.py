@@ -130,7 +130,7 @@ def test_three_sites_mask_their_updates_and_keep_the_model_despite_a_wrong_clock
 
     # The partners are those that the steward was shown.
     keys = study.hub.read().keys
-    shown = {text for _, text in study.at().terms}
+    shown = {text for _, text in study.at().verdict.terms}
     assert shown >= {f"insurer {keys['insurer']}", f"lab {keys['lab']}", "all 3 organizations"}
     roster = json.loads((study.folder_at() / "roster.json").read_text())
     assert list(roster.values()) == list(keys.values())
@@ -253,7 +253,7 @@ def task(context):
     (study.job.path / "versions/000005.json").write_text("{")
     fedcore("resume", "study", "--rounds=6", "--detach")
     study.approve_at(study.sites, study.job)
-    eventually(lambda: any(study.at(site).held for site in study.sites))
+    eventually(lambda: any(study.at(site).holds for site in study.sites))
     for hold in holds:
         hold.unlink()
     questions = {}

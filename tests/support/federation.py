@@ -44,7 +44,7 @@ class WarmFederation(LocalFederation):
     def _has_taken_decisions(self, site, job):
         steward = self.steward(site)
         job_id = self.record(site, job).id
-        return steward.site().audited.get(job_id) == len(steward.decisions(job_id).history)
+        return steward.site().last_decision >= steward.decisions(job_id).last("approved")
 
     def wait_for_end(self, job):
         """Wait until all sites are done with a job, and return its phase."""

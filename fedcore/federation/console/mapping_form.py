@@ -13,13 +13,13 @@ from fedcore.analyses.cohort.loading import read_mapping
 from fedcore.analyses.cohort.mapping import ColumnMapping, MismatchError, expected_codes
 from fedcore.analyses.tables.categories import as_categories, sort_categories, stored_name
 from fedcore.analyses.tables.reading import read_table
-from fedcore.federation.site.records import Finding, list_misfits
+from fedcore.federation.site.verdicts import Finding, list_mismatches
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from fedcore.federation.site.frozen_data import DataVault
-    from fedcore.federation.site.records import JobRecord
+    from fedcore.federation.site.records import OfferRecord
 
 _MAX_CODES = 255
 
@@ -30,28 +30,29 @@ class MappingForm:
     The name of a field is the quoted name of its variable, a colon, and that of the setting.
     """
 
-    def __init__(self, vault: DataVault, job: JobRecord) -> None:
-        codebook = job.offer.study.codebook
-        if codebook is None or job.use is None or job.use.dataset.path is None:
+    def __init__(self, vault: DataVault, record: OfferRecord) -> None:
+        use = record.verdict.use
+        codebook = record.offer.study.codebook
+        if codebook is None or use is None or use.dataset.path is None:
             raise ValueError("this request has no table to map")
-        dataset = job.use.dataset
-        stored = read_mapping(vault.find_mapping(job.study_id, dataset))
+        dataset = use.dataset
+        stored = read_mapping(vault.find_mapping(record.study_id, dataset))
         self.codebook = codebook
         self.mapping = {name: stored.get(name, ColumnMapping()) for name in codebook.variables}
         self._stored = stored
         self._table = read_table(
-            job.use.dataset.path,
+            use.dataset.path,
             person=dataset.person,
             usecols=dataset.columns,
             codes=expected_codes(codebook.variables, stored),
         )
         self.columns = [name for name in self._table.columns if name != dataset.person]
-        self.misfits: tuple[Finding, ...] = ()
+        self.mismatches: tuple[Finding, ...] = ()
         try:
             cohort = build_cohort(self._table, codebook, stored, dataset.person)
             self.account = cohort.list_counts(codebook)
         except MismatchError as error:
-            self.misfits = list_misfits(error)
+            self.mismatches = list_mismatches(error)
 
     def list_codes(self, name: str) -> dict[str, str]:
         """Return the values of a variable's column that need a meaning, each with any it has."""

@@ -21,10 +21,10 @@ from fedcore.federation.console.datasets import read_spent
 from fedcore.federation.console.job_description import describe_end
 from fedcore.federation.console.receipt import make_receipt, make_receipts
 from fedcore.federation.console.rendering import render
-from fedcore.federation.console.request import JobRequest, SiteOverview
+from fedcore.federation.console.request import RequestStatus, SiteOverview, read_request
 from fedcore.federation.console.results import read_results
 from fedcore.federation.site.policy import SitePolicy
-from fedcore.federation.site.records import MAX_MESSAGE_CHARS, JobRecord, SiteRecord, StudyRecord
+from fedcore.federation.site.records import MAX_MESSAGE_CHARS, OfferRecord, SiteRecord, StudyRecord
 from fedcore.protocol.run_files import RESULTS
 from fedcore.shipping.archive import MAX_UNPACKED_BYTES
 
@@ -66,7 +66,7 @@ class Pages:
             ("GET", "/{secret}/studies/{study}", self._study_page),
             ("POST", "/{secret}/studies/{study}", self._manage),
             ("GET", "/{secret}/datasets", self._datasets_page),
-            ("GET", "/{secret}/history", lambda _: self._page("history")),
+            ("GET", "/{secret}/history", self._history_page),
             ("GET", "/{secret}/history/{job}", self._receipt_page),
             ("GET", "/{results_key}/results/{job}/{name:.+}", self._result_file),
         ]
@@ -85,27 +85,32 @@ class Pages:
     # -- requests ----------------------------------------------------------------------------------
 
     def _requests_page(self, _: Fields) -> web.Response:
-        response = self._page("requests")
-        if all(job.state == "ended" for job in SiteOverview(self._steward).site.jobs):
+        overview = SiteOverview(self._steward, with_archive=False)
+        requests = list(reversed(overview.requests.values()))
+        response = self._page("requests", requests=requests, studies=overview.studies.values())
+        if all(record.state == "ended" for record in overview.site.offered):
             response.headers["Refresh"] = "10"
         return response
 
     def _request_page(self, fields: Fields, error: str = "") -> web.Response:
         request = self._request(fields)
-        job = request.job
-        if job.state == "ended":
+        record = request.record
+        if record.state == "ended":
             if error:
                 raise ValueError(error)
-            return self._redirect(f"history/{job.id}")
+            return self._redirect(f"history/{record.id}")
         if request.should_request_trial:
-            self._steward.request_trial(job.id)
+            self._steward.request_trial(record.id)
         code = []
         code_problem = ""
         try:
-            code = list(list_code(self._steward.code(job.id)))
+            if request.job is not None:
+                code = list(list_code(self._steward.code(record.id)))
         except ValueError as problem:
             code_problem = str(problem)
-        changes = self._find_changes(request.study.record, job) if request.needs_consent else None
+        changes = (
+            self._find_changes(request.study.record, record) if request.needs_consent else None
+        )
         response = self._page(
             "request",
             error,
@@ -122,35 +127,35 @@ class Pages:
     def _decide(self, fields: Fields) -> web.Response:
         request = self._request(fields)
         try:
-            self._record(request, fields)
+            self._carry_out(request, fields)
         except ValueError as error:
             return self._request_page(fields, str(error))
-        return self._redirect(f"requests/{request.job.id}")
+        return self._redirect(f"requests/{request.record.id}")
 
-    def _record(self, request: JobRequest, fields: Fields) -> None:
+    def _carry_out(self, request: RequestStatus, fields: Fields) -> None:
         steward = self._steward
-        job = request.job
+        record = request.record
         by = fields.get("by", "")
         version = fields.get("version", "")
         match fields.get("action"):
             case "try":
-                steward.request_trial(job.id)
+                steward.request_trial(record.id)
             case "review":
                 if "reviewed" not in fields:
                     raise ValueError("confirm that you have reviewed the code")
-                steward.review(job.id, version, by)
+                steward.review(record.id, version, by)
             case "approve":
                 if not request.can_approve:
                     raise ValueError("this request cannot be approved at the moment; read it again")
                 if request.needs_fingerprint and "compared" not in fields:
                     raise ValueError("confirm that your partners see the same fingerprint")
                 if "reviewed" in fields:
-                    steward.review(job.id, version, by)
+                    steward.review(record.id, version, by)
                 steward.approve(
-                    job.id,
+                    record.id,
                     version,
                     by,
-                    metrics="metrics" in fields or not request.decides_study,
+                    metrics="metrics" in fields or not record.decides_study,
                     comparison="comparison" in fields,
                     ask_each="ask_each" in fields,
                     force="force" in fields,
@@ -163,32 +168,32 @@ class Pages:
 
     def _send_message(self, fields: Fields) -> web.Response:
         request = self._request(fields)
-        job = request.job
+        record = request.record
         by = fields.get("by", "")
         text = fields.get("text", "")
         try:
             if fields["action"] == "decline":
                 self._steward.decline(request.declined_subject, by, text)
             else:
-                self._steward.tell(job.id, by, text)
+                self._steward.tell(record.id, by, text)
         except ValueError as error:
             return self._message_page(fields, str(error))
-        return self._redirect(f"requests/{job.id}")
+        return self._redirect(f"requests/{record.id}")
 
     def _mapping_page(self, fields: Fields) -> web.Response:
         from fedcore.federation.console.mapping_form import MappingForm  # needs polars
 
         request = self._request(fields)
-        table = MappingForm(self._steward.vault, request.job)
+        table = MappingForm(self._steward.vault, request.record)
         return self._page("mapping", request=request, table=table, form=fields)
 
     def _save_mapping(self, fields: Fields) -> web.Response:
         from fedcore.federation.console.mapping_form import MappingForm  # needs polars
 
-        job = self._steward.job(fields["job"])
-        text = MappingForm(self._steward.vault, job).read(fields)
-        self._steward.save_mapping(job.id, fields.get("version", ""), fields.get("by", ""), text)
-        return self._redirect(f"requests/{job.id}/mapping")
+        record = self._steward.record(fields["job"])
+        text = MappingForm(self._steward.vault, record).read(fields)
+        self._steward.save_mapping(record.id, fields.get("version", ""), fields.get("by", ""), text)
+        return self._redirect(f"requests/{record.id}/mapping")
 
     def _code_file(self, fields: Fields) -> web.Response:
         files = {file.name: file.content for file in self._steward.code(fields["job"])}
@@ -208,7 +213,7 @@ class Pages:
         record = self._steward.study(fields["study"])
         study = SiteOverview(self._steward).studies[record.id]
         changes = self._find_changes(record)
-        receipts = make_receipts(self._steward, study.requests)
+        receipts = make_receipts(self._steward, study.site, study.jobs)
         return self._page(
             "study", error, study=study, receipts=receipts, changes=changes, form=fields
         )
@@ -233,8 +238,19 @@ class Pages:
     def _datasets_page(self, _: Fields) -> web.Response:
         datasets = SitePolicy.read(self._policy_file).datasets
         return self._page(
-            "datasets", datasets=datasets, read_spent=partial(read_spent, self._steward.state_dir)
+            "datasets",
+            datasets=datasets,
+            requests=self._list_jobs(),
+            read_spent=partial(read_spent, self._steward.state_dir),
         )
+
+    def _history_page(self, _: Fields) -> web.Response:
+        return self._page("history", requests=self._list_jobs())
+
+    def _list_jobs(self) -> list[RequestStatus]:
+        """Return all jobs, the newest first."""
+        requests = SiteOverview(self._steward).requests.values()
+        return [request for request in reversed(requests) if request.job is not None]
 
     def _receipt_page(self, fields: Fields) -> web.Response:
         receipt = make_receipt(self._steward, fields["job"])
@@ -254,25 +270,22 @@ class Pages:
 
     # -- shared by the views -----------------------------------------------------------------------
 
-    def _find_changes(self, study: StudyRecord, job: JobRecord | None = None) -> object:
+    def _find_changes(self, study: StudyRecord, record: OfferRecord | None = None) -> object:
         """Return `Steward.source_changes`, or the text of its error."""
         try:
-            return self._steward.source_changes(study, job)
+            return self._steward.source_changes(study, record)
         except ValueError as problem:
             return str(problem)
 
-    def _request(self, fields: Fields) -> JobRequest:
-        job = self._steward.job(fields["job"])
-        return SiteOverview(self._steward).requests[job.id]
+    def _request(self, fields: Fields) -> RequestStatus:
+        return read_request(self._steward, fields["job"])
 
     def _page(self, name: str, error: str = "", **values: Any) -> web.Response:
-        overview = SiteOverview(self._steward)
+        site = self._steward.store.read_site(with_archive=False)
         text = render(
             f"{name}.html.j2",
             root=f"/{self._secret}",
-            site=overview.site,
-            studies=overview.studies.values(),
-            requests=list(reversed(overview.requests.values())),
+            site=site or SiteRecord(site=""),
             stale=self._steward.store.find_write_problem(),
             error=error,
             describe_end=describe_end,

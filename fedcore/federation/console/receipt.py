@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, get_args
 from fedcore._util.files.guarded_path import GuardedPath
 from fedcore.federation.console.job_description import PlainTerms, describe_end
 from fedcore.federation.console.rendering import render
-from fedcore.federation.console.request import SiteOverview
+from fedcore.federation.console.request import JobRequest, read_request
 from fedcore.federation.console.results import read_results
 from fedcore.federation.console.traffic import SiteTraffic
-from fedcore.federation.site.gate.audit import audit_time, read_chain
+from fedcore.federation.site.gate.audit import read_chain
 from fedcore.federation.site.job_folder import RECEIPT
 from fedcore.federation.site.steward import Steward
 from fedcore.protocol.disclosure import Level
@@ -23,8 +23,9 @@ from fedcore.reporting.views.terminal import align
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from typing import Any
 
-    from fedcore.federation.console.request import JobRequest
+    from fedcore.federation.site.records import JobRecord, SiteRecord
 
 
 class Receipt:
@@ -43,14 +44,15 @@ class Receipt:
 
         # The log says which data was used. If it does not, name what was approved or asked for.
         self.used = traffic
-        terms = [offer.terms for offer in request.offers]
-        for source in job, request.decisions.approval:
-            if not traffic.levels and source and source.use and source.offer.terms in terms:
-                use = source.use
-                self.used = SiteTraffic({use.name}, {use.level}, [use.columns])
+        terms = [offer.spec_sha256 for offer in request.offers]
+        asked = job.verdict.use if job.offer.spec_sha256 in terms else None
+        approval = request.decisions.approval
+        use = approval.use if approval and approval.offer.spec_sha256 in terms else asked
+        if use is not None and not traffic.levels:
+            self.used = SiteTraffic({use.name}, {use.level}, [use.columns])
         levels = [level for level in get_args(Level) if level in self.used.levels]
         is_enforced = None not in self.used.columns
-        leaves = job.use.leaves if job.use and job.offer.terms in terms else ""
+        leaves = asked.leaves if asked else ""
         self.plain = [
             PlainTerms(offer, levels[-1], is_enforced, leaves) for offer in request.offers if levels
         ]
@@ -76,20 +78,26 @@ class Receipt:
         return " or ".join(dict.fromkeys(names))
 
 
-def make_receipts(steward: Steward, requests: Sequence[JobRequest]) -> list[Receipt]:
-    """Return the receipts of some jobs. A damaged log gives no traffic, rather than a part."""
-    site = steward.site()
+def make_receipts(
+    steward: Steward, site: SiteRecord, requests: Sequence[JobRequest], after: int = 0
+) -> list[Receipt]:
+    """Return the receipts of some jobs. A damaged log gives no traffic, rather than a part.
+
+    With ``after``, only the log's lines since the store's write with that number are checked.
+    """
     audit = GuardedPath.locate(Path(site.audit), steward.state_dir)
     receipts = []
     try:
-        all_lines, head = read_chain(audit, *(request.job.id for request in requests))
+        all_lines, head = read_chain(audit, *(request.job.id for request in requests), after=after)
+        lines_by_job = defaultdict(list)
+        for line in all_lines:
+            lines_by_job[line["id"]].append(line)
+        start = " from this job's first line" if after else ""
         for request in requests:
-            job = request.job
-            lines = [line for line in all_lines if line["id"] == job.id]
-            log_state = f"Unbroken to line {head.line}: {head.sha256}"
-            # The chain cannot show that its tail was cut off. A resumed job has several ends.
-            last_end = max((line["at"] for line in lines if line["event"] == "ended"), default="")
-            if job.state == "ended" and last_end < audit_time(job.ended_at or 0):
+            lines = lines_by_job[request.job.id]
+            log_state = f"Unbroken{start} to line {head.line}: {head.sha256}"
+            # The chain cannot show that its tail was cut off.
+            if _lacks_end(request.job, lines):
                 lines = []
                 log_state = "Incomplete: it lacks the end of this job."
             receipts.append(Receipt(site.site, request, SiteTraffic.of(lines), log_state))
@@ -102,10 +110,21 @@ def make_receipts(steward: Steward, requests: Sequence[JobRequest]) -> list[Rece
     return [Receipt(site.site, request, SiteTraffic(), log_state) for request in requests]
 
 
-def make_receipt(steward: Steward, name: str) -> Receipt:
+def _lacks_end(job: JobRecord, lines: Sequence[dict[str, Any]]) -> bool:
+    # A resumed job has several ends.
+    ends = [line["sequence"] for line in lines if line["event"] == "ended"]
+    return job.has_ended and max(ends, default=0) <= job.ended_after
+
+
+def make_receipt(steward: Steward, name: str, *, checks_whole_log: bool = True) -> Receipt:
     """Return the receipt of a job. Raise ValueError if there is no such job."""
-    job = steward.job(name)
-    return make_receipts(steward, [SiteOverview(steward).requests[job.id]])[0]
+    request = read_request(steward, name)
+    if not isinstance(request, JobRequest):
+        raise ValueError(f"{name} is a study; each of its jobs has a receipt")  # noqa: TRY004 - the user's mistake
+    site = request.study.site
+    after = 0 if checks_whole_log else site.find_audit_start(request.job)
+    [receipt] = make_receipts(steward, site, [request], after)
+    return receipt
 
 
 def receipt_text(state_dir: Path, name: str) -> str:
@@ -120,7 +139,8 @@ def write_receipt(state_dir: Path, name: str) -> Path:
 
     Raise OSError, or ValueError if there is no such job.
     """
-    receipt = make_receipt(Steward(state_dir), name)
+    # This happens after every job, so it must not take longer as the log grows.
+    receipt = make_receipt(Steward(state_dir), name, checks_whole_log=False)
     job_id = receipt.request.job.id
     folder = GuardedPath(state_dir) / job_id
     folder.mkdir()

@@ -20,7 +20,7 @@ from fedcore.tasks.job_disclosure_level import Disclosure, find_disclosure
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
 
-    from fedcore.federation.offers import CohortTerms, Offer
+    from fedcore.federation.offers import CohortTerms, Offer, StudyRequest
     from fedcore.federation.site.policy import HubAddress, SitePolicy
     from fedcore.federation.site.policy_datasets import SiteDataset
     from fedcore.protocol.messages import Welcome
@@ -61,17 +61,40 @@ def refuse(problems: Iterable[str]) -> None:
         raise ValueError(message)
 
 
+def admit_study(
+    datasets: Mapping[str, SiteDataset], request: StudyRequest, site: str, public_key: str
+) -> SiteDataset:
+    """Return the dataset that a study asks this site for, or raise ValueError.
+
+    The terms may go beyond the dataset's rules, because each job is checked against both.
+    """
+    terms = request.study_terms
+    if site not in terms.sites + terms.validation_sites:
+        raise ValueError("its terms do not name this site")
+    keys = request.partner_keys
+    has_partners = terms.secure_aggregation and site in terms.sites
+    if set(keys) != set(terms.sites if has_partners else ()):
+        raise ValueError("its partners are not the sites of its terms")
+    # All sites could have been given the same false key for this one, and so the same fingerprint.
+    if has_partners and keys[site] != public_key:
+        raise ValueError("its list of partners has a different key for this site")
+    return datasets[_choose_dataset(datasets, terms.dataset)]
+
+
 def admit_offer(policy: SitePolicy, hub: HubAddress | None, offer: Offer) -> Grant:
     """Return what an offered job may do with the site's data, or raise ValueError."""
     # This comes first, because another protocol may have parameters that look invalid here.
     check_protocol(offer)
-    _check_codebook(offer)
-    grant = grant_data(
-        policy.offered_to(hub),
-        offer.entrypoint,
-        offer,
-        offer.settings,
-        trains=not offer.evaluate_only,
+    return admit_inspected(policy, hub, offer, find_offer_disclosure(offer))
+
+
+def admit_inspected(
+    policy: SitePolicy, hub: HubAddress | None, offer: Offer, disclosure: Disclosure
+) -> Grant:
+    """Make the quick checks of `admit_offer`, given the result of `find_offer_disclosure`."""
+    datasets = policy.offered_to(hub)
+    grant = _apply_rules(
+        datasets, disclosure, offer, offer.settings, trains=not offer.evaluate_only
     )
     problems = [*policy.limits.check_work(offer.epochs, offer.rounds)]
     problems += policy.limits.check_steps(offer.steps)
@@ -107,12 +130,19 @@ def check_protocol(offer: Offer) -> None:
         )
 
 
-def _check_codebook(offer: Offer) -> None:
-    """Raise ValueError unless a task would get the codebook that the steward sees."""
+def find_offer_disclosure(offer: Offer) -> Disclosure:
+    """Return what a job reveals, or raise ValueError. A hub can make this take long."""
+    # The task has to get the codebook that the steward sees.
     codebook = offer.study.codebook
     parameter = offer.parameters.get("codebook")
     if parameter is not None and Codebook.model_validate_json(parameter) != codebook:
         raise ValueError("its parameter codebook is not the codebook of its study")
+    check_codebook(codebook)
+    return _find_disclosure(offer.entrypoint, offer, trains=not offer.evaluate_only)
+
+
+def check_codebook(codebook: Codebook | None) -> None:
+    """Raise ValueError if the expressions of a codebook cannot be evaluated."""
     if codebook is not None:
         from fedcore.analyses.cohort.building import empty_cohort  # needs polars
 
@@ -143,12 +173,15 @@ def grant_data(
     *,
     trains: bool,
 ) -> Grant:
-    """Check what a hub offers, or a coordinator announces, against the rules of its dataset.
+    """Check what a coordinator announces against the rules of its dataset.
 
     Raises ValueError with all violations.
     """
-    name = _choose_dataset(datasets, job.dataset)
-    dataset = datasets[name]
+    disclosure = _find_disclosure(entrypoint, job, trains=trains)
+    return _apply_rules(datasets, disclosure, job, settings, trains=trains)
+
+
+def _find_disclosure(entrypoint: str, job: Offer | Welcome, *, trains: bool) -> Disclosure:
     plan = job.privacy if trains else None
     methods = job.methods if trains else None
     try:
@@ -157,9 +190,20 @@ def grant_data(
         )
     except InvalidParameterError as error:
         raise ValueError(str(error)) from None
-    if not trains:
-        disclosure = replace(disclosure, has_metrics=True)
+    return disclosure if trains else replace(disclosure, has_metrics=True)
 
+
+def _apply_rules(
+    datasets: Mapping[str, SiteDataset],
+    disclosure: Disclosure,
+    job: Offer | Welcome,
+    settings: Mapping[str, str],
+    *,
+    trains: bool,
+) -> Grant:
+    name = _choose_dataset(datasets, job.dataset)
+    dataset = datasets[name]
+    plan = job.privacy if trains else None
     problems = [f"dataset {name}: {problem}" for problem in disclosure.violations(dataset.rules)]
     if trains and dataset.evaluate_only and not disclosure.validates:
         problems.append("it wants the site to train, but the policy allows only evaluation")

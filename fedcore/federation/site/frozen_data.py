@@ -31,8 +31,8 @@ from fedcore.analyses.cohort.files import ACCOUNT_FILE, mapping_file, typed_file
 from fedcore.analyses.tables.categories import as_text
 from fedcore.analyses.tables.reading import SUFFIXES, read_cells, read_table, table_files
 from fedcore.analyses.tables.table_format import TableFormat, find_format_file, read_format
+from fedcore.federation.study_terms import ANALYSIS_NAMES
 from fedcore.spec.sections.codebook import Codebook  # noqa: TC001 - as above
-from fedcore.tasks.job_disclosure_level import is_built_in
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator, Mapping
@@ -84,9 +84,9 @@ class DataVault:
     """Keeps the copies and the sets of people. Only one thread at a time may change them."""
 
     def __init__(self, private_folder: Path) -> None:
-        self._private = private_folder.absolute()
-        self._copies = self._private / "frozen"
-        self.mappings = self._private / "mappings"
+        self.folder = private_folder.absolute()
+        self._copies = self.folder / "frozen"
+        self.mappings = self.folder / "mappings"
 
     def find_mapping(self, study_id: str, dataset: SiteDataset) -> Path:
         """Return the file with a study's mapping, or until it has one, that beside the table."""
@@ -143,7 +143,7 @@ class DataVault:
 
         if self._stamp(study_id, dataset) != stamp:
             raise ValueError(f"{source} is being changed; try again")
-        for directory in (*root.glob("**/"), self._copies, self._private):
+        for directory in (*root.glob("**/"), self._copies, self.folder):
             sync_directory(directory)
         return FrozenCopy(
             version=root.name,
@@ -170,7 +170,7 @@ class DataVault:
         # 1. Turn the rows into people. Without a person column, duplicates get consecutive ids.
         ids = np.fromfile(self._copies / copy.version / "ids", _ID)
         # The parameters of other code mean nothing to the site.
-        if is_built_in(entrypoint) and parameters.get("subset"):
+        if entrypoint in ANALYSIS_NAMES and parameters.get("subset"):
             ids = ids[_subset_rows(copy, parameters["subset"])]
         ids.sort()
         if copy.person is None:
@@ -181,12 +181,12 @@ class DataVault:
         # 2. Store the set.
         content = people.tobytes()
         digest = hashlib.blake2b(f"{name}\0".encode() + content, key=self._key(), digest_size=16)
-        folder = self._private / "people" / name
+        folder = self.folder / "people" / name
         file = folder / digest.hexdigest()
         if not file.exists():
             folder.mkdir(parents=True, exist_ok=True)
             write_atomically(file, content)
-            for directory in folder, folder.parent, self._private:
+            for directory in folder, folder.parent, self.folder:
                 sync_directory(directory)
 
         # 3. Compare it with the others. Only one of nearly the same size can be near.
@@ -253,7 +253,7 @@ class DataVault:
         return digest.hexdigest()
 
     def _key(self) -> bytes:
-        return lasting_secret(self._private / "people.secret")
+        return lasting_secret(self.folder / "people.secret")
 
 
 def check_column_rules(dataset: SiteDataset) -> None:

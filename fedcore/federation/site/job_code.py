@@ -16,7 +16,7 @@ from fedcore.shipping.errors import ProjectError
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from fedcore.federation.site.records import SiteStore
+    from fedcore.federation.site.store.site_store import SiteStore
 
 
 class JobCode:

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.files.fingerprint import hash_file
 from fedcore.analyses.cohort.files import ACCOUNT_FILE
 from fedcore.federation.offers import MAX_RESULTS_BYTES, is_result_name
-from fedcore.federation.site.gate.audit import read_audit
 from fedcore.federation.site.worker_policy import WORKER_FIELDS
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.interval_types import ConfidenceInterval
@@ -29,6 +28,8 @@ from fedcore.shipping.archive import read_archive
 from fedcore.shipping.errors import ProjectError
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from fedcore._util.files.guarded_path import GuardedPath
     from fedcore.federation.site.records import JobRecord
     from fedcore.federation.site.settings import SiteSettings
@@ -44,6 +45,10 @@ VALIDATION = "validation.csv"
 EARLIER = "earlier"
 """Has a numbered folder with the model, the results and the report from before each
 continuation."""
+MAX_STORED_RESULTS_BYTES = 4 * MAX_RESULTS_BYTES
+"""For all continuations of a job together. They need no approval, and a hub can add any number."""
+_BLOCK_BYTES = 4096
+"""What even an empty file is taken to occupy."""
 
 
 def write_policy(
@@ -115,12 +120,18 @@ def reopen_folder(folder: GuardedPath) -> None:
 def store_results(folder: GuardedPath, archive: bytes) -> None:
     """Unpack a job's results durably, either all or none.
 
-    Raise `ProjectError` if they are invalid, or OSError.
+    Raise `ProjectError` if they are invalid or exceed the job's limit, or OSError.
     """
     files = read_archive(archive, None, MAX_RESULTS_BYTES)
     for name in files:
         if not is_result_name(name):
             raise ProjectError(f"{name} is not the name of a result")
+    sizes = [len(file.content) for file in files.values()] + _list_earlier_sizes(folder)
+    if sum(size + _BLOCK_BYTES for size in sizes) > MAX_STORED_RESULTS_BYTES:
+        raise ProjectError(
+            f"this job's results exceed {MAX_STORED_RESULTS_BYTES // 2**20} MiB; move some out of "
+            f"{folder / EARLIER}"
+        )
 
     staging = folder / f".{RESULTS}"
     staging.discard()
@@ -134,7 +145,18 @@ def store_results(folder: GuardedPath, archive: bytes) -> None:
         staging.discard()
 
 
-def write_report(folder: GuardedPath, job: JobRecord, audit: Path | GuardedPath) -> str:
+def _list_earlier_sizes(folder: GuardedPath) -> list[int]:
+    """Return the size in bytes of each result from before a job's continuations."""
+    if not (folder / EARLIER).exists():
+        return []
+    sizes: list[int] = []
+    for continuation in (folder / EARLIER).list_folders():
+        with suppress(FileNotFoundError):
+            sizes += (continuation / RESULTS).list_files().values()
+    return sizes
+
+
+def write_report(folder: GuardedPath, job: JobRecord, audit_lines: Iterable[dict[str, Any]]) -> str:
     """Write what this site did in a job that has ended.
 
     Return why its last request failed, or an empty string.
@@ -143,7 +165,7 @@ def write_report(folder: GuardedPath, job: JobRecord, audit: Path | GuardedPath)
     updates: list[dict[str, Any]] = []
     joined: dict[str, Any] = {}
     failure = ""
-    for line in read_audit(audit):
+    for line in audit_lines:
         if line.get("id") != job.id:
             continue
         match line["event"]:

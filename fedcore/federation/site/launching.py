@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
     from fedcore._util.files.guarded_path import GuardedPath
     from fedcore._util.process.launcher import Launcher
-    from fedcore.federation.site.records import JobRecord, SiteStore
+    from fedcore.federation.site.records import JobRecord
+    from fedcore.federation.site.store.site_store import SiteStore
 
 
 class SiteProcesses:

@@ -160,6 +160,10 @@ class SitePolicy(Model):
                     raise ValueError(f"{hub.url} lists {name}, which is not under datasets")
         return self
 
+    def find_hub(self, key: str) -> HubAddress:
+        """Return the hub with this key, or raise KeyError."""
+        return {hub.key: hub for hub in self.hubs}[key]
+
     def offered_to(self, hub: HubAddress | None) -> dict[str, SiteDataset]:
         """Return the datasets that a hub may ask about, or all of them."""
         datasets = self.datasets or {DEFAULT_DATASET: SiteDataset()}

@@ -1,7 +1,7 @@
 """``fedcore site run``: observe, let `fedcore.federation.site.agent` decide, store, and act.
 
 The state directory has one folder per job (`fedcore.federation.site.job_folder`), the site's own
-records (`fedcore.federation.site.records`), and the audit log, unless the policy puts that
+store (`fedcore.federation.site.store`), and the audit log, unless the policy puts that
 elsewhere.
 """
 
@@ -13,32 +13,36 @@ import subprocess
 import threading
 import time
 from collections import deque
+from concurrent.futures import Future
 from contextlib import closing, suppress
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.files.lock import lock_file
 from fedcore._util.process.log import log_event, log_failure
-from fedcore._util.text import printable
 from fedcore.analyses.cohort.files import mapping_file
-from fedcore.analyses.errors import DataRuleError
-from fedcore.client.exit_status import PublicCause
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.agent.lifecycle import job_id
-from fedcore.federation.site.agent.observation import DataPrepared, ReportWritten, SiteObservation
+from fedcore.federation.site.agent.observation import (
+    PreparationFailed,
+    ReportWritten,
+    SiteObservation,
+)
 from fedcore.federation.site.agent.plan import SitePlan
-from fedcore.federation.site.agent.reconcile import reconcile
+from fedcore.federation.site.decisions import Review
+from fedcore.federation.site.durable_agent import DurableAgent
 from fedcore.federation.site.frozen_data import DataVault
-from fedcore.federation.site.gate.audit import guard_audit, write_audit
+from fedcore.federation.site.gate.audit import read_audit
 from fedcore.federation.site.gate.hub_watcher import HubWatcher
+from fedcore.federation.site.inspection import Inspector
 from fedcore.federation.site.job_code import JobCode
 from fedcore.federation.site.job_folder import DATA, RECEIPT, store_results, write_report
 from fedcore.federation.site.launching import SiteProcesses
-from fedcore.federation.site.pauses import PauseReason
-from fedcore.federation.site.records import JobData, SiteRecord, SiteStore, list_misfits
+from fedcore.federation.site.pauses import StorageFaults
+from fedcore.federation.site.preparation import check_table, prepare_data
+from fedcore.federation.site.store.site_store import SiteStore
 from fedcore.federation.site.trials import TRIAL, Trials
 from fedcore.federation.site.workers import JobWorkers
 from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT
@@ -47,18 +51,17 @@ from fedcore.shipping.errors import ProjectError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from pathlib import Path
 
+    from fedcore.federation.hub_signatures import ReceivedOffer
     from fedcore.federation.site.agent.observation import SiteEvent
-    from fedcore.federation.site.agent.plan import DataRequest
     from fedcore.federation.site.gate.hub_watcher import WantedFile
     from fedcore.federation.site.policy import HubAddress, SitePolicy
-    from fedcore.federation.site.records import Decisions, JobRecord
+    from fedcore.federation.site.records import JobRecord, SiteRecord
     from fedcore.federation.site.settings import SiteSettings
 
-_LOOK_SECONDS = 1.0
+_LOOK_SECONDS = 0.5
 """Interval between checks of the site's files. Hubs and processes wake the loop at once."""
-_IDLE_SECONDS = 60
-"""If nothing changes, the agent runs once in each such period, and so also right after midnight."""
 _DOWNLOAD_AGAIN_SECONDS = 60.0
 _NOTIFY_SECONDS = 60.0
 
@@ -71,6 +74,8 @@ class SiteRunner:
     settings : SiteSettings
     write_receipt : callable (state directory, job ID)
         Writes the receipt of a job that has ended.
+    clock : callable
+        Returns monotonic seconds, by which faults of the storage are retried.
 
     Raises
     ------
@@ -79,7 +84,10 @@ class SiteRunner:
     """
 
     def __init__(
-        self, settings: SiteSettings, write_receipt: Callable[[Path, str], object]
+        self,
+        settings: SiteSettings,
+        write_receipt: Callable[[Path, str], object],
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._settings = settings
         self._write_receipt = write_receipt
@@ -91,28 +99,33 @@ class SiteRunner:
         self._code = JobCode(self._store)
         self._vault = DataVault(self._store.folder)
 
-        # The agent's state.
-        self._stored: SiteRecord | None = None
-        self._plan = SitePlan(self._store.recover_site(settings.site, time.time()), 0.0)
-        self._settled: tuple[SiteObservation, float] | None = None
-        """An observation that changes nothing, and the period in which that was found."""
-        self._storage_problem: PauseReason | None = None
-        self._unfinished = {job.id for job in self._plan.state.jobs}
+        # The agent and its latest plan.
+        try:
+            policy = settings.read_policy()
+            assert policy.audit is not None
+            self._agent = DurableAgent(
+                self._store, settings.site, policy.audit, StorageFaults(clock)
+            )
+        except ValueError:
+            os.close(self._lock)
+            raise
+        self._plan = SitePlan(self._agent.state, 0.0)
+        self._unfinished = {job.id for job in self._agent.state.jobs}
         """Jobs whose folder may lack a report or a receipt."""
 
         # Its inputs.
         self._public_keys: dict[str, str] = {}
-        self._policy: SitePolicy | None = settings.read_policy()
-        self._decisions: dict[str, Decisions] | None = self._store.read_decisions()
-        self._files_seen: object = None
+        self._policy: SitePolicy | None = policy
+        self._policy_seen: object = None
         self._probed_policy: SitePolicy | None = None
         self._sandbox_problem = ""
         self._watchers: dict[HubAddress, HubWatcher] = {}
-        self._offers: dict[str, Sequence[Offer]] = {}
+        self._offers: dict[str, Sequence[ReceivedOffer]] = {}
         self._bad_archives: dict[tuple[str, str], str] = {}
         self._without_results: set[str] = set()
         self._download_after: dict[str, float] = {}
-        self._events: deque[SiteEvent] = deque()
+        self._events: deque[SiteEvent | PreparationFailed] = deque()
+        self._preparation_faults = StorageFaults(clock)
         self._logged_problems: dict[str, str] = {}
 
         # What carries out its plan.
@@ -125,7 +138,8 @@ class SiteRunner:
         self._processes.monitor.watch(self._wake_reader.fileno(), drain)
         self._workers: dict[str, JobWorkers] = {}
         self._trials = Trials(self._processes, self._shared / "trials", settings, self._emit)
-        self._is_preparing = False
+        self._inspector = Inspector(self._wake)
+        self._preparation: Future[SiteEvent | PreparationFailed] | None = None
         self._decide()  # the console needs a state
 
     def run(self) -> None:
@@ -144,6 +158,7 @@ class SiteRunner:
         for watcher in self._watchers.values():
             watcher.stop()
         self._processes.close()
+        self._inspector.close()
         self._wake_writer.close()
         self._wake_reader.close()
         os.close(self._lock)
@@ -169,7 +184,8 @@ class SiteRunner:
             if not is_stopping:
                 self._sync_hubs(plan)
                 self._sync_files(plan)
-            self._finish_folders(plan.state)
+                self._inspector.sync(plan.inspections)
+            self._finish_folders()
         except OSError as error:
             # The disk may be full, which must not affect running workers.
             self._log_problem("site_stuck", str(error))
@@ -180,7 +196,7 @@ class SiteRunner:
         with suppress(OSError, ValueError):  # the loop has ended
             self._wake_writer.write(b"\0")
 
-    def _emit(self, event: SiteEvent) -> None:
+    def _emit(self, event: SiteEvent | PreparationFailed) -> None:
         self._events.append(event)
         self._wake()
 
@@ -193,11 +209,9 @@ class SiteRunner:
     # -- observe -----------------------------------------------------------------------------------
 
     def _observe(self) -> SiteObservation:
-        self._read_files()
+        self._read_policy()
         self._probe_sandbox()
-        events = [self._events.popleft() for _ in range(len(self._events))]
-        if any(isinstance(event, DataPrepared) for event in events):
-            self._is_preparing = False
+        events = self._take_events()
 
         hub_problems = {}
         offered = {}
@@ -207,8 +221,10 @@ class SiteRunner:
             if offers is None:
                 hub_problems[hub.key] = problem
             else:
-                self._offers[hub.key] = [offer for offer in offers if isinstance(offer, Offer)]
+                self._offers[hub.key] = offers
             for offer in self._offers.get(hub.key, ()):
+                if not isinstance(offer, Offer):
+                    continue
                 offered[job_id(hub.key, offer)] = offer
                 if not watcher.has_reached(offer):
                     unreached.add(job_id(hub.key, offer))
@@ -219,11 +235,12 @@ class SiteRunner:
         offered |= {job.id: job.offer for job in jobs if job.hub.key not in self._offers}
 
         problems = {name: workers.find_problem() for name, workers in self._workers.items()}
+        worker_problems = {name: problem for name, problem in problems.items() if problem}
         with_results = {name for name in offered if (self._shared / name / RESULTS).exists()}
         return SiteObservation(
             public_keys=self._public_keys,
             policy=self._policy,
-            decisions=self._decisions,
+            inspections=self._inspector.collect(),
             events=events,
             offers=dict(self._offers),
             hub_problems=hub_problems,
@@ -235,10 +252,26 @@ class SiteRunner:
             with_results=with_results | self._without_results,
             running={name for name, workers in self._workers.items() if workers.is_running},
             steady={name for name, workers in self._workers.items() if workers.is_steady},
-            worker_problems={name: problem for name, problem in problems.items() if problem},
-            storage_problem=self._storage_problem,
+            job_problems=self._preparation_faults.reasons | worker_problems,
+            unfinished=set(self._unfinished),
             sandbox_problem=self._sandbox_problem,
         )
+
+    def _take_events(self) -> list[SiteEvent]:
+        """Return what has happened since the last pass, apart from faults of the storage."""
+        if self._preparation is not None and self._preparation.done():
+            self._events.append(self._preparation.result())
+            self._preparation = None
+        events = []
+        while self._events:
+            event = self._events.popleft()
+            if isinstance(event, PreparationFailed):
+                self._preparation_faults.add(event.job_id, event.reason)
+                log_event("preparation_failed", at="error", error=str(event.reason))
+            else:
+                self._preparation_faults.clear(event.job_id)
+                events.append(event)
+        return events
 
     def _stamp_mappings(self) -> dict[str, str]:
         files = {file.stem: file for file in self._vault.mappings.glob("*.yaml")}
@@ -258,12 +291,12 @@ class SiteRunner:
         self._sandbox_problem = find_sandbox_problem(policy.sandbox) if runs_code_here else ""
         self._log_problem("sandbox_unusable", self._sandbox_problem)
 
-    def _read_files(self) -> None:
-        """Read the policy and the decisions. While either is unusable, nothing is allowed."""
-        seen = (fingerprint(self._settings.policy), self._store.decisions_version())
-        if seen == self._files_seen and self._policy is not None and self._decisions is not None:
+    def _read_policy(self) -> None:
+        """Read the policy if it has changed. While it is unusable, nothing is allowed."""
+        seen = fingerprint(self._settings.policy)
+        if seen == self._policy_seen and self._policy is not None:
             return
-        self._files_seen = seen
+        self._policy_seen = seen
         try:
             self._policy = self._settings.read_policy()
             self._public_keys = self._settings.read_public_keys(self._policy)
@@ -271,12 +304,6 @@ class SiteRunner:
         except ValueError as error:
             self._policy = None
             self._log_problem("policy_unusable", str(error))
-        try:
-            self._decisions = self._store.read_decisions()
-            self._log_problem("decisions_unusable", "")
-        except ValueError as error:
-            self._decisions = None
-            self._log_problem("decisions_unusable", str(error))
 
     def _take_download(self, download: WantedFile, data: bytes | None) -> None:
         name = download.job_id
@@ -308,51 +335,27 @@ class SiteRunner:
     # -- decide and store --------------------------------------------------------------------------
 
     def _decide(self) -> None:
-        observed = self._observe()
-        now = time.time()
-        if self._settled == (observed, now // _IDLE_SECONDS):
-            return
-        before = self._plan.state
-        plan = self._plan = reconcile(before, observed, now)
-        _log_changes(before, plan.state)
+        # A withdrawal does not wait for the pass, whose duration depends on the hubs' offers.
+        agent = self._agent
+        agent.read_decisions()
+        for name, planned in self._plan.workers.items():
+            if name in self._workers and agent.must_stop(planned.job):
+                self._workers[name].sync(None)
+
+        stored = agent.state
+        plan = agent.decide(self._observe(), time.time())
+        _log_changes(self._plan.state, plan.state)
+        self._plan = plan
+        problem = agent.storage_problem
+        self._log_problem("storage_failed", problem.detail if problem else "")
         self._notify(plan.notices)
         self._without_results.difference_update(plan.ended)
         self._unfinished.update(plan.ended)
         for name in plan.ended:
             with suppress(OSError):
                 (self._shared / name / RECEIPT).unlink()
-
-        self._storage_problem = self._save(plan.state)
-        self._settled = None
-        if self._storage_problem is None and plan.state == before:
-            self._settled = (observed, now // _IDLE_SECONDS)
-        elif self._storage_problem is None:
+        if agent.state is not stored:
             self._wake()  # one job's change may affect a job that was judged before it
-        elif observed.storage_problem is None:
-            self._decide()  # this plan rests on a state that is not on disk
-
-    def _save(self, state: SiteRecord) -> PauseReason | None:
-        """Write the audit log and the state, and return why that has failed."""
-        problem = None
-        try:
-            while state.unlogged:
-                write_audit(self._audit, **state.unlogged[0])
-                state.unlogged = state.unlogged[1:]
-        except OSError as error:
-            problem = PauseReason.of_write(error, self._audit, PublicCause.AUDIT_LOG)
-        try:
-            if state != self._stored:
-                self._stored = None
-                self._store.write_site(state)
-                self._stored = state
-        except OSError as error:
-            problem = PauseReason.of_write(error, self._store.folder, PublicCause.STATE)
-        self._log_problem("storage_failed", problem.detail if problem else "")
-        return problem
-
-    @property
-    def _audit(self) -> Path | GuardedPath:
-        return guard_audit(Path(self._plan.state.audit), self._settings.state_dir)
 
     # -- act ---------------------------------------------------------------------------------------
 
@@ -363,7 +366,12 @@ class SiteRunner:
         for name in plan.workers.keys() - self._workers.keys():
             self._workers[name] = JobWorkers(plan.workers[name], self._processes, self._settings)
             self._workers[name].sync(plan.workers[name])
-        trials = plan.trials if self._storage_problem is None else {}
+
+        faults = self._preparation_faults
+        faults.keep_only([*plan.trials, *(request.job.id for request in plan.data_requests)])
+        trials = {}
+        if self._agent.storage_problem is None:
+            trials = {name: trial for name, trial in plan.trials.items() if faults.is_due(name)}
         self._trials.sync(trials, self._policy.max_jobs if self._policy else None)
 
     def _sync_hubs(self, plan: SitePlan) -> None:
@@ -382,21 +390,34 @@ class SiteRunner:
 
     def _sync_files(self, plan: SitePlan) -> None:
         """Delete the code and the data that nothing needs any more, and prepare new data."""
-        if self._decisions is None or self._is_preparing or self._storage_problem is not None:
+        if self._preparation is not None or self._agent.storage_problem is not None:
             return
-        reviews = [review for entry in self._decisions.values() for review in entry.reviews]
+        reviews = [entry for entry in self._agent.decisions.entries if isinstance(entry, Review)]
         offers = [review.offer for review in reviews] + [job.offer for job in plan.state.jobs]
         self._code.prune({offer.code_sha256 for offer in offers})
         self._vault.prune(plan.copies)
-        if plan.data_requests:
-            # A large table must not delay a withdrawal.
-            self._is_preparing = True
-            request = plan.data_requests[0]
-            _in_background(lambda: self._emit(prepare_data(self._vault, request)))
 
-    def _finish_folders(self, state: SiteRecord) -> None:
+        is_due = self._preparation_faults.is_due
+        requests = [request for request in plan.data_requests if is_due(request.job.id)]
+        checks = list(plan.table_checks.values())
+        if requests:
+            self._prepare(partial(prepare_data, self._vault, requests[0]))
+        elif checks:
+            self._prepare(partial(check_table, self._vault, checks[0]))
+
+    def _prepare(self, work: Callable[[], SiteEvent | PreparationFailed]) -> None:
+        """Read a table on another thread, because a large one must not delay a withdrawal."""
+        preparation: Future[SiteEvent | PreparationFailed] = Future()
+        preparation.add_done_callback(lambda _: self._wake())
+        self._preparation = preparation
+        _in_background(lambda: preparation.set_result(work()))
+
+    def _finish_folders(self) -> None:
+        if self._agent.storage_problem is not None:
+            return  # the audit log may lack a job's end
+        state = self._agent.state
         for job in state.jobs:
-            if job.id in self._unfinished and job.state == "ended" and job.runs:
+            if job.id in self._unfinished and job.has_ended and job.runs:
                 self._finish_folder(job)
             self._unfinished.discard(job.id)
 
@@ -406,7 +427,8 @@ class SiteRunner:
             return
         (folder / DATA).discard()
         if not (folder / SITE_REPORT).exists():
-            self._emit(ReportWritten(job.id, write_report(folder, job, self._audit)))
+            lines = read_audit(self._agent.audit, self._agent.state.find_audit_start(job))
+            self._emit(ReportWritten(job.id, write_report(folder, job, lines)))
         if not (folder / RECEIPT).exists():
             try:
                 self._write_receipt(self._settings.state_dir, job.id)
@@ -421,32 +443,6 @@ class SiteRunner:
                 [f"The site {self._settings.site} needs its steward.", *notices, ""]
             )
             _in_background(partial(_run_notifier, self._policy.notify, message))
-
-
-def prepare_data(vault: DataVault, request: DataRequest) -> DataPrepared:
-    """Copy a job's table unless its study has a copy, and identify the job's people."""
-    offer = request.job.offer
-    study_id = request.job.study_id
-    use = request.use
-    data = JobData(subject=request.subject, at=request.at)
-    has_drifted = False
-    try:
-        if request.frozen is not None and request.frozen.path.exists():
-            data.frozen = request.frozen
-        else:
-            data.frozen = vault.freeze(study_id, use.dataset, offer.study.codebook)
-            if request.frozen is not None:
-                has_drifted = vault.has_changed(study_id, use.dataset, request.frozen)
-        if data.frozen is not None:
-            data.people = vault.identify(
-                use.name, use.dataset, data.frozen, offer.entrypoint, offer.parameters
-            )
-    except Exception as error:  # noqa: BLE001 - it evaluates the hub's subset, and other jobs wait for it
-        data.problem = printable(str(error) or repr(error))
-        if isinstance(error.__cause__, DataRuleError):
-            data.misfits = list_misfits(error.__cause__)
-            data.cause = error.__cause__.rule.format(error.__cause__.variable)
-    return DataPrepared(request.job.id, request, data, has_drifted)
 
 
 def _lock_store(store: SiteStore) -> int:
@@ -468,11 +464,11 @@ def _log_changes(before: SiteRecord, after: SiteRecord) -> None:
             log_event("hub_unavailable", at="warning", hub=url, error=problem)
         else:
             log_event("hub", url=url)
-    old_states = {job.id: (job.state, job.why) for job in before.jobs}
-    for job in after.jobs:
+    old_states = {job.id: (job.state, job.why) for job in before.offered}
+    for job in after.offered:
         if old_states.get(job.id) != (job.state, job.why):
             log_event(
-                "job",
+                "job" if isinstance(job.offer, Offer) else "study",
                 at="warning" if job.state == "paused" else "info",
                 name=job.offer.name,
                 state=job.state,

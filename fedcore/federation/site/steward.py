@@ -10,16 +10,12 @@ import time
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from fedcore._util.files.sync import write_atomically
+from fedcore.federation.errors import SiteStoreError
+from fedcore.federation.site.decisions import Approval, DecisionLog, Review, SiteDecision
 from fedcore.federation.site.frozen_data import DataChanges, DataVault
-from fedcore.federation.site.records import (
-    MAX_MESSAGE_CHARS,
-    Approval,
-    Decisions,
-    Entry,
-    Review,
-    Sharing,
-    SiteStore,
-)
+from fedcore.federation.site.records import MAX_MESSAGE_CHARS, JobRecord
+from fedcore.federation.site.store.site_store import SiteStore
+from fedcore.federation.site.verdicts import Sharing
 from fedcore.shipping.archive import read_archive
 from fedcore.shipping.errors import ProjectError
 
@@ -27,7 +23,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from fedcore.federation.site.records import Action, JobRecord, SiteRecord, StudyRecord
+    from fedcore.federation.site.decisions import Action, Decisions
+    from fedcore.federation.site.records import OfferRecord, SiteRecord, StudyRecord
 
 _CHANGED = "the request has changed since it was shown to you; read it again"
 _MAX_NAME_CHARS = 200
@@ -87,8 +84,8 @@ class Steward:
 
     ``fedcore site run`` acts on them within a second.
 
-    ``by`` is the name of the person who acts, and ``version`` is the `JobRecord.version` that this
-    person was shown. All methods raise ValueError with a message for that person.
+    ``by`` is the name of the person who acts, and ``version`` is the `OfferRecord.version` that
+    this person was shown. All methods raise ValueError with a message for that person.
     """
 
     def __init__(self, state_dir: Path, clock: Callable[[], float] = time.time) -> None:
@@ -97,9 +94,10 @@ class Steward:
         self.store = SiteStore(state_dir)
         self.vault = DataVault(self.store.folder)
 
-    def site(self) -> SiteRecord:
-        """Return all jobs."""
-        if (record := self.store.read_site()) is None:
+    def site(self, *, with_archive: bool = True) -> SiteRecord:
+        """Return the studies and their jobs. Reading the archived jobs takes longer."""
+        record = self.store.read_site(with_archive=with_archive)
+        if record is None:
             raise ValueError(
                 f"no site has run in {self.state_dir}; start fedcore site run, or pass its "
                 "--state-dir"
@@ -111,7 +109,10 @@ class Steward:
 
         Among several with one name, those that have ended do not count.
         """
-        jobs = self.site().jobs
+        if not self.store.database.exists():
+            self.site()  # explains that
+        _namespace, _, short_name = name.rpartition("/")
+        jobs = self.store.find_jobs([short_name])
         named = [job for job in jobs if name in {job.offer.name, job.qualified_name}]
         with_id = [job for job in jobs if job.id == name]
         matches = with_id or [job for job in named if job.state != "ended"] or named
@@ -122,64 +123,69 @@ class Steward:
             )
         return matches[0]
 
+    def record(self, name: str) -> OfferRecord:
+        """Return the study's request with this ID, or else the `job` with this ID or name."""
+        requests = {request.id: request for request in self.store.read_requests()}
+        return requests.get(name) or self.job(name)
+
     def study(self, study_id: str) -> StudyRecord:
         """Return the study with this ID."""
-        study = self.site().studies.get(study_id)
+        study = self.site(with_archive=False).studies.get(study_id)
         if study is None:
             raise ValueError(f"there is no study {study_id}")
         return study
 
-    def find(self, name: str) -> tuple[str, JobRecord | None]:
-        """Return the ID of the study with this ID or name, or else a job and its study's ID."""
-        site = self.site()
-        job_ids = {job.id for job in site.jobs}
+    def find(self, name: str) -> tuple[str, OfferRecord | None]:
+        """Return the ID of the study with this ID or name, or else a `record` and its study's."""
+        site = self.site(with_archive=False)
+        job_ids = [job.id for job in self.store.find_jobs([name])]
+        # A job without terms has a study of the same ID and name.
         studies = [
             study.id
             for study in site.studies.values()
             if name in {study.id, study.name} and study.id not in job_ids
         ]
         if not studies:
-            job = self.job(name)
-            return job.study_id, job
+            record = self.record(name)
+            return record.study_id, record
         # After a hub has replaced its key, its studies exist under the old key too.
         current = [study_id for study_id in studies if site.studies[study_id].hub in site.hub_keys]
         studies = current or studies
-        matches = studies + [job.id for job in site.jobs if job.offer.name == name]
+        matches = studies + job_ids
         if len(matches) > 1:
             raise ValueError(f"{name} is ambiguous; use one of the IDs {', '.join(matches)}")
         return studies[0], None
 
     def source_changes(
-        self, study: StudyRecord, job: JobRecord | None = None
+        self, study: StudyRecord, record: OfferRecord | None = None
     ) -> DataChanges | None:
-        """Return what a refresh would change in a study's copy, or else a job's new codebook.
+        """Return what a refresh would change in a study's copy, or else an offered codebook.
 
         Return None if nothing has been touched, or there is no copy.
         """
         if study.frozen is None or study.frozen_use is None or not study.frozen.path.exists():
             return None
-        dataset = self.site().datasets.get(study.frozen_use.name, study.frozen_use.dataset)
-        codebook = study.frozen.codebook if job is None else job.offer.study.codebook
-        is_touched = job is None and self.vault.has_changed(study.id, dataset, study.frozen)
+        datasets = self.site(with_archive=False).datasets
+        dataset = datasets.get(study.frozen_use.name, study.frozen_use.dataset)
+        codebook = study.frozen.codebook if record is None else record.offer.study.codebook
+        is_touched = record is None and self.vault.has_changed(study.id, dataset, study.frozen)
         if codebook == study.frozen.codebook and not is_touched:
             return None
         return self.vault.compare(study.id, dataset, study.frozen, codebook)
 
-    def save_mapping(self, job_id: str, version: str, by: str, text: str) -> None:
-        """Replace the mapping of a job's study. After a release, it takes effect with a refresh."""
-        job = self.job(job_id)
-        if version != job.version:
-            raise ValueError(_CHANGED)
-        study_id = job.study_id
-        entry = self._entry("mapped", by)
+    def save_mapping(self, name: str, version: str, by: str, text: str) -> None:
+        """Replace the mapping of a `record`'s study. Once that has started, it needs a refresh."""
         with self.store.deciding() as decisions:
+            record = self.record(name)
+            if version != record.version:
+                raise ValueError(_CHANGED)
+            decisions.append(self._decision("mapped", record.study_id, by))
             self.vault.mappings.mkdir(exist_ok=True)
-            write_atomically(self.vault.mappings / f"{study_id}.yaml", text)
-            decisions[study_id].history.append(entry)
+            write_atomically(self.vault.mappings / f"{record.study_id}.yaml", text)
 
     def decisions(self, subject: str) -> Decisions:
-        """Return what has been decided about the study or the job with this ID."""
-        return self.store.read_decisions().get(subject, Decisions())
+        """Return what has been decided about the study, the request or the job with this ID."""
+        return DecisionLog().extended(self.store.read_decisions_on(subject)).on(subject)
 
     def code(self, job_id: str) -> list[CodeFile]:
         """Return the files that the hub has sent for a job. Nothing is unpacked or imported.
@@ -187,54 +193,57 @@ class Steward:
         They are compared with the study's last reviewed archive, or else with the site's.
         """
         job = self.job(job_id)
-        if job.source != "hub" or not job.files:
+        if job.source != "hub" or not job.verdict.files:
             return []
         candidates = []
-        for subject, decisions in self.store.read_decisions().items():
+        log = DecisionLog().extended(self.store.read_decisions())
+        for subject, decisions in log.by_subject.items():
             is_same_study = subject == job.study_id
             for review in decisions.reviews:
                 sha256 = review.offer.code_sha256
                 is_itself = is_same_study and sha256 == job.offer.code_sha256
                 if not is_itself and self.store.archive(sha256).exists():
-                    candidates.append((is_same_study, review.at, sha256))
+                    candidates.append((is_same_study, review.number, sha256))
         current = self._read_code(job.offer.code_sha256)
         previous = self._read_code(max(candidates)[-1]) if candidates else {}
         names = sorted(current | previous)
         return [CodeFile(name, current.get(name), previous.get(name)) for name in names]
 
-    def request_trial(self, job_id: str) -> None:
-        """Ask for a trial, or for another one.
+    def request_trial(self, name: str) -> int:
+        """Ask for a trial of a `record`, or for another one, and return the number of that request.
 
         Code that is not built in is tried only after its approval.
         """
-        with self.store.deciding() as decisions:
-            decisions[self._open(job_id).id].trial_requested_at = self._clock()
+        request = SiteDecision(action="tried", subjects=(self._open(name).id,), at=self._clock())
+        self._add(request)
+        return request.number
 
-    def review(self, job_id: str, version: str, by: str) -> None:
+    def review(self, name: str, version: str, by: str) -> None:
         """Approve a job's code for its whole study. It runs only if the study is approved too."""
-        job = self._open(job_id, version)
-        entry = self._entry("reviewed", by)
-        reviewers = self.site().reviewers
-        if job.source != "hub" or not job.files or not job.is_approvable:
-            raise ValueError(f"{job.offer.name} has no code to review{job.why and f': {job.why}'}")
-        if entry.by not in reviewers:
-            raise ValueError(
-                f"{entry.by} is not one of this site's code reviewers: {', '.join(reviewers)}"
-            )
+        by = check_name(by)
+        reviewers = self.site(with_archive=False).reviewers
         with self.store.deciding() as decisions:
-            decisions[job.study_id].reviews.append(
-                Review(by=entry.by, at=entry.at, offer=job.offer, is_confined=job.is_confined)
+            job = self._open(name, version)
+            is_readable = job.verdict.files and job.verdict.is_approvable
+            if not (isinstance(job, JobRecord) and job.source == "hub" and is_readable):
+                reason = f": {job.why}" if job.why else ""
+                raise ValueError(f"{job.offer.name} has no code to review{reason}")
+            if by not in reviewers:
+                raise ValueError(
+                    f"{by} is not one of this site's code reviewers: {', '.join(reviewers)}"
+                )
+            review = Review(
+                subjects=(job.study_id,),
+                by=by,
+                at=self._clock(),
+                offer=job.offer,
+                is_confined=job.verdict.is_confined,
             )
-            decisions[job.study_id].history.append(entry)
-
-    def approves_study(self, job: JobRecord) -> bool:
-        """Return whether `approve` would consent to the job's whole study, or only to the job."""
-        is_own_study = job.study_id == job.id
-        return is_own_study or "study" in job.needs or self.decisions(job.study_id).declined
+            decisions.append(review)
 
     def approve(
         self,
-        job_id: str,
+        name: str,
         version: str,
         by: str,
         *,
@@ -243,108 +252,116 @@ class Steward:
         ask_each: bool = False,
         force: bool = False,
     ) -> None:
-        """Consent to a job, and to its study if `approves_study` says so, also after declining.
+        """Consent to a `record`, also after declining, and to its study if it ``decides_study``.
 
         For the study, ``metrics`` and ``comparison`` choose what else is shared, where the policy
         leaves that open, and ``ask_each`` makes each further job wait for an approval. ``force``
-        accepts `JobRecord.risk`.
+        accepts `Verdict.risk`.
         """
-        job = self._open(job_id, version)
-        offer = job.offer
-        entry = self._entry("approved", by)
-        if job.use is None or not job.is_approvable or job.state not in {"waiting", "declined"}:
-            raise ValueError(
-                f"{offer.name} is not waiting for approval: it is "
-                f"{job.state}{job.why and f' ({job.why})'}"
-            )
-        is_for_study = self.approves_study(job)
-        if not is_for_study and (not metrics or comparison or ask_each):
-            raise ValueError("those choices were made for the whole study when it was approved")
-
-        asked = offer.metrics if offer.study.terms is None else offer.study.metrics
-        approval = Approval(
-            by=entry.by,
-            at=entry.at,
-            offer=offer,
-            use=job.use,
-            sharing=Sharing(metrics=asked if metrics else (), comparison=comparison),
-            ask_each=ask_each,
-            warnings=job.warnings,
-        )
-        if job.risk and job.data is not None and job.data.people is not None:
-            if not force:
-                raise ValueError(f"{job.risk}; accept that risk explicitly, or decline")
-            approval.accepted_people = job.data.people.id
-            entry.note = f"Accepted the risk: {job.risk}."
-
-        entry.partner_keys = offer.partner_keys
-        subjects = {job.id, job.study_id} if is_for_study else {job.id}
         with self.store.deciding() as decisions:
-            # A page about one job must not undo a withdrawal that the site has yet to notice.
-            is_unnoticed = decisions[job.study_id].declined and not job.is_study_declined
-            if is_unnoticed and job.study_id != job.id:
-                raise ValueError(_CHANGED)
-            for subject in sorted(subjects):
-                decisions[subject].approval = approval
-                decisions[subject].declined = False
-                decisions[subject].note = ""
-                decisions[subject].history.append(entry)
+            record = self._open(name, version)
+            verdict = record.verdict
+            self._check_approvable(record)
+            assert verdict.use is not None
+            if not record.decides_study and (not metrics or comparison or ask_each):
+                raise ValueError("those choices were made for the whole study when it was approved")
+            if verdict.risk and not force:
+                raise ValueError(f"{verdict.risk}; accept that risk explicitly, or decline")
+
+            subjects = {record.id, record.study_id} if record.decides_study else {record.id}
+            shared_metrics = record.asked_metrics if metrics else ()
+            approval = Approval(
+                subjects=tuple(sorted(subjects)),
+                by=check_name(by),
+                at=self._clock(),
+                offer=record.offer,
+                use=verdict.use,
+                sharing=Sharing(metrics=shared_metrics, comparison=comparison),
+                ask_each=ask_each,
+                warnings=verdict.warnings,
+            )
+            if isinstance(record, JobRecord) and record.people_at_risk is not None:
+                approval.accepted_people = record.people_at_risk.id
+                approval.note = f"Accepted the risk: {verdict.risk}."
+            decisions.append(approval)
+
+    def _check_approvable(self, record: OfferRecord) -> None:
+        if not record.verdict.is_approvable or record.state not in {"waiting", "declined"}:
+            reason = f" ({record.why})" if record.why else ""
+            raise ValueError(
+                f"{record.offer.name} is not waiting for approval: it is {record.state}{reason}"
+            )
+        # A page about one job must not undo a withdrawal that the site has yet to notice.
+        is_unnoticed = self.decisions(record.study_id).declined != record.verdict.is_study_declined
+        if is_unnoticed and record.study_id != record.id:
+            raise ValueError(_CHANGED)
 
     def decline(self, subject: str, by: str, note: str = "") -> None:
-        """Decline the study or the job with this ID, or withdraw from it, which stops its workers.
+        """Decline the study with this ID or a `record`, or withdraw, which stops its workers.
 
         The organizer gets the note.
         """
-        entry = self._entry("declined", by, _check_message(note))
-        job = None if subject in self.site().studies else self.job(subject)
-        with self.store.deciding() as all_decisions:
-            decisions = all_decisions[job.id if job else subject]
-            was_approved = decisions.approval or (job and job.approval)
-            if was_approved and not decisions.declined:
-                entry.action = "withdrew"
-            decisions.declined = True
-            decisions.paused = False
-            decisions.note = entry.note
-            decisions.reviews = []
-            decisions.history.append(entry)
+        is_charged = False
+        if subject not in self.site(with_archive=False).studies:
+            record = self.record(subject)
+            subject = record.id
+            is_charged = isinstance(record, JobRecord) and bool(record.charges)
+        earlier = self.decisions(subject)
+        has_agreed = (is_charged or earlier.approval) and not earlier.declined
+        action: Action = "withdrew" if has_agreed else "declined"
+        self._stop(self._decision(action, subject, by, _check_message(note)))
 
     def manage(
         self, study_id: str, action: Literal["paused", "resumed", "refreshed"], by: str
     ) -> None:
         """Pause an approved study, let it go on, or give its next jobs a new copy of the table."""
         study = self.study(study_id)
-        entry = self._entry(action, by)
-        with self.store.deciding() as all_decisions:
-            decisions = all_decisions[study.id]
-            if decisions.approval is None or decisions.declined:
-                raise ValueError(f"{study.name} is not approved")
-            if action != "refreshed":
-                decisions.paused = action == "paused"
-            decisions.history.append(entry)
+        earlier = self.decisions(study.id)
+        if earlier.approval is None or earlier.declined:
+            raise ValueError(f"{study.name} is not approved")
+        decision = self._decision(action, study.id, by)
+        if action == "paused":
+            self._stop(decision)
+        else:
+            self._add(decision)
 
-    def tell(self, job_id: str, by: str, text: str) -> None:
-        """Send the organizer exactly this text, such as `JobRecord.error` once it has been read.
+    def tell(self, name: str, by: str, text: str) -> None:
+        """Send the organizer exactly this text, such as `OfferRecord.error` once it has been read.
 
         It replaces an earlier note.
         """
-        job = self.job(job_id)
-        entry = self._entry("told", by, _check_message(text))
-        if not entry.note:
+        decision = self._decision("told", self.record(name).id, by, _check_message(text))
+        if not decision.note:
             raise ValueError("the message is empty")
+        self._add(decision)
+
+    def _decision(self, action: Action, subject: str, by: str, note: str = "") -> SiteDecision:
+        return SiteDecision(
+            action=action, subjects=(subject,), by=check_name(by), at=self._clock(), note=note
+        )
+
+    def _add(self, decision: SiteDecision) -> None:
         with self.store.deciding() as decisions:
-            decisions[job.id].note = entry.note
-            decisions[job.id].history.append(entry)
+            decisions.append(decision)
 
-    def _entry(self, action: Action, by: str, note: str = "") -> Entry:
-        return Entry(action=action, by=check_name(by), at=self._clock(), note=note)
+    def _stop(self, decision: SiteDecision) -> None:
+        """Record a decision that has to stop workers, even if the store cannot be written."""
+        try:
+            self._add(decision)
+        except SiteStoreError as error:
+            self.store.leave_pending(decision)
+            if decision.note:
+                raise ValueError(
+                    f"your decision takes effect, but without its note: {error}"
+                ) from None
 
-    def _open(self, job_id: str, version: str | None = None) -> JobRecord:
-        job = self.job(job_id)
-        if job.state == "ended":
-            raise ValueError(f"{job.offer.name} has ended")
-        if version not in {None, job.version}:
+    def _open(self, name: str, version: str | None = None) -> OfferRecord:
+        record = self.record(name)
+        if record.state == "ended":
+            raise ValueError(f"{record.offer.name} has ended")
+        if version not in {None, record.version}:
             raise ValueError(_CHANGED)
-        return job
+        return record
 
     def _read_code(self, sha256: str) -> dict[str, bytes]:
         try:

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
-from fedcore.federation.site.records import Finding, PooledData
+from fedcore.federation.offers import Offer
+from fedcore.federation.site.records import PooledData
+from fedcore.federation.site.verdicts import Finding
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from fedcore.federation.offers import Offer
+    from fedcore.federation.offers import StudyRequest
+    from fedcore.federation.site.decisions import Approval
     from fedcore.federation.site.policy import Reveal
-    from fedcore.federation.site.records import DataUse, StudyRecord
+    from fedcore.federation.site.records import OfferRecord, SiteRecord, StudyRecord
+    from fedcore.federation.site.verdicts import DataUse
 
 LOST_RECORDS = Finding(
     problem=(
@@ -43,22 +48,56 @@ def describe_withheld(offer: Offer, reveal: Reveal) -> str:
     return f"This site will not share {', '.join(withheld)[:400]}.{effect}"
 
 
-def find_contribution(offer: Offer, use: DataUse) -> PooledData:
+def find_contribution(offer: Offer | StudyRequest, use: DataUse) -> PooledData:
     """Return what a job's study would combine. A validation site is not among the partners."""
     terms = offer.study.terms
     if terms is not None:
         partners = tuple(sorted(terms.sites))
         # Another study may map the same columns to other names.
         return PooledData(dataset=use.name, columns=None, partners=partners)
+    assert isinstance(offer, Offer)
     partners = tuple(sorted(set(offer.partners)))
     suspended = tuple(name for name in partners if name in offer.suspended)
     return PooledData(dataset=use.name, columns=use.columns, partners=partners, suspended=suspended)
 
 
-def find_repeats(
+def find_warnings(
+    state: SiteRecord,
+    record: OfferRecord,
+    pooled: PooledData,
+    approval: Approval | None,
+    *,
+    validates: bool,
+) -> tuple[Finding, ...]:
+    """Return the warnings that a steward has to have seen before a study uses this data."""
+    study = state.studies[record.study_id]
+    lost = (LOST_RECORDS,) if study.id in state.lost_studies else ()
+    if validates and not pooled.partners:
+        return lost
+
+    # Once the site has agreed to a study, the warning belongs to those that come later.
+    agreements = [earlier.after for earlier in study.contributions if pooled.is_like(earlier)]
+    # A validation contributes no data, so its approval marks that moment.
+    if validates and approval is not None:
+        agreements.append(approval.number)
+    since = min(agreements, default=math.inf)
+
+    # A study that has ended without starting has revealed nothing.
+    others = [other for other in state.studies.values() if _may_have_results(state, other)]
+    return lost + _find_repeats(pooled, record.id, others, since)
+
+
+def _may_have_results(state: SiteRecord, study: StudyRecord) -> bool:
+    if not study.contributions:
+        return False
+    open_jobs = (job for job in state.jobs if not job.has_ended)
+    return study.has_started or any(job.study_id == study.id for job in open_jobs)
+
+
+def _find_repeats(
     pooled: PooledData, job_id: str, studies: Iterable[StudyRecord], since: float
 ) -> tuple[Finding, ...]:
-    """Warn about studies from before ``since`` that pool the same data with other partners.
+    """Warn about studies from before the write ``since`` that pool this data with other partners.
 
     The difference of two sums is the share of those who differ. Names, parameters and code are not
     compared, because changing them slightly would avoid the warning.
@@ -68,7 +107,7 @@ def find_repeats(
         for earlier in other.contributions:
             # A study of one job may take on further sites while it runs.
             has_grown = other.id == job_id and set(earlier.partners) <= set(pooled.partners)
-            if earlier.at < since and not has_grown and _share_columns(earlier, pooled):
+            if earlier.after < since and not has_grown and _share_columns(earlier, pooled):
                 names.setdefault(_compare_partners(earlier, pooled), other.name)
     return tuple(
         _describe_repeat(name, before, now)

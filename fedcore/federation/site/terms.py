@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
     from fedcore.federation.offers import Offer
-    from fedcore.federation.site.records import DataUse
+    from fedcore.federation.site.verdicts import DataUse
     from fedcore.protocol.messages import PrivacyPlan
     from fedcore.sandbox.settings import SandboxSettings
     from fedcore.tasks.job_disclosure_level import Disclosure

@@ -13,19 +13,21 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.extras import EXTRAS
+from fedcore._util.files.sync import NO_SPACE
 from fedcore._util.text import count
 from fedcore.analyses.errors import DataRule, DataRuleError, DisclosureRiskError
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import CREATING_TASK, PublicCause
+from fedcore.client.exit_status import CREATING_TASK, EXIT_DISK_FULL, PublicCause
 from fedcore.client.options import WorkerOptions
-from fedcore.federation.errors import ProtocolMismatchError
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.admission import admit_offer
 from fedcore.federation.site.frozen_data import DataVault
 from fedcore.federation.site.job_folder import POLICY
-from fedcore.federation.site.records import Finding, TrialOutcome, list_misfits
+from fedcore.federation.site.pauses import find_storage_error
+from fedcore.federation.site.records import TrialOutcome
 from fedcore.federation.site.rows_per_person import has_one_row_per_person
-from fedcore.federation.site.trials import OFFER, OUTCOME, TRIAL
+from fedcore.federation.site.trials import EXIT_STORAGE, OFFER, OUTCOME, TRIAL
+from fedcore.federation.site.verdicts import Finding, list_mismatches
 from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol.messages import TaskKind, TaskOrder, Welcome
@@ -60,26 +62,23 @@ _SANDBOX_REMEDIES = {
 }
 
 
-def try_offer(folder: Path, site_dir: Path, job_dir: Path | None) -> None:
-    """Carry out the trial that is prepared in a folder, and write its outcome there."""
+def try_offer(folder: Path, site_dir: Path, job_dir: Path | None) -> int:
+    """Carry out the trial that is prepared in a folder, and write its outcome there.
+
+    Return the exit code, which is 0 unless the site's own storage has failed.
+    """
     try:
         outcome = _SiteTrial(folder, site_dir, job_dir).run()
-    except ProtocolMismatchError:
-        # The site has admitted the offer, so its launcher must have started another FedCore.
-        finding = Finding(
-            problem="The code that a worker finds is not the code that this site has installed.",
-            remedy=(
-                "Ask your administrator to install the same version of FedCore "
-                "wherever the launcher runs."
-            ),
-        )
-        outcome = TrialOutcome(state="failed", errors=(finding,))
-    (folder / OUTCOME).write_text(outcome.model_dump_json(), "utf-8")
+        (folder / OUTCOME).write_text(outcome.model_dump_json(), "utf-8")
+    except OSError as error:
+        return EXIT_DISK_FULL if error.errno in NO_SPACE else EXIT_STORAGE
+    return 0
 
 
 class _SiteTrial:
     def __init__(self, folder: Path, site_dir: Path, job_dir: Path | None) -> None:
         self._folder = folder
+        self._site_dir = site_dir
         self._offer = offer = Offer.model_validate_json((folder / OFFER).read_bytes())
         self._policy = WorkerPolicy.read(folder / POLICY)
         self._grant = grant = admit_offer(self._policy, None, offer)
@@ -101,8 +100,11 @@ class _SiteTrial:
         try:
             errors = [*self._check_setup()] or [*self._check_task()]
         except (Exception, SystemExit) as error:  # noqa: BLE001 - whatever it is, the steward has to see it
+            fault = find_storage_error(list_origins(error), self._site_dir)
+            if fault is not None and self._grant.disclosure.is_built_in:
+                raise fault from None
             finding = self._explain(error)
-            errors = [*list_misfits(error.__cause__)] or [finding]
+            errors = [*list_mismatches(error.__cause__)] or [finding]
         if errors:
             self._outcome.state = "failed"
             self._outcome.errors = tuple(errors)

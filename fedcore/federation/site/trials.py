@@ -5,16 +5,20 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.log import log_event
-from fedcore.federation.site.agent.observation import TrialEnded
+from fedcore.client.exit_status import EXIT_DISK_FULL, PublicCause
+from fedcore.federation.site.agent.observation import PreparationFailed, TrialEnded
 from fedcore.federation.site.frozen_data import DataVault
 from fedcore.federation.site.job_folder import write_policy
-from fedcore.federation.site.records import PRIVATE, Finding, TrialOutcome
+from fedcore.federation.site.pauses import PauseReason
+from fedcore.federation.site.records import PRIVATE, TrialOutcome
+from fedcore.federation.site.verdicts import Finding
 from fedcore.supervision.processes import last_line
 
 if TYPE_CHECKING:
@@ -30,6 +34,9 @@ TRIAL = "trial"
 """Name of the process."""
 OFFER = "offer.json"
 OUTCOME = "outcome.json"
+EXIT_STORAGE = os.EX_IOERR
+"""Exit code of a trial that the site's own storage has made fail, unless the disk is full."""
+_STORAGE_CAUSES = {EXIT_DISK_FULL: PublicCause.DISK_FULL, EXIT_STORAGE: PublicCause.STATE}
 _MAX_TRIALS = 2
 """How many run at once without ``maxJobs``. Each loads the data, and many jobs may be queued."""
 _SLOW_SECONDS = 600.0
@@ -55,7 +62,7 @@ class Trials:
         processes: SiteProcesses,
         folder: GuardedPath,
         settings: SiteSettings,
-        emit: Callable[[TrialEnded], None],
+        emit: Callable[[TrialEnded | PreparationFailed], None],
     ) -> None:
         self._processes = processes
         self._folder = folder
@@ -97,7 +104,7 @@ class Trials:
                 job, TRIAL, arguments, folder, planned.policy.launcher, tether=True
             )
         except OSError as error:
-            self._end(job.id, _failed(f"The trial cannot start: {error}.", "the site's disk"))
+            self._end(job.id, PauseReason.of_write(error, folder, PublicCause.STATE))
 
     def _lend_mapping(self, planned: JobProcesses, target: GuardedPath) -> None:
         """Let a trial make a temporary copy. A launcher may hide the private folder from it."""
@@ -112,6 +119,12 @@ class Trials:
     def take_exit(self, job_id: str, exited: Exited) -> None:
         """Report the outcome of a trial whose process has ended."""
         folder = self._folder / job_id
+        # Other code could fake a fault of the machine to be tried again without being counted.
+        is_built_in = self.running[job_id].planned.job.source == "built-in"
+        if is_built_in and exited.exit_code in _STORAGE_CAUSES:
+            detail = f"its trial cannot use {self._settings.state_dir}"
+            self._end(job_id, PauseReason(_STORAGE_CAUSES[exited.exit_code], detail))
+            return
         try:
             outcome = TrialOutcome.model_validate_json((folder / OUTCOME).read_bytes())
         except (OSError, ValueError):
@@ -119,18 +132,19 @@ class Trials:
                 f"The trial ended without a result (exit code {exited.exit_code}). "
                 f"{last_line(folder / f'{TRIAL}.log')}"
             )
-            outcome = _failed(problem, "the free memory, and the launcher if the policy has one")
+            remedy = "Ask your administrator to check the free memory, and any launcher."
+            finding = Finding(problem=problem.strip(), remedy=remedy)
+            outcome = TrialOutcome(state="failed", errors=(finding,))
         self._end(job_id, outcome)
 
-    def _end(self, job_id: str, outcome: TrialOutcome) -> None:
+    def _end(self, job_id: str, outcome: TrialOutcome | PauseReason) -> None:
         trial = self.running.pop(job_id)
         (self._folder / job_id).discard()
-        if trial.canceled_at is None:
+        if trial.canceled_at is not None:
+            return
+        if isinstance(outcome, PauseReason):
+            self._emit(PreparationFailed(job_id, outcome))
+        else:
             outcome.subject = trial.planned.subject
             log_event("trial", job=trial.planned.job.offer.name, outcome=outcome.state)
             self._emit(TrialEnded(job_id, outcome))
-
-
-def _failed(problem: str, suspect: str) -> TrialOutcome:
-    finding = Finding(problem=problem.strip(), remedy=f"Ask your administrator to check {suspect}.")
-    return TrialOutcome(state="failed", errors=(finding,))

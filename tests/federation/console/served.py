@@ -10,6 +10,7 @@ from fedcore.cli.site import app
 from fedcore.federation.console.server import start_console
 from fedcore.federation.offers import CohortTerms, Offer, OfferedProject, Partner
 from fedcore.federation.site.gate.audit import AUDIT, write_audit
+from fedcore.federation.site.store.job_rows import write_job
 from fedcore.protocol.auth.keys import coordinator_key, public_text, read_site_key
 from fedcore.shipping.archive import pack_files
 from fedcore.spec.analyses import BUILT_IN_ANALYSES, find_protocol
@@ -119,7 +120,9 @@ class ServedSite(SteppedSite):
         return fetch(self.url, path, **headers)
 
     def post(self, path=REQUEST, **form):
-        return fetch(self.url, path, {"by": "Data Steward", "version": self.job.version, **form})
+        if "version" not in form:
+            form["version"] = self.job.version
+        return fetch(self.url, path, {"by": "Data Steward", **form})
 
     def run(self, *words):
         """Run ``fedcore site``, let the runner act, and return the exit code and the output."""
@@ -149,7 +152,8 @@ class ServedSite(SteppedSite):
 
     @contextmanager
     def editing(self):
-        """Change the job's record, until the runner's next step."""
-        record = self.steward.site()
-        yield record.jobs[0]
-        self.steward.store.write_site(record)
+        """Change the job's record, until the runner writes it again."""
+        job = self.job
+        yield job
+        with self.steward.store.database.transaction(writes=True) as connection:
+            write_job(connection, job, is_archived=False)

@@ -16,7 +16,9 @@ from fedcore.federation.console.pages import Pages
 from fedcore.federation.console.receipt import receipt_text, write_receipt
 from fedcore.federation.console.server import start_console
 from fedcore.federation.offers import Offer
-from fedcore.federation.site.records import Finding, RecordedEnd, TrialOutcome
+from fedcore.federation.site.causes import CauseKind, VerdictCause
+from fedcore.federation.site.records import RecordedEnd, TrialOutcome
+from fedcore.federation.site.verdicts import Finding
 from fedcore.protocol.messages import MetricBounds, PrivacyPlan
 from support.console import fetch
 from tests.federation.console.served import RECEIPT, REQUEST
@@ -40,7 +42,7 @@ def test_no_route_answers_without_the_secret(site):
                 site.url, key + path or "/", {"by": "Stranger"} if method == "POST" else None
             )
             assert (answer.status, "full address" in answer.text) == (403, True), (key, route)
-    assert site.steward.store.read_decisions() == {}
+    assert site.steward.store.read_decisions() == []
 
 
 @pytest.mark.parametrize(
@@ -176,13 +178,14 @@ def test_markup_in_every_field_of_an_offer_and_in_file_names_is_shown_as_text(si
     site.log("summed", round=1, metrics={f"metrics.{MARKUP}": [0, 1, 2]})
     with site.editing() as job:
         job.offer = offer
-        job.terms = ((MARKUP, MARKUP),)
+        job.verdict.terms = ((MARKUP, MARKUP),)
         job.state = state
         job.started_at = job.ended_at = 1.0
         job.end = RecordedEnd(message=MARKUP)
         job.used_data = (("stays", ""),)
-        job.why = job.risk = job.error = MARKUP
-        job.warnings, job.trial, job.use.columns = (
+        job.verdict.causes += (VerdictCause(CauseKind.SIMILAR_PEOPLE, MARKUP),)
+        job.error = MARKUP
+        job.verdict.warnings, job.trial, job.verdict.use.columns = (
             findings,
             TrialOutcome(state="failed", errors=findings),
             (MARKUP,),

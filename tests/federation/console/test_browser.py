@@ -10,7 +10,8 @@ import pytest
 
 from fedcore.federation.console.receipt import write_receipt
 from fedcore.federation.console.server import start_console
-from fedcore.federation.site.records import Finding
+from fedcore.federation.site.causes import CauseKind, VerdictCause
+from fedcore.federation.site.verdicts import Finding
 from tests.federation.console.browsing import ConsoleTab
 from tests.federation.console.served import RECEIPT, REQUEST
 from tests.federation.console.test_mapping import CODEBOOK, EXPORT, MAPPING
@@ -51,7 +52,7 @@ def test_the_pages_are_accessible_and_fit_a_narrow_window(site, tab):
     )
     site.set_policy({"privacy": {"epsilon": 8, "unit": "record"}})
     with site.editing() as job:
-        job.started_at, job.error, job.warnings = (
+        job.started_at, job.error, job.verdict.warnings = (
             1.0,
             "e" * 300,
             (Finding(problem="A partner is missing.", remedy="Ask why."),),
@@ -85,7 +86,8 @@ def test_a_long_receipt_prints_on_one_page(site, tab):
         title=words[:200], purpose=words[:2000], contact=words[:300], ethics_reference=words[:200]
     )
     with site.editing() as job:
-        job.why, job.warnings = words, (Finding(problem=words),)
+        job.verdict.causes += (VerdictCause(CauseKind.NEW_WARNING, words),)
+        job.verdict.warnings = (Finding(problem=words),)
     for _ in range(5):
         site.steward.approve("study", site.job.version, words[:200])
         site.steward.decline("study", words[:200], words[:1500])

@@ -38,14 +38,14 @@ def released(unmapped):
     return unmapped
 
 
-def test_the_steward_sees_every_misfit_and_the_hub_one_rule(site):
+def test_the_steward_sees_every_mismatch_and_the_hub_one_rule(site):
     (site.folder / "stays.csv").write_text("id,age,ill,dose,x\np,777,Jain,,1\np,50,no,,2\n")
     ask(site, "study", codebook=Codebook(variables=CODEBOOK.variables | {"dose": {}, "x": {}}))
-    misfits = "777.*unknown codes Jain.*dose: it is empty.*have 2 rows"
-    assert re.search(misfits, site.read_request().text, re.IGNORECASE)
+    mismatches = "777.*unknown codes Jain.*dose: it is empty.*have 2 rows"
+    assert re.search(mismatches, site.read_request().text, re.IGNORECASE)
     assert all(report == site.reports[0] for report in site.reports)
     site.approve()
-    assert re.search(misfits, site.read_request().text, re.IGNORECASE)
+    assert re.search(mismatches, site.read_request().text, re.IGNORECASE)
     assert site.hub.report.refused == {"study": "the values of age do not fit the codebook"}
     assert not re.search("777|Jain", json.dumps(site.reports))
 
@@ -83,7 +83,7 @@ def test_after_a_release_a_new_mapping_waits_for_a_refresh(released):
     page = f"studies/{site.job.study_id}"
     assert "added: 0, removed: 1, changed: 0" in site.get(page).text
     site.post(page, action="refreshed")
-    assert "by only 1 person" in ask(site, "third", codebook=CODEBOOK).risk
+    assert "by only 1 person" in ask(site, "third", codebook=CODEBOOK).verdict.risk
 
 
 def test_an_amendment_shows_its_people_and_retires_the_old_codebook(released):
@@ -119,7 +119,7 @@ def test_code_gets_the_cohort_without_its_account(released):
 
 def test_a_large_codebook_is_accepted_and_a_mistaken_one_is_not(site):
     variables = {f"x{number}": {"label": "x" * 120} for number in range(300)}
-    assert site.ask_with_code(codebook=Codebook(variables=variables)).is_approvable
+    assert site.ask_with_code(codebook=Codebook(variables=variables)).verdict.is_approvable
     job = site.ask_with_code(codebook=Codebook(variables=variables, include=["age > 1"]))
     assert (job.state, job.why[:16]) == ("refused", "include: age > 1")
 

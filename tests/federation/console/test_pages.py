@@ -5,20 +5,14 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fedcore.federation.console.request import SiteOverview
-from fedcore.federation.site.records import Sharing
+from fedcore.federation.console.request import read_request
+from fedcore.federation.site.verdicts import Sharing
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from support.console import approve
 from tests.federation.console.served import RECEIPT, REQUEST, ROWS
-
-
-def just_after_the_decision(site):
-    request = SiteOverview(site.steward).requests[site.job.id]
-    request.study.now = request.history[-1].at
-    return request
 
 
 def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
@@ -187,10 +181,10 @@ def test_consent_and_review_are_separate(site):
         "compared",
         "reviewed",
     ]
-    assert site.decisions.history == []
+    assert site.decisions.history == ()
     site.post(action="approve", compared="on", comparison="on", by="Code Reviewer")
     assert (site.decisions.reviews, site.decisions.approval.sharing) == (
-        [],
+        (),
         Sharing(metrics=(), comparison=True),
     )
     assert re.search(
@@ -219,7 +213,7 @@ def test_code_that_changes_while_it_is_read_is_not_approved(site):
     )
     assert "has changed since it was shown" in page.text
     assert not re.search("<input[^>]* checked", page.html)
-    assert site.decisions.history == []
+    assert site.decisions.history == ()
 
 
 def test_the_code_is_compared_with_the_last_review_and_unreadable_files_are_flagged(site):
@@ -304,7 +298,7 @@ def test_the_status_follows_the_job(site):
     assert site.get().text.endswith("Being checked")
     site.look()
     site.post(action="approve", compared="on")
-    assert just_after_the_decision(site).is_behind
+    assert read_request(site.steward, "study").is_behind
     for phase, tag in (
         ("Queued", "Approved"),
         ("Running", "Running"),
@@ -320,9 +314,9 @@ def test_the_status_follows_the_job(site):
 def test_a_review_does_not_cover_other_parameters(site):
     site.ask_with_code()
     site.post(action="review", by="Code Reviewer", reviewed="on")
-    assert just_after_the_decision(site).is_busy
+    assert read_request(site.steward, "study").is_busy
     site.ask_with_code(parameters={"rate": "2"})
-    assert not just_after_the_decision(site).is_busy
+    assert not read_request(site.steward, "study").is_busy
 
 
 def test_the_request_and_the_receipt_say_whether_the_code_is_confined(site):

@@ -166,7 +166,7 @@ def test_unmasked_histograms_are_named(site, metric, is_histogram):
 def test_a_validation_site_is_warned_of_histograms_before_it_approves(site, level):
     site.set_policy(dataset={"allow": "detailed"})
     site.ask_with_code(masked=False, cohort=None, evaluate_only=True, disclosure=level)
-    for shown in site.read_request().text, dict(site.job.terms)["also sent"]:
+    for shown in site.read_request().text, dict(site.job.verdict.terms)["also sent"]:
         assert ("unmasked histogram of scores" in shown) == (level == "detailed")
 
 

@@ -8,6 +8,7 @@ import pytest
 
 from fedcore.federation.console.receipt import write_receipt
 from fedcore.federation.site.gate.hub_watcher import HubWatcher
+from fedcore.federation.site.inspection import inspect_offer
 from fedcore.federation.site.policy import HubAddress
 from fedcore.federation.site.runner import SiteRunner
 from fedcore.federation.site.settings import SiteSettings
@@ -29,11 +30,15 @@ class SteppedSite:
     Trials run in this process, unless they have code from the hub or a launcher.
     """
 
+    inspects_in_a_process = False
+
     def __init__(self, folder):
         self.folder = folder
         self.state_dir = folder / "state"
         self.steward = Steward(self.state_dir)
         self.offers = ()
+        self.seconds = 0
+        """The clock by which faults are retried."""
         self.files = {}
         """What the hub provides, by kind."""
         self.reports = []
@@ -49,7 +54,9 @@ class SteppedSite:
     def open(self):
         key = self.folder / "clinic.key"
         settings = SiteSettings(key, self.folder / "site.yaml", self.state_dir)
-        self.runner = SiteRunner(settings, write_receipt)
+        self.runner = SiteRunner(settings, write_receipt, lambda: self.seconds)
+        if not self.inspects_in_a_process:
+            self.runner._inspector.process.inspect = inspect_offer
         self.running = set()
         """The job's ID and the name of each worker that has not been ended."""
         self._exits = []
@@ -70,8 +77,8 @@ class SteppedSite:
         elif "unpack" in words or "env" in words:
             ProcessMonitor.start(self._monitor, name, words, *more, job=job, **options)
         else:
-            try_offer(Path(words[-1]), self.state_dir, None)
-            self._exits.append((job, Exited(name, 0)))
+            exit_code = try_offer(Path(words[-1]), self.state_dir, None)
+            self._exits.append((job, Exited(name, exit_code)))
 
     def _send(self, name, number, job):
         if not ProcessMonitor.send(self._monitor, name, number, job):
@@ -103,23 +110,30 @@ class SteppedSite:
         return self.look()
 
     def look(self):
-        """Let the site finish its downloads, copies and trials. Return its last job's record."""
+        """Let the site come to rest, and return its last job's record."""
+        self.settle()
+        return next(reversed(self.steward.site().jobs), None)
+
+    def settle(self):
+        """Let the site finish its inspections, downloads, copies and trials."""
         runner = self.runner
+        self.seconds += 60
         deadline = time.monotonic() + HANG_SECONDS
         while time.monotonic() < deadline:
             before = runner._plan.state
             runner.step()
-            self.reports.append(self.hub._dump())
+            if not runner._inspector.is_busy:
+                self.reports.append(self.hub._dump())
             available = [file for file in self.hub.wanted if file.kind in self.files]
             self.hub.downloaded += [(file, self.files[file.kind]) for file in available]
-            if runner._trials.running or runner._is_preparing:
+            if runner._trials.running or runner._preparation or runner._inspector.is_busy:
                 runner.wait(0.05)
             elif runner._plan.state == before and not available and not runner._events:
-                return next(reversed(self.steward.site().jobs), None)
+                return
         raise TimeoutError("the site does not come to rest")
 
     def approve(self, name="study", **choices):
-        self.steward.approve(name, self.steward.job(name).version, "Data Steward", **choices)
+        self.steward.approve(name, self.steward.record(name).version, "Data Steward", **choices)
         return self.look()
 
     def end(self, exited, name="study"):

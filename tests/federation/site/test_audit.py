@@ -3,6 +3,7 @@
 import hashlib
 import json
 import os
+import random
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -10,7 +11,12 @@ import pytest
 
 from fedcore._util.files.lock import lock_file
 from fedcore.federation.site.gate import audit
-from fedcore.federation.site.gate.audit import read_chain, write_audit
+from fedcore.federation.site.gate.audit import (
+    find_last_sequence,
+    read_audit,
+    read_chain,
+    write_audit,
+)
 
 
 @pytest.fixture
@@ -63,3 +69,19 @@ def test_a_lock_that_is_never_released_is_an_error(log, monkeypatch):
     monkeypatch.setattr(audit, "_LOCK_SECONDS", 0.01)
     with os.fdopen(lock_file(log)), pytest.raises(OSError, match="keeps it locked"):
         append(log)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_reading_from_a_write_gives_the_end_of_the_whole_log(tmp_path, seed):
+    draw = random.Random(seed)
+    log = tmp_path / "audit.jsonl"
+    for sequence in range(1, 9):
+        write_audit(log, "approved", sync=False, id="job", sequence=sequence)
+        config = {"sequence": 1, "text": "x" * draw.choice([0, 40_000, 150_000])}
+        write_audit(log, "asked", sync=False, id="job", config=config)
+    lines, head = read_chain(log, "job")
+    assert find_last_sequence(log) == 8
+    for after in range(1, 9):
+        expected = lines[2 * after - 1 :]
+        assert read_chain(log, "job", after=after) == (expected, head)
+        assert list(read_audit(log, after)) == expected

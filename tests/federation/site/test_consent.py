@@ -13,7 +13,7 @@ import tarfile
 import pytest
 
 from fedcore.federation.offers import CohortTerms, Offer, OfferedProject, Partner
-from fedcore.federation.site.admission import admit_offer
+from fedcore.federation.site.admission import admit_inspected
 from fedcore.federation.site.gate.audit import read_audit
 from fedcore.federation.site.policy import Reveal
 from fedcore.federation.site.steward_warnings import describe_withheld
@@ -122,7 +122,7 @@ def site(stepped_site, tmp_path):
 
 def test_a_job_is_tried_and_starts_after_one_approval(site):
     job = site.offer(regression())
-    assert (job.state, job.trial, job.use.columns) == ("waiting", None, ("ill", "age"))
+    assert (job.state, job.trial, job.verdict.use.columns) == ("waiting", None, ("ill", "age"))
     site.steward.request_trial("study")
     assert (site.look().trial.state, site.look().trial.samples, site.started) == ("passed", 120, [])
     assert {
@@ -174,7 +174,7 @@ def test_a_mistake_is_shown_with_its_remedy_and_reaches_the_hub_only_through_the
     # After the approval, the hub learns at most a cause in fixed wording.
     job = site.approve()
     assert (job.why, site.started) == (job.trial.cause or "its trial has failed", [])
-    refusal = {"states": {"u": "refused"}, "refused": {"u": job.trial.cause}}
+    refusal = {"states": {"u": "refused"}, "refused": {"u": job.trial.cause}, "final": {"u": True}}
     assert all(report in (site.reports[0], site.reports[0] | refusal) for report in site.reports)
 
     (error,) = job.trial.errors
@@ -487,7 +487,7 @@ def offer_with_partner(site, name, key):
     cohort = CohortTerms(workers=3, sites=partners, smallest=3, min_epochs=1)
     job = site.offer(regression(uid=name, name=name, masked=True, cohort=cohort, phase="Queued"))
     assert job.state == "waiting"
-    return site.steward.job(name).new_partners
+    return site.steward.job(name).verdict.new_partners
 
 
 @pytest.mark.slow
@@ -597,16 +597,6 @@ def test_a_person_column_that_is_declared_later_replaces_the_copy(site):
     assert (job.data.frozen.person, job.needs) == ("id", ("approval",))
 
 
-def test_a_damaged_record_of_approvals_allows_nothing_and_is_kept(site):
-    site.offer(regression())
-    site.approve()
-    (file := site.steward.store.folder / "decisions.json").write_text("{")
-    assert site.look().state == "refused"
-    with pytest.raises(ValueError, match="is damaged"):
-        site.steward.decline("study", "Data Steward")
-    assert file.read_text() == "{"
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("formula", "changes", "warning"),
@@ -635,7 +625,9 @@ def test_a_repetition_with_other_partners_warns(site, formula, changes, warning,
         *[first] * (not has_ended),
         regression(formula, uid="v", name="other", **{"sites": first.sites} | changes),
     )
-    assert [warning in finding.problem for finding in job.warnings] == ([True] if warning else [])
+    assert [warning in finding.problem for finding in job.verdict.warnings] == (
+        [True] if warning else []
+    )
     if warning:
         assert site.approve("other").state == "approved"
         assert site.steward.job("study").state == ("ended" if has_ended else "approved")
@@ -705,7 +697,7 @@ def test_a_continuation_warns_of_a_missing_partner_and_respects_a_withdrawal_aft
     assert site.offer(regression(phase="Failed")).state == "ended"
     site.steward.decline("study", "Data Steward")
     job = site.offer(regression(sites=("clinic", "b"), restarts=1))
-    assert (job.state, "without c" in job.warnings[0].problem, site.started) == (
+    assert (job.state, "without c" in job.verdict.warnings[0].problem, site.started) == (
         "declined",
         True,
         ["worker-0"],
@@ -782,7 +774,7 @@ def test_neither_a_suspension_nor_a_new_role_hides_a_missing_partner(site, first
     site.offer(*offers)
     for offer in offers:
         site.approve(offer.name)
-    (found,) = site.offer(*offers, regression(**second)).warnings
+    (found,) = site.offer(*offers, regression(**second)).verdict.warnings
     assert f"earlier study weight, but {warning}." in found.problem
 
 
@@ -796,12 +788,12 @@ def test_another_job_does_not_reveal_that_a_trial_has_failed(site):
 
 
 def test_an_offer_that_breaks_the_checks_does_not_prevent_a_withdrawal(site, monkeypatch):
-    def admit(policy, hub, offer):
+    def admit(policy, hub, offer, disclosure):
         if offer.name == "other":
             raise RecursionError
-        return admit_offer(policy, hub, offer)
+        return admit_inspected(policy, hub, offer, disclosure)
 
-    monkeypatch.setattr("fedcore.federation.site.agent.verdict.admit_offer", admit)
+    monkeypatch.setattr("fedcore.federation.site.agent.job_verdict.admit_inspected", admit)
     site.offer(regression(uid="v", name="other"), regression())
     job = site.approve()
     site.steward.decline("study", "Data Steward")

@@ -135,7 +135,7 @@ def test_a_link_in_place_of_the_audit_log_pauses_the_job(site, outside, audit):
 def test_the_folder_of_trials_is_replaced(site, outside):
     site.offer(regression())
     plant(site.state_dir / "trials", outside)
-    assert "The trial cannot start" in site.approve().error
+    assert site.approve().state == "paused"
 
 
 def test_the_lock_is_replaced(site, outside):

@@ -4,6 +4,8 @@ import shutil
 
 import pytest
 
+from fedcore.federation.site.causes import CauseKind
+from fedcore.federation.site.store.site_store import STORE
 from fedcore.spec import StudySpec
 from tests.federation.console.served import ServedSite
 
@@ -26,9 +28,8 @@ def ask(site, name):
     return site.steward.job(name)
 
 
-def restore(site, pattern):
-    for file in (site.folder / "backup").glob(pattern):
-        shutil.copy(file, site.steward.store.folder)
+def restore(site):
+    shutil.copy(site.folder / "backup" / STORE, site.steward.store.folder)
 
 
 @pytest.fixture
@@ -44,47 +45,59 @@ def site(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("deleted", "restored"),
-    [
-        (["private/jobs.json"], None),
-        (["private/jobs.json", "revision"], None),
-        ([], "jobs.json"),
-        ([], "*.json"),
-    ],
-    ids=str,
+    ("is_restored", "deleted"),
+    [(False, "sequence"), (True, "sequence"), (True, "audit.jsonl")],
 )
-def test_lost_counts_need_a_new_approval(site, deleted, restored):
+def test_lost_counts_need_a_new_approval(site, is_restored, deleted):
+    """The case security-lost-state-renews-the-allowance. The counter or the log reveals it."""
     assert ask(site, "second").state == "approved"
     assert ask(site, "third").state == "refused"
-    for name in deleted:
-        (site.state_dir / name).unlink(missing_ok=True)
-    if restored:
-        restore(site, restored)
+    (site.state_dir / deleted).unlink()
+    site.steward.store.database.path.unlink()
+    if is_restored:
+        restore(site)
     site.restart()
 
     # Neither resuming the study nor another restart replaces the approval.
     study_id = site.steward.job("third").study_id
-    site.steward.manage(study_id, "resumed", "Data Steward")
+    if is_restored:
+        site.steward.manage(study_id, "resumed", "Data Steward")
     site.restart()
-    assert site.steward.job("third").needs == ("study",)
+    assert [cause.kind for cause in site.steward.job("third").causes] == [CauseKind.RECORDS_LOST]
     assert not site.running
     assert "is unknown" in site.get("requests/third").text
-    assert "is unknown" in site.get(f"studies/{study_id}").text
 
     assert "is unknown" in site.run("approve", "heart")[1]
+    assert "is unknown" in site.get(f"studies/{study_id}").text
     site.restart()
     assert site.steward.job("third").state == "approved"
 
 
-def test_restoring_old_decisions_does_not_undo_a_withdrawal(site):
+@pytest.mark.parametrize("was_noticed", [True, False])
+def test_a_backup_does_not_undo_a_withdrawal(site, was_noticed):
     site.steward.decline(site.steward.job("first").study_id, "Data Steward")
-    site.look()
-    restore(site, "decisions.json")
+    if was_noticed:
+        site.look()
+    restore(site)
+    site.run("tell", "first", "This decision must not take the place of the lost one.")
     assert site.look().needs == ("study",)
+    assert site.signals
     assert site.approve("first").state == "approved"
 
 
 def test_a_current_backup_keeps_the_approval(site):
-    restore(site, "*.json")
+    restore(site)
     site.restart()
     assert ask(site, "second").state == "approved"
+
+
+def test_a_damaged_store_stops_the_workers_and_is_kept(site):
+    job = site.steward.job("first")
+    file = site.steward.store.database.path
+    file.write_text("not a database")
+    site.settle()
+    assert site.signals == [job.id]
+    assert site.hub.report.states == {"first": "paused"}
+    with pytest.raises(ValueError, match="is damaged"):
+        site.steward.decline("first", "Data Steward")
+    assert file.read_text() == "not a database"

@@ -10,6 +10,7 @@ import pytest
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.options import WorkerOptions
+from fedcore.federation.site.causes import CauseKind
 from fedcore.federation.site.gate.audit import read_audit, write_audit
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
@@ -160,7 +161,7 @@ def test_a_private_site_stops_retrying_before_its_budget_is_gone(site, tmp_path)
         states.append(look(site)[0])
         site.restart()  # instead of waiting for the next attempt
     assert states == ["paused", "paused", "paused", "waiting"]
-    assert look(site)[1].startswith("3 attempts at one round have each spent privacy budget")
+    assert site.look().causes[0].kind is CauseKind.BUDGET_WASTED
 
 
 def test_a_site_rejoins_a_continued_run_but_not_on_an_answer_from_before_its_end(site):

@@ -134,7 +134,7 @@ def test_the_terms_that_members_sign_are_those_that_the_approval_shows(name):
 @pytest.mark.parametrize("min_epochs", [0, 1])
 def test_the_approval_warns_if_partners_may_hardly_train(site, min_epochs):
     job = site.offer(secure_regression(site, min_epochs=min_epochs))
-    assert ("unequal work" in dict(job.terms)) == (min_epochs == 0)
+    assert ("unequal work" in dict(job.verdict.terms)) == (min_epochs == 0)
 
 
 @pytest.mark.parametrize(("workload", "epochs"), [("fixed", 1), ("balanced", 4)])

@@ -3,8 +3,11 @@
 - `reconcile`: the order of the steps; start here
 - `observation`, `plan`: what goes in, and what comes out
 - `lifecycle`: jobs appear, end, and are continued
-- `verdict`: whether a job may run, from the policy to its trial
+- `study_verdict`: whether the site is ready for a study
+- `job_verdict`: whether a job may run, from the policy to its trial
 - `consent`: what the site's people have agreed to
+- `reporting`: what the hubs and the steward are told
 
-`fedcore.federation.site.runner` observes, and carries out the plan.
+`fedcore.federation.site.runner` observes, and carries out the plan once
+`fedcore.federation.site.durable_agent` has stored it.
 """

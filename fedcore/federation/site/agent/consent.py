@@ -6,10 +6,13 @@ without terms is a study of its own, whose approval covers exactly its offer.
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
+from functools import cached_property
 from typing import TYPE_CHECKING
 
+from fedcore.federation.offers import Offer
+from fedcore.federation.site.causes import CauseKind, VerdictCause
+from fedcore.federation.site.decisions import Approval
 from fedcore.federation.study_terms import (
     TermDifference,
     find_amendments,
@@ -21,50 +24,128 @@ from fedcore.federation.study_terms import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
 
-    from fedcore.federation.offers import Offer
     from fedcore.federation.site.agent.observation import SiteObservation
-    from fedcore.federation.site.records import Approval, Entry, JobRecord, SiteRecord, Step
+    from fedcore.federation.site.decisions import SiteDecision
+    from fedcore.federation.site.records import JobRecord, OfferRecord, SiteRecord
     from fedcore.tasks.job_disclosure_level import Disclosure
 
 _ROUNDING = 1e-9
 
 
-class Consent:
+class StudyConsent:
+    """The decisions that apply to a study's request, or to a job as a part of its study."""
+
+    def __init__(self, state: SiteRecord, observed: SiteObservation, record: OfferRecord) -> None:
+        self._state = state
+        self._observed = observed
+        self._record = record
+        self._trusted_after = state.find_void_until(record.hub.key)
+        self.study = state.studies[record.study_id]
+        self.on_study = observed.decisions.on(self.study.id)
+        self.on_record = observed.decisions.on(record.id)
+        self.approval = self._unless_void(self.on_study.approval)
+        """The approval of the study."""
+
+    def _unless_void(self, approval: Approval | None) -> Approval | None:
+        return approval if approval and approval.number > self._trusted_after else None
+
+    @property
+    def jobs_left(self) -> int | None:
+        """How many further jobs the approved terms allow. None if there are no such terms."""
+        terms = self.approval.offer.study.terms if self.approval else None
+        if terms is None or self.on_study.declined:
+            return None
+        return max(terms.jobs - self.study.charges, 0)
+
+    @property
+    def has_new_partners(self) -> bool:
+        """Whether a partner's key is not the one that a steward has accepted last."""
+        histories = []
+        for study in self._state.studies.values():
+            if (study.hub, study.namespace) == (self.study.hub, self.study.namespace):
+                history = self._observed.decisions.on(study.id).history
+                histories.append([entry for entry in history if entry.number > self._trusted_after])
+        accepted = find_accepted_keys(histories)
+        offered = self._record.offer.partner_keys
+        return any(accepted.get(partner) != key for partner, key in offered.items())
+
+    @cached_property
+    def amendments(self) -> tuple[TermDifference, ...]:
+        """How the offered terms differ from those that were approved."""
+        if self.approval is None:
+            return ()
+        offered = self._record.offer
+        approved = self.approval.offer
+        if offered.study.terms is None:
+            return tuple(find_amendments(offered.terms, approved.terms))
+        if offered.study == approved.study:
+            return ()
+        return tuple(find_amendments(list_terms(offered.study), list_terms(approved.study)))
+
+    @property
+    def _outlasts_amendment(self) -> bool:
+        return False
+
+    def find_decline(self) -> list[VerdictCause]:
+        """Return a cause if a steward has declined it or its study."""
+        for decisions in self.on_record, self.on_study:
+            if decisions.declined:
+                return [VerdictCause(CauseKind.DECLINED, decisions.note)]
+        return []
+
+    def find_pause(self) -> list[VerdictCause]:
+        """Return a cause if a steward has paused its study."""
+        return [VerdictCause(CauseKind.PAUSED_BY_STEWARD)] if self.on_study.paused else []
+
+    def find_questions(self) -> list[VerdictCause]:
+        """Return why a person has to decide. Its verdict must already describe it."""
+        return [*self._questions_about_study()]
+
+    def _questions_about_study(self) -> Iterator[VerdictCause]:
+        verdict = self._record.verdict
+        approval = self.approval
+        if approval is None:
+            is_lost = self.study.id in self._state.lost_studies
+            yield VerdictCause(CauseKind.RECORDS_LOST if is_lost else CauseKind.NOT_APPROVED)
+            return
+        if self.amendments and not self._outlasts_amendment:
+            names = ", ".join(difference.term for difference in self.amendments)
+            yield VerdictCause(CauseKind.AMENDED, names.replace("cohort", "partners"))
+        elif approval.number == self.study.expired_approval:
+            yield VerdictCause(CauseKind.SEEN_EXPIRED)
+        if verdict.use is not None and verdict.use.name != approval.use.name:
+            yield VerdictCause(CauseKind.OTHER_DATASET, approval.use.name)
+        if verdict.new_partners:
+            yield VerdictCause(CauseKind.NEW_PARTNERS)
+        for warning in verdict.warnings:
+            if warning not in approval.warnings:
+                yield VerdictCause(CauseKind.NEW_WARNING, warning.problem)
+        hold = self.study.find_hold(self.on_study)
+        if hold is not None:
+            yield hold
+
+
+class JobConsent(StudyConsent):
     """The decisions that apply to one job."""
 
     def __init__(self, state: SiteRecord, observed: SiteObservation, job: JobRecord) -> None:
-        self._state = state
-        self._observed = observed
+        super().__init__(state, observed, job)
         self._job = job
-        hub_removed_at = state.removed_hubs.get(job.hub.key, -math.inf)
-        self._trusted_since = max(hub_removed_at, state.records_lost_at)
-        self.study = state.studies[job.study_id]
-        self.on_study = observed.decisions_on(job.study_id)
-        self.on_job = observed.decisions_on(job.id)
-        self.approval = self._unless_void(self.on_study.approval)
-        """The approval of the study."""
-        self.job_approval = self._unless_void(self.on_job.approval)
+        self.job_approval = self._unless_void(self.on_record.approval)
         """The approval of exactly this job, which is needed only if there is a question."""
-        if self.job_approval and self.job_approval.offer.terms != job.offer.terms:
+        if self.job_approval and self.job_approval.offer.spec_sha256 != job.offer.spec_sha256:
             self.job_approval = None
-        self.is_booked = job.booking in self.study.bookings
-        self.accepted_keys = find_accepted_keys(self._histories_of_hub())
 
-    def _unless_void(self, approval: Approval | None) -> Approval | None:
-        return approval if approval and approval.at > self._trusted_since else None
-
-    def _histories_of_hub(self) -> Iterator[list[Entry]]:
-        for study in self._state.studies.values():
-            if (study.hub, study.namespace) == (self.study.hub, self.study.namespace):
-                history = self._observed.decisions_on(study.id).history
-                yield [entry for entry in history if entry.at > self._trusted_since]
+    @property
+    def _outlasts_amendment(self) -> bool:
+        return self._job.is_charged and self._job.offer.study.terms is not None
 
     def find_excess(self, disclosure: Disclosure, now: float) -> Iterator[TermDifference]:
         """Yield how the job goes beyond its study's terms. Only an amendment can allow that."""
         offer = self._job.offer
         study = offer.study
         # A job that is under way outlasts an amendment, as long as it fits the new terms.
-        if self.is_booked and self.approval is not None:
+        if self._job.is_charged and self.approval is not None:
             study = self.approval.offer.study
         terms = study.terms
         if terms is None:
@@ -72,95 +153,67 @@ class Consent:
         yield from find_excess(study, offer, disclosure, self._state.site)
         if now >= terms.ends_at:
             yield TermDifference("until", "today", terms.until)
-        if self.is_booked:
+        if self._job.is_charged:
             return
 
-        jobs = len(self.study.bookings) + 1
+        jobs = self.study.charges + 1
         if jobs > terms.jobs:
             yield TermDifference("jobs", jobs, terms.jobs)
         if terms.privacy is not None and offer.privacy is not None:
-            epsilon = math.fsum([*self.study.bookings.values(), offer.privacy.epsilon])
+            epsilon = self.study.epsilon + offer.privacy.epsilon
             if epsilon > terms.privacy.epsilon + _ROUNDING:
                 yield TermDifference("privacy.epsilon", epsilon, terms.privacy.epsilon)
 
-    def find_amendments(self) -> list[TermDifference]:
-        """Return how the terms that the job carries differ from those that were approved."""
-        offer = self._job.offer
-        if self.approval is None:
-            return []
-        if offer.study.terms is None:
-            return find_amendments(offer.terms, self.approval.offer.terms)
-        return find_amendments(list_terms(offer.study), list_terms(self.approval.offer.study))
+    def find_questions(self) -> list[VerdictCause]:
+        """Return why a reviewer or a steward has to decide."""
+        return [
+            *self._questions_about_code(),
+            *self._questions_about_study(),
+            *self._questions_about_job(),
+        ]
 
-    def find_needs(self) -> dict[Step, str]:
-        """Return the decisions that are missing, each with its reasons."""
+    def _questions_about_job(self) -> Iterator[VerdictCause]:
         job = self._job
-        for_study = [*self._questions_about_study()]
-        for_job = [*self._questions_about_job()]
-        questions: dict[Step, list[str]] = {}
-        if job.source == "hub" and not job.files:
-            questions["archive"] = ["its code has not arrived yet"]
-        elif job.source == "hub":
-            questions["review"] = [*self._questions_about_code()]
-        if job.offer.study.terms is None:
-            questions["approval"] = for_study + for_job
-        else:
-            questions |= {"study": for_study, "approval": for_job}
-        return {step: "; ".join(reasons) for step, reasons in questions.items() if reasons}
-
-    def _questions_about_study(self) -> Iterator[str]:
-        job = self._job
-        approval = self.approval
-        if approval is None and self._state.has_lost_records_of(self.on_study):
-            yield "the site has lost records, so it needs a new approval"
-            return
-        if approval is None:
-            yield "nobody has approved it yet"
-            return
-        amended = [difference.term for difference in self.find_amendments()]
-        outlasts_amendment = self.is_booked and job.offer.study.terms is not None
-        if amended and not outlasts_amendment:
-            names = ", ".join(amended).replace("cohort", "partners")
-            yield f"its terms differ from those that were approved: {names}"
-        if job.use is not None and job.use.name != approval.use.name:
-            yield f"it was approved for the dataset {approval.use.name}"
-        if job.new_partners:
-            yield "its partners' keys have to be compared again"
-        yield from (warning.problem for warning in job.warnings if warning not in approval.warnings)
-        if self.study.held_at > self.on_study.last_time("approved", "resumed"):
-            yield self.study.held
-
-    def _questions_about_job(self) -> Iterator[str]:
-        job = self._job
-        if job.held_at > self.on_job.last_time("approved"):
-            yield from job.held
+        last_approval = self.on_record.last("approved")
+        for hold in job.holds:
+            if last_approval <= hold.after:
+                yield hold.cause
         if self.approval is None or self.job_approval is not None or job.study_id == job.id:
             return
         if self.approval.ask_each:
-            yield "each job of this study needs an approval"
-        # It has no archive to review, so the steward has to see what it is.
-        if job.source == "example" and not runs_same_code(self.approval.offer, job.offer):
-            yield "its task or parameters differ from those that were approved"
+            yield VerdictCause(CauseKind.ASK_EACH)
+        # An example has no archive to review, so the steward has to see what it is.
+        if job.source == "example":
+            approved = self.approval.offer
+            was_shown = isinstance(approved, Offer) and runs_same_code(approved, job.offer)
+            if not was_shown:
+                yield VerdictCause(CauseKind.OTHER_EXAMPLE)
 
-    def _questions_about_code(self) -> Iterator[str]:
+    def _questions_about_code(self) -> Iterator[VerdictCause]:
+        job = self._job
+        if job.source != "hub":
+            return
+        if not job.verdict.files:
+            yield VerdictCause(CauseKind.NO_ARCHIVE)
+            return
         reviews = [
             review
             for review in self.on_study.reviews
-            if review.at > self._trusted_since and runs_same_code(review.offer, self._job.offer)
+            if review.number > self._trusted_after and runs_same_code(review.offer, job.offer)
         ]
         # A reviewer who has relied on the sandbox has not agreed to running without it.
-        if reviews and not self._job.is_confined:
+        if reviews and not job.verdict.is_confined:
             reviews = [review for review in reviews if not review.is_confined]
             if not reviews:
-                yield "its code was reviewed for a sandbox, which has since been turned off"
+                yield VerdictCause(CauseKind.REVIEWED_FOR_SANDBOX)
                 return
         reviewers = {review.by.casefold() for review in reviews}
         policy = self._observed.policy
         needs_two_people = policy is not None and policy.separate_reviewer
         if not reviewers:
-            yield "no reviewer has approved this code"
+            yield VerdictCause(CauseKind.NOT_REVIEWED)
         elif needs_two_people and self.approval and reviewers == {self.approval.by.casefold()}:
-            yield "its code needs a reviewer other than the person who approved the study"
+            yield VerdictCause(CauseKind.SAME_REVIEWER)
 
 
 def runs_same_code(reviewed: Offer, offer: Offer) -> bool:
@@ -173,7 +226,7 @@ def runs_same_code(reviewed: Offer, offer: Offer) -> bool:
     return describe(reviewed) == describe(offer)
 
 
-def find_accepted_keys(histories: Iterable[Sequence[Entry]]) -> dict[str, str]:
+def find_accepted_keys(histories: Iterable[Sequence[SiteDecision]]) -> dict[str, str]:
     """Return the key that is accepted for each partner, given the histories of a hub's studies.
 
     An approval replaces a partner's earlier key. A withdrawal rejects every key that was accepted
@@ -183,10 +236,10 @@ def find_accepted_keys(histories: Iterable[Sequence[Entry]]) -> dict[str, str]:
     entries = [(entry, study) for study, history in enumerate(histories) for entry in history]
     accepted: dict[str, str] = {}
     accepted_for_study: defaultdict[int, set[tuple[str, str]]] = defaultdict(set)
-    for entry, study in sorted(entries, key=lambda pair: pair[0].at):
-        if entry.action == "approved":
-            accepted.update(entry.partner_keys)
-            accepted_for_study[study].update(entry.partner_keys.items())
+    for entry, study in sorted(entries, key=lambda pair: pair[0].number):
+        if isinstance(entry, Approval):
+            accepted.update(entry.offer.partner_keys)
+            accepted_for_study[study].update(entry.offer.partner_keys.items())
         elif entry.action == "withdrew":
             accepted = dict(accepted.items() - accepted_for_study[study])
     return accepted

@@ -7,37 +7,49 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore._util.text import printable
 from fedcore.client.exit_status import ExitReason, PublicCause, after_stop
-from fedcore.federation.offers import DELIVERING, MAX_OPEN_OFFERS
+from fedcore.federation.offers import DELIVERING, MAX_OPEN_OFFERS, Offer, StudyRequest
 from fedcore.federation.site.agent.observation import (
     DataPrepared,
     ReportWritten,
     SiteWorkerEnded,
     TrialEnded,
 )
-from fedcore.federation.site.records import MAX_MESSAGE_CHARS, JobRecord, RecordedEnd, checksum
+from fedcore.federation.site.causes import CauseKind, VerdictCause
+from fedcore.federation.site.inspection import (
+    Inspection,
+    WantedInspection,
+    has_expressions,
+    inspect_offer,
+    inspection_key,
+)
+from fedcore.federation.site.records import (
+    MAX_MESSAGE_CHARS,
+    Hold,
+    JobRecord,
+    RecordedEnd,
+    StudyRequestRecord,
+    checksum,
+)
 from fedcore.protocol.reasons import Phase
 
 if TYPE_CHECKING:
-    from fedcore.federation.offers import Offer
     from fedcore.federation.site.agent.observation import SiteObservation
     from fedcore.federation.site.agent.plan import SitePlan
     from fedcore.federation.site.policy import HubAddress
+    from fedcore.federation.site.records import OfferRecord, TrialOutcome
 
 ENDED = {Phase.SUCCEEDED, Phase.FAILED}
 MAX_CHANGES_PER_DAY = 1000
-"""How many offers one hub may make or change in a day. Each adds lines to the audit log."""
+"""How many offers one namespace of a hub may make or change in a day. Each is logged."""
+_QUOTAS_PER_HUB = 10
+"""A hub can invent namespaces, so all of them together get only this many times as much."""
 KEPT_EXCESSES = 20
 """How many jobs beyond their terms a site keeps for its steward once they are no longer offered."""
 _DAY_SECONDS = 86_400
 _PRIVATE_ATTEMPTS = 3
 """How often a worker may spend privacy budget on one round before a steward is asked."""
-_DEVIATED = "its worker has refused what the coordinator asked for; see the audit log"
-_FAILED = (
-    "three times, this site could not answer the organizer as expected. Even that can reveal "
-    "something about the data, so the job is on hold. Before you approve it again, ask your "
-    "administrator to look up the causes in the audit log"
-)
 
 
 def job_id(hub_key: str, offer: Offer) -> str:
@@ -46,26 +58,56 @@ def job_id(hub_key: str, offer: Offer) -> str:
     return f"{offer.name}-{checksum(hub_key, offer.namespace, study, offer.uid)[:16]}"
 
 
+def request_id(hub_key: str, request: StudyRequest) -> str:
+    """Return the ID of a study's request at this site. An amendment is another request."""
+    study = request.study.model_dump(mode="json", exclude_defaults=True)
+    return f"{request.name}-{checksum(hub_key, request.namespace, study)[:16]}"
+
+
+def require_inspection(
+    plan: SitePlan, observed: SiteObservation, record: OfferRecord
+) -> Inspection:
+    """Return the inspection of an offer. If there is none yet, plan it, and return an obstacle."""
+    offer = record.offer
+    key = inspection_key(offer)
+    if record.inspection is not None and record.inspection.key == key:
+        return record.inspection
+    if not has_expressions(offer):
+        return inspect_offer(offer)
+
+    plan.inspections[key] = WantedInspection(record.hub.key, offer)
+    if key not in observed.inspections:
+        return Inspection(key=key, obstacle=VerdictCause(CauseKind.NOT_INSPECTED))
+    inspection = observed.inspections[key]
+    # A failure is not stored, so that it does not outlast installing a package and restarting.
+    if inspection.obstacle is None:
+        record.inspection = inspection
+    return inspection
+
+
 # -- what the site's processes report --------------------------------------------------------------
 
 
 def take_events(plan: SitePlan, observed: SiteObservation) -> None:
     """Record the results of data requests, trials and workers."""
-    jobs = {job.id: job for job in plan.state.jobs}
+    records = {record.id: record for record in plan.state.offered}
     for event in observed.events:
-        job = jobs.get(event.job_id)
-        if job is None:
-            continue
-        match event:
-            case DataPrepared():
-                _take_data(plan, job, event)
-            case TrialEnded(outcome=outcome) if job.trial and job.trial.subject == outcome.subject:
-                job.trial = outcome.model_copy(update={"at": job.trial.at})
-                job.error = " ".join(finding.problem for finding in outcome.errors)
-            case SiteWorkerEnded():
-                _take_exit(job, event, plan.now)
-            case ReportWritten(failure=failure):
+        match event, records.get(event.job_id):
+            case TrialEnded(outcome=outcome), record if record is not None:
+                _take_trial(record, outcome)
+            case DataPrepared() as prepared, JobRecord() as job:
+                _take_data(plan, job, prepared)
+            case SiteWorkerEnded() as ended, JobRecord() as job:
+                _take_exit(plan, job, ended)
+            case ReportWritten(failure=failure), JobRecord() as job:
                 job.error = "" if job.id in observed.with_model else job.error or failure
+
+
+def _take_trial(record: OfferRecord, outcome: TrialOutcome) -> None:
+    is_awaited = record.trial is not None and record.trial.subject == outcome.subject
+    if is_awaited:
+        record.trial = outcome
+        record.error = " ".join(finding.problem for finding in outcome.errors)
 
 
 def _take_data(plan: SitePlan, job: JobRecord, event: DataPrepared) -> None:
@@ -77,18 +119,17 @@ def _take_data(plan: SitePlan, job: JobRecord, event: DataPrepared) -> None:
     if event.data.frozen is not None and event.data.frozen != study.frozen:
         copied = study.frozen_use or event.request.use
         if study.has_started and not copied.dataset.offers_same_columns(event.request.use.dataset):
-            study.held = "the dataset now offers other columns, so its table was copied again"
-            study.held_at = plan.now
+            study.hold = Hold(cause=VerdictCause(CauseKind.COLUMNS_CHANGED), after=plan.sequence)
         study.frozen = event.data.frozen
         study.frozen_use = event.request.use
-        study.frozen_at = event.request.at
+        study.frozen_after = event.request.after
+        study.is_frozen_used = False
         study.frozen_mapping_stamp = mapping_stamp
     if event.has_drifted:
-        study.held = "the table has changed since this study last used it"
-        study.held_at = plan.now
+        study.hold = Hold(cause=VerdictCause(CauseKind.TABLE_CHANGED), after=plan.sequence)
 
 
-def _take_exit(job: JobRecord, event: SiteWorkerEnded, now: float) -> None:
+def _take_exit(plan: SitePlan, job: JobRecord, event: SiteWorkerEnded) -> None:
     exited = event.exited
     if exited.reason == ExitReason.STOPPED:
         job.end = RecordedEnd(
@@ -97,32 +138,26 @@ def _take_exit(job: JobRecord, event: SiteWorkerEnded, now: float) -> None:
     if job.end is not None:
         return
 
-    hold = ""
+    cause = None
     if exited.reason == ExitReason.INVALID and exited.deviated:
         job.rollbacks = {}
         job.failed_requests = {}
-        hold = _DEVIATED
+        cause = VerdictCause(CauseKind.DEVIATED)
     elif exited.cause == PublicCause.ROLLBACK.name:
         job.rollbacks = job.rollbacks | {event.slot: exited.approval}
-        hold = (
-            "the coordinator says that it has to repeat rounds, from round "
-            f"{exited.first_repeated_round} on; a second answer may reveal more than one"
-        )
+        cause = VerdictCause(CauseKind.ROLLBACK, str(exited.first_repeated_round))
     elif exited.cause == PublicCause.FAILURES.name:
         job.failed_requests = job.failed_requests | {event.slot: exited.approval}
-        hold = _FAILED
+        cause = VerdictCause(CauseKind.FAILED_REQUESTS)
     elif event.failure is not None:
         error = ": ".join(filter(None, [exited.message, exited.detail]))
         job.error = error[:MAX_MESSAGE_CHARS] or f"exit code {exited.exit_code}"
         if event.attempts >= _PRIVATE_ATTEMPTS:
-            hold = (
-                f"{event.attempts} attempts at one round have each spent privacy budget, and "
-                f"{event.failure}"
-            )
-    if hold:
+            cause = VerdictCause(CauseKind.BUDGET_WASTED, printable(str(event.failure)))
+    if cause is not None:
         # One approval covers all slots, so the steward has to see all of their reasons.
-        job.held = tuple(dict.fromkeys([*job.held, hold]))
-        job.held_at = now
+        others = [hold for hold in job.holds if hold.cause != cause]
+        job.holds = (*others, Hold(cause=cause, after=plan.sequence))
 
 
 # -- what the hubs say -----------------------------------------------------------------------------
@@ -137,80 +172,151 @@ def take_offers(plan: SitePlan, observed: SiteObservation) -> None:
         state.changes_today = {}
 
     # Without a policy, nothing says that a hub has been removed.
-    hubs = {job.hub.key: job.hub for job in state.jobs}
+    hubs = {record.hub.key: record.hub for record in state.offered}
     if observed.policy is not None:
         hubs = {hub.key: hub for hub in observed.policy.hubs}
-        state.removed_hubs = state.removed_hubs | dict.fromkeys(
-            set(state.hub_keys) - set(hubs), plan.now
-        )
+        removed = dict.fromkeys(set(state.hub_keys) - set(hubs), plan.sequence)
+        state.hub_removed_after = state.hub_removed_after | removed
         state.hub_keys = tuple(hubs)
-    for hub in hubs.values():
-        _take_hub(plan, observed, hub)
 
-    excesses = [job.id for job in state.jobs if job.differences and not job.is_approvable]
-    for job in list(state.jobs):
-        is_unknown = job.hub.key in hubs and job.hub.key not in observed.offers
-        if is_unknown:
-            plan.offers[job.id] = job.offer
+    requests = []
+    for hub in hubs.values():
+        requests += _take_requests(plan, observed, hub)
+        _take_jobs(plan, observed, hub)
+    state.requests = requests
+    _retire_jobs(plan, observed)
+
+
+def _take_requests(
+    plan: SitePlan, observed: SiteObservation, hub: HubAddress
+) -> list[StudyRequestRecord]:
+    """Return the records of a hub's requests for studies."""
+    known = {record.id: record for record in plan.state.requests if record.hub.key == hub.key}
+    # Until a hub has answered, its last offers stand.
+    if hub.key not in observed.offers:
+        return list(known.values())
+
+    requests = [offer for offer in observed.offers[hub.key] if isinstance(offer, StudyRequest)]
+    by_id = {request_id(hub.key, request): request for request in requests[:MAX_OPEN_OFFERS]}
+    records = []
+    for name, request in by_id.items():
+        record = known.get(name)
+        if record is None:
+            record = StudyRequestRecord(id=name, hub=hub, offer=request, offered_at=plan.now)
+            is_taken = _accept_new(plan, observed, record)
+        else:
+            is_taken = request == record.offer or _count_change(plan, record)
+        if is_taken:
+            record.hub = hub
+            record.offer = request
+            records.append(record)
+    return records
+
+
+def _take_jobs(plan: SitePlan, observed: SiteObservation, hub: HubAddress) -> None:
+    state = plan.state
+    known = {job.id: job for job in state.jobs if job.hub.key == hub.key}
+    # Until a hub has answered, its last offers stand.
+    if hub.key not in observed.offers:
+        plan.offers |= {job.id: job.offer for job in known.values()}
+        return
+
+    received = observed.offers[hub.key]
+    offers = {job_id(hub.key, offer): offer for offer in received if isinstance(offer, Offer)}
+    open_offers = sum(job.approval is None and name in offers for name, job in known.items())
+    for name, offer in offers.items():
+        if name in known:
+            _update(plan, observed, known[name], hub, offer)
+        elif name in observed.archived:
+            job = observed.archived[name].model_copy()
+            if _count_change(plan, job):
+                state.jobs.append(job)
+                _update(plan, observed, job, hub, offer)
+        elif open_offers < MAX_OPEN_OFFERS:
+            open_offers += 1
+            job = JobRecord(
+                id=name, hub=hub, offer=offer, offered_at=plan.now, offered_after=plan.sequence
+            )
+            if _accept_new(plan, observed, job):
+                state.jobs.append(job)
+                _update(plan, observed, job, hub, offer)
+
+
+def _accept_new(plan: SitePlan, observed: SiteObservation, record: OfferRecord) -> bool:
+    """Return whether to keep a new offer. It appears only once there is something to decide."""
+    obstacle = require_inspection(plan, observed, record).obstacle
+    if obstacle is not None and obstacle.kind is CauseKind.NOT_INSPECTED:
+        return False
+    return _count_change(plan, record)
+
+
+def _count_change(plan: SitePlan, record: OfferRecord) -> bool:
+    """Count a new or changed offer. Return False if it exceeds the day's quota, and is ignored."""
+    state = plan.state
+    by_namespace = state.changes_today.get(record.hub.key, {})
+    changes = by_namespace.get(record.offer.namespace, 0)
+    if changes >= MAX_CHANGES_PER_DAY:
+        return False
+    if sum(by_namespace.values()) >= _QUOTAS_PER_HUB * MAX_CHANGES_PER_DAY:
+        return False
+    by_namespace = by_namespace | {record.offer.namespace: changes + 1}
+    state.changes_today = state.changes_today | {record.hub.key: by_namespace}
+    return True
+
+
+def _update(
+    plan: SitePlan, observed: SiteObservation, job: JobRecord, hub: HubAddress, offer: Offer
+) -> None:
+    """Mark a job as offered, and reopen it if the hub continues it."""
+    reopens = _should_reopen(job, offer, observed)
+    if (reopens or _has_changed(job, offer)) and not _count_change(plan, job):
+        return
+    if reopens:
+        job.end = None
+        job.ended_at = None
+        job.data = None
+        job.has_asked_for_model = offer.phase == DELIVERING
+    job.hub = hub
+    plan.offers[job.id] = offer
+    _follow(plan, observed, job, offer)
+
+
+def _retire_jobs(plan: SitePlan, observed: SiteObservation) -> None:
+    """End the jobs whose workers have exited, and remove those that are no longer offered."""
+    state = plan.state
+    excesses = [job.id for job in state.jobs if _exceeds_terms(job)]
+    kept_excesses = excesses[-KEPT_EXCESSES:]
+    removed = set()
+    for job in state.jobs:
         if job.id in observed.running:
             continue
-        if job.id not in plan.offers:
-            if _can_forget(job, observed) and job.id not in excesses[-KEPT_EXCESSES:]:
-                state.jobs.remove(job)
-                continue
-            job.end = job.end or RecordedEnd(message="the hub no longer offers it")
-        if job.end is not None and job.state != "ended":
-            _close(plan, job, job.end)
+        is_gone = job.id not in plan.offers
+        # If nobody at the site has had anything to do with a job, it leaves no record.
+        is_untouched = job.approval is None and not observed.decisions.on(job.id).history
+        if is_gone and is_untouched and job.id not in kept_excesses:
+            removed.add(job.id)
+        elif not job.has_ended and (is_gone or job.end is not None):
+            _close(plan, job, job.end or RecordedEnd(message="the hub no longer offers it"))
+        elif is_gone and not is_untouched and job.id not in observed.unfinished:
+            removed.add(job.id)
+            plan.archived.append(job)
+            state.studies[job.study_id].has_archived_jobs = True
+    state.jobs = [job for job in state.jobs if job.id not in removed]
 
 
-def _can_forget(job: JobRecord, observed: SiteObservation) -> bool:
-    """Return whether nobody at the site has had anything to do with a job."""
-    is_undecided = observed.decisions is not None and not observed.decisions_on(job.id).history
-    return job.approval is None and is_undecided
-
-
-def _take_hub(plan: SitePlan, observed: SiteObservation, hub: HubAddress) -> None:
-    state = plan.state
-    jobs = {job.id: job for job in state.jobs if job.hub.key == hub.key}
-    offers = {job_id(hub.key, offer): offer for offer in observed.offers.get(hub.key, ())}
-    open_offers = sum(job.approval is None and name in offers for name, job in jobs.items())
-    for name, offer in offers.items():
-        job = jobs.get(name)
-        if job is None and open_offers >= MAX_OPEN_OFFERS:
-            continue
-
-        # An offer beyond the day's quota counts as not made.
-        reopens = job is not None and _should_reopen(job, offer, observed)
-        if job is None or reopens or _has_changed(job, offer):
-            changes = state.changes_today.get(hub.key, 0)
-            if changes >= MAX_CHANGES_PER_DAY:
-                continue
-            state.changes_today = state.changes_today | {hub.key: changes + 1}
-
-        if job is None:
-            job = JobRecord(id=name, hub=hub, offer=offer, offered_at=plan.now)
-            state.jobs.append(job)
-            open_offers += 1
-        if reopens:
-            job.state = "waiting"
-            job.end = None
-            job.ended_at = None
-            job.data = None
-            job.has_asked_for_model = offer.phase == DELIVERING
-        job.hub = hub
-        plan.offers[name] = offer
-        _follow(plan, observed, job, offer)
+def _exceeds_terms(job: JobRecord) -> bool:
+    return any(cause.kind is CauseKind.EXCEEDS_TERMS for cause in job.verdict.causes)
 
 
 def _has_changed(job: JobRecord, offer: Offer) -> bool:
     """Return whether an offer differs from the last one in anything that can change the verdict."""
-    if job.state == "ended":
+    if job.has_ended:
         return False
     return offer != job.offer.model_copy(update={"phase": offer.phase, "pending": offer.pending})
 
 
 def _should_reopen(job: JobRecord, offer: Offer, observed: SiteObservation) -> bool:
-    if job.end is None or job.state != "ended" or offer.phase in ENDED:
+    if job.end is None or not job.has_ended or offer.phase in ENDED:
         return False
     was_only_missing = not job.end.reason
     is_continued = offer.restarts > job.end.restarts
@@ -245,10 +351,8 @@ def _follow(plan: SitePlan, observed: SiteObservation, job: JobRecord, offer: Of
 
 
 def _close(plan: SitePlan, job: JobRecord, end: RecordedEnd) -> None:
-    job.state = "ended"
-    job.why = end.message
-    job.told = ""
-    job.needs = ()
+    job.end = end
+    job.ended_after = plan.sequence
     job.ended_at = plan.now
     plan.ended.append(job.id)
     plan.log("ended", job, result=end.message)

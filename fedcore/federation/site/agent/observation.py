@@ -5,16 +5,17 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
-from fedcore.federation.site.records import Decisions
+from fedcore.federation.site.decisions import DecisionLog
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping, Sequence
 
-    from fedcore.federation.offers import Offer
+    from fedcore.federation.hub_signatures import ReceivedOffer
     from fedcore.federation.site.agent.plan import DataRequest
+    from fedcore.federation.site.inspection import Inspection
     from fedcore.federation.site.pauses import PauseReason
     from fedcore.federation.site.policy import SitePolicy
-    from fedcore.federation.site.records import JobData, TrialOutcome
+    from fedcore.federation.site.records import JobData, JobRecord, TrialOutcome
     from fedcore.supervision.supervisor import Exited
 
 
@@ -29,7 +30,7 @@ class DataPrepared(NamedTuple):
 
 
 class TrialEnded(NamedTuple):
-    """A trial has passed or failed."""
+    """The trial of a job, or the `TableCheck` of a study's request, has passed or failed."""
 
     job_id: str
     outcome: TrialOutcome
@@ -57,6 +58,16 @@ class ReportWritten(NamedTuple):
     """Why its last request failed, if it did."""
 
 
+class PreparationFailed(NamedTuple):
+    """The site's own storage has made a `DataRequest` or a trial fail.
+
+    That says nothing about the data, so the runner tries again, and the agent sees only a pause.
+    """
+
+    job_id: str
+    reason: PauseReason
+
+
 SiteEvent: TypeAlias = DataPrepared | TrialEnded | SiteWorkerEnded | ReportWritten
 
 
@@ -68,13 +79,13 @@ class SiteObservation:
     """The site's own key at each hub."""
     policy: SitePolicy | None
     """None if it cannot be used."""
-    decisions: Mapping[str, Decisions] | None
-    """By study or job. None if they cannot be read."""
     events: Sequence[SiteEvent] = ()
     """What has happened since the last pass."""
 
-    offers: Mapping[str, Sequence[Offer]] = field(default_factory=dict)
+    offers: Mapping[str, Sequence[ReceivedOffer]] = field(default_factory=dict)
     """The latest offers of each hub that has answered since the site was started."""
+    inspections: Mapping[str, Inspection] = field(default_factory=dict)
+    """The outcomes of `SitePlan.inspections` so far."""
     hub_problems: Mapping[str, str] = field(default_factory=dict)
     """Why a hub's last poll has failed."""
     unreached: Collection[str] = ()
@@ -93,15 +104,24 @@ class SiteObservation:
     running: Collection[str] = ()
     steady: Collection[str] = ()
     """Jobs all of whose workers have been running for a while."""
-    worker_problems: Mapping[str, PauseReason] = field(default_factory=dict)
-    storage_problem: PauseReason | None = None
-    """Set while the state or the audit log cannot be written. Nothing new may start then."""
+    job_problems: Mapping[str, PauseReason] = field(default_factory=dict)
+    """Why a job's workers, or its preparation, will be tried again."""
+    unfinished: Collection[str] = ()
+    """Jobs whose folder may lack a report or a receipt."""
     sandbox_problem: str = ""
     """Why code from a hub cannot be confined, with the remedy."""
 
-    def decisions_on(self, subject: str) -> Decisions:
-        """Return what has been decided about a study or a job."""
-        return (self.decisions or {}).get(subject, _UNDECIDED)
+    # From the store and the audit log.
+    sequence: int = 0
+    """Number of the store's latest write."""
+    decisions: DecisionLog = field(default_factory=DecisionLog)
+    archived: Mapping[str, JobRecord] = field(default_factory=dict)
+    """The archived jobs that are offered again."""
+    logged_approvals: Collection[str] = ()
+    """After records were lost, the IDs of all that the audit log shows as approved."""
+    storage_problem: PauseReason | None = None
+    """Set while the store or the audit log cannot be written. Nothing new may start then."""
 
-
-_UNDECIDED = Decisions()
+    def stamp_mapping(self, study_id: str, dataset: str) -> str:
+        """Return the stamp of the mapping that applies to a study."""
+        return self.mappings.get(study_id) or self.mappings.get(dataset, "")

@@ -12,10 +12,15 @@ if TYPE_CHECKING:
     from fedcore.federation.site.frozen_data import FrozenCopy
     from fedcore.federation.site.gate.audit import AuditEvent
     from fedcore.federation.site.gate.hub_watcher import WantedFile
-    from fedcore.federation.site.records import DataUse, JobRecord, SiteRecord
+    from fedcore.federation.site.inspection import WantedInspection
+    from fedcore.federation.site.records import (
+        JobRecord,
+        OfferRecord,
+        SiteRecord,
+        StudyRequestRecord,
+    )
+    from fedcore.federation.site.verdicts import DataUse
     from fedcore.federation.site.worker_policy import WorkerPolicy
-
-_MAX_UNLOGGED = 1000
 
 
 class DataRequest(NamedTuple):
@@ -23,10 +28,18 @@ class DataRequest(NamedTuple):
 
     job: JobRecord
     subject: str
-    at: float
+    after: int
     use: DataUse
     frozen: FrozenCopy | None
     """The copy to use, or None to make a new one."""
+
+
+class TableCheck(NamedTuple):
+    """Check a dataset against the codebook of a study, without copying it."""
+
+    request: StudyRequestRecord
+    subject: str
+    use: DataUse
 
 
 class JobProcesses(NamedTuple):
@@ -47,6 +60,14 @@ class SitePlan:
     state: SiteRecord
     """It has to be on disk, with its lines in the audit log, before the rest is carried out."""
     now: float
+    sequence: int = 0
+    """Number of the store's latest write before this pass."""
+    audit_lines: list[dict[str, Any]] = field(default_factory=list)
+    archived: list[JobRecord] = field(default_factory=list)
+    """Jobs that leave the state, but stay in the store."""
+    inspections: dict[str, WantedInspection] = field(default_factory=dict)
+    """By key, the inspections that the state does not have."""
+    table_checks: dict[str, TableCheck] = field(default_factory=dict)
     offers: dict[str, Offer] = field(default_factory=dict)
     """The jobs that are on offer, including those that have ended."""
     data_requests: list[DataRequest] = field(default_factory=list)
@@ -62,9 +83,9 @@ class SitePlan:
     notices: list[str] = field(default_factory=list)
     """New questions for the steward. They quote neither the data nor a hub's free text."""
 
-    def log(self, event: AuditEvent, job: JobRecord | None, **fields: Any) -> None:
+    def log(self, event: AuditEvent, record: OfferRecord | None, **fields: Any) -> None:
         """Add a line for the audit log."""
         line = {"event": event, "at": audit_time(self.now)}
-        if job is not None:
-            line |= {"job": job.offer.name, "id": job.id, "hub": job.hub.url}
-        self.state.unlogged = [*self.state.unlogged, line | fields][-_MAX_UNLOGGED:]
+        if record is not None:
+            line |= {"job": record.offer.name, "id": record.id, "hub": record.hub.url}
+        self.audit_lines.append(line | fields)

@@ -1,7 +1,8 @@
 """The audit log: one JSON line for each decision, request and message.
 
 It holds unmasked replies, so other users cannot read it. Each line of a file has its number as
-``line``, and the SHA-256 of the line before as ``previous``.
+``line``, and the SHA-256 of the line before as ``previous``. The agent's lines also have
+``sequence``, the number of the write that has put their content into the site's store.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, BinaryIO, Literal, NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -33,10 +34,20 @@ AUDIT = "audit.jsonl"
 SMALL_BYTES = 8192
 """Requests and replies up to this size are recorded whole."""
 _LOCK_SECONDS = 30.0
+_BLOCK_BYTES = 2**16
 _TAIL_BYTES = (2**14, 2**18, 2**22, 2**26)
 """How much of a log's end is searched for its last line, in successive attempts."""
 _Decision: TypeAlias = Literal[
-    "approved", "contested", "decided", "declined", "ended", "paused", "refused", "told", "waiting"
+    "approved",
+    "contested",
+    "decided",
+    "declined",
+    "ended",
+    "lost",
+    "paused",
+    "refused",
+    "told",
+    "waiting",
 ]
 AuditEvent: TypeAlias = (
     _Decision
@@ -130,17 +141,72 @@ def _head_of(line: bytes, entry: dict[str, Any]) -> ChainHead:
     return ChainHead(entry["line"], hashlib.sha256(line.removesuffix(b"\n")).hexdigest())
 
 
-def read_audit(path: Path | GuardedPath) -> Iterator[dict[str, Any]]:
-    """Yield the lines of an audit log, if it exists."""
+def _read_backward(file: BinaryIO) -> Iterator[tuple[int, bytes]]:
+    """Yield a file's lines from the last to the first, each with the offset of its end."""
+    start = end = file.seek(0, os.SEEK_END)
+    unfinished = b""
+    while start > 0:
+        # The block grows with a long line, which would otherwise take quadratic time.
+        size = min(start, max(_BLOCK_BYTES, len(unfinished)))
+        start -= size
+        block = os.pread(file.fileno(), size, start)
+        unfinished, *lines = (block + unfinished).split(b"\n")
+        for line in reversed(lines):
+            yield end, line
+            end -= len(line) + 1
+    yield end, unfinished
+
+
+def _find_sequence(line: bytes) -> int | None:
+    sequence = (_parse(line) or {}).get("sequence")
+    return sequence if isinstance(sequence, int) else None
+
+
+def find_last_sequence(path: Path | GuardedPath) -> int:
+    """Return the ``sequence`` of the agent's last line, or 0. Raise OSError."""
+    if not _can_read_back(path):
+        return 0
+    with path.open("rb") as file:
+        sequences = (_find_sequence(line) for _, line in _read_backward(file))
+        return next(filter(None, sequences), 0)
+
+
+def _can_read_back(path: Path | GuardedPath) -> bool:
+    return isinstance(path, GuardedPath) or path.is_file()
+
+
+def _skip_to(file: BinaryIO, after: int) -> ChainHead:
+    """Move past the lines up to the write with this number, and return the last of them."""
+    if after:
+        for end, line in _read_backward(file):
+            sequence = _find_sequence(line)
+            if sequence is not None and sequence <= after:
+                file.seek(end)
+                return _head_of(line, json.loads(line))
+    file.seek(0)
+    return ChainHead()
+
+
+def read_audit(path: Path | GuardedPath, after: int = 0) -> Iterator[dict[str, Any]]:
+    """Yield the lines of a log, if it exists, that follow the store's write with this number."""
+    if not _can_read_back(path):
+        return
     with suppress(FileNotFoundError), path.open("rb") as file:
+        _skip_to(file, after)
         yield from filter(None, map(_parse, file))
 
 
-def read_chain(path: Path | GuardedPath, *job_ids: str) -> tuple[list[dict[str, Any]], ChainHead]:
-    """Return the jobs' lines and the log's head. Raise ValueError if the chain is broken."""
+def read_chain(
+    path: Path | GuardedPath, *job_ids: str, after: int = 0
+) -> tuple[list[dict[str, Any]], ChainHead]:
+    """Return the jobs' lines and the log's head. Raise ValueError if the chain is broken.
+
+    Only the lines that follow the store's write with the number ``after`` are read and checked.
+    """
     entries = []
-    head = ChainHead()
+    wanted = set(job_ids)
     with path.open("rb") as file:
+        head = _skip_to(file, after)
         for line in file:
             entry = _parse(line)
             if entry is None:
@@ -148,7 +214,7 @@ def read_chain(path: Path | GuardedPath, *job_ids: str) -> tuple[list[dict[str, 
             if entry["line"] != head.line + 1 or entry.get("previous") != head.sha256:
                 raise ValueError(f"its chain breaks after line {head.line}")
             head = _head_of(line, entry)
-            if entry.get("id") in job_ids:
+            if str(entry.get("id")) in wanted:
                 entries.append(entry)
     return entries, head
 

@@ -7,11 +7,11 @@ import random
 import sys
 from collections import Counter, defaultdict
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import replace
 
-from fedcore.federation.site.records import SiteRecord
 from tests.federation.site.agent.model import Consent, Job, Terms
-from tests.federation.site.agent.world import CAUSE, DAY, World, id_of
+from tests.federation.site.agent.world import CAUSE, DAY, World, id_of, offer_of
 
 STEPS = 30
 MAX_OFFERS = 2
@@ -71,6 +71,10 @@ class History:
         self.refused = set()
         self.recent_refusals = defaultdict(int)
         self.has_withdrawn = False
+        self.past_jobs = []
+        self.fault = None
+        self.backup = (b"", Consent({}), set(), set())
+        """The store, the model, `started` and `answered` at that time. At first, it is empty."""
 
     def play(self):
         weights = {
@@ -83,12 +87,19 @@ class History:
             self.withdraw: 0.7,
             self.decline: 0.5,
             self.try_out: 0.5,
-            self.next_day: 1,
+            self.next_day: 1.5,
             self.restart: 1,
             self.toggle_hub: 0.7,
-            self.lose_counts: 0.3,
+            self.request_study: 1.5,
+            self.repeat: 1,
+            self.set_clock_back: 1,
+            self.break_disk: 1.5,
+            self.back_up: 1,
+            self.restore: 0.4,
         }
         for action in [self.submit, *self.random.choices([*weights], [*weights.values()], k=STEPS)]:
+            if self.fault and self.random.random() < 0.3:
+                self.repair_disk()
             job = self.random.choice(list(self.world.jobs.values()) or [Job()])
             record = self.world.record(job)
             if record is None and action not in {self.submit, self.toggle_hub}:
@@ -100,6 +111,8 @@ class History:
                 self.log.append(f"  {error}")
                 continue
             self.run_agent()
+        self.repair_disk()
+        self.check_counts()
         return Counter(answered=len(self.answered | self.forgotten), refused=len(self.refused))
 
     # -- the hubs ----------------------------------------------------------------------------------
@@ -109,9 +122,18 @@ class History:
         job = Job(len(self.log), terms=terms, dataset=terms.dataset, sites=terms.sites)
         if terms.epsilon or self.random.random() < 0.3:
             job = replace(job, kind="code", epsilon=terms.epsilon and 2)
-        if len(self.world.jobs) >= MAX_OFFERS:
-            del self.world.jobs[next(iter(self.world.jobs))]
+        self.make_room()
         self.offer(job, self.habit | self.random.choice([{}, self.random.choice(DEVIATIONS)]))
+
+    def make_room(self):
+        jobs = self.world.jobs
+        if len(jobs) >= MAX_OFFERS:
+            self.past_jobs.append(jobs.pop(next(iter(jobs))))
+
+    def repeat(self, job, _):
+        """Offer a job again that the site may have archived."""
+        self.make_room()
+        self.offer(self.random.choice([job, *self.past_jobs]), {})
 
     def alter(self, job, _):
         """Lie: change a job under its old ID."""
@@ -131,11 +153,25 @@ class History:
 
     # -- the site ----------------------------------------------------------------------------------
 
+    def request_study(self, *_):
+        """Ask for the study itself, which the steward then approves."""
+        terms = self.terms
+        stand_in = Job(terms=terms, sites=terms.sites, masks=terms.masks)
+        self.repair_disk()
+        self.world.requested = stand_in
+        self.run_agent()
+        [record] = self.world.state.requests
+        self.world.steward.approve(record.id, record.version, "Steward")
+        self.model.approve_study(stand_in, ask_each=False)
+        self.recent_refusals[stand_in.study] = 0
+
     def approve(self, job, record):
         steward = self.world.steward
-        is_for_study = steward.approves_study(record)
+        if record.offer != offer_of(job):
+            raise ValueError("the site has yet to store this offer")
+        is_for_study = record.decides_study
         ask_each = is_for_study and job.terms is not None and self.random.random() < 0.15
-        force = bool(record.risk) and self.random.random() < 0.5
+        force = bool(record.verdict.risk) and self.random.random() < 0.5
         steward.approve(record.id, record.version, "Steward", ask_each=ask_each, force=force)
         self.model.approved_jobs.add(job)
         self.model.declined_jobs.discard((job.study, job.uid))
@@ -146,6 +182,8 @@ class History:
             self.recent_refusals[job.study] = 0
 
     def review(self, job, record):
+        if record.offer != offer_of(job):
+            raise ValueError("the site has yet to store this offer")
         self.world.steward.review(record.id, record.version, "Reviewer")
         self.model.study(job).reviewed.add(job.program)
 
@@ -172,24 +210,57 @@ class History:
     def try_out(self, _, record):
         self.world.steward.request_trial(record.id)
 
+    # -- the machine -------------------------------------------------------------------------------
+
     def next_day(self, *_):
         self.world.now += DAY
-        self.model.day += 1
+        self.model.next_day()
+
+    def set_clock_back(self, *_):
+        self.repair_disk()  # a site that cannot write cannot remember an expiry
+        days = self.random.choice([0, 1])
+        self.world.now -= days * DAY + 1000
+        self.model.day -= days
+
+    def break_disk(self, *_):
+        self.fault = self.random.choice(["before", "before", "after", "log"])
+        self.log.append(f"  {self.fault}")
+        self.world.fail(self.fault)
+
+    def repair_disk(self):
+        if self.fault is not None:
+            self.log.append("repair_disk")
+            self.fault = None
+            self.world.fail(None)
+            self.run_agent()
 
     def restart(self, *_):
         self.world.restart()
 
-    def lose_counts(self, *_):
-        """Start without the agent's state. A new approval then grants a new allowance."""
-        self.world.state = SiteRecord(site="a", records_lost_at=self.world.tick())
-        self.world.restart()
+    def back_up(self, *_):
+        self.repair_disk()
+        content = self.world.database.path.read_bytes()
+        self.backup = (content, deepcopy(self.model), set(self.started), set(self.answered))
+
+    def restore(self, *_):
+        """Put an earlier store back. A new approval then grants what was left at that time."""
+        self.repair_disk()
+        content, model, started, answered = self.backup
+        file = self.world.database.path
+        if file.read_bytes() == content:
+            return
+        file.write_bytes(content)
+        if self.random.random() < 0.5:
+            self.world.restart()
+        self.model = replace(deepcopy(model), datasets=self.world.datasets, day=self.model.day)
         self.model.lose_records()
-        self.started.clear()
         self.forgotten |= self.answered
-        self.answered.clear()
+        self.started = set(started)
+        self.answered = set(answered)
 
     def toggle_hub(self, job, _):
         """Remove a hub from the policy, and add it again."""
+        self.repair_disk()
         datasets = self.world.datasets[job.hub]
         self.model.remove_hub(job.hub)
         self.run_agent()
@@ -203,7 +274,8 @@ class History:
             has_changed = self.world.step()
             self.check_safety()
             if not has_changed:
-                self.check_progress()
+                if self.fault is None:
+                    self.check_progress()
                 return
             if self.random.random() < 0.03:
                 self.world.restart()
@@ -216,15 +288,18 @@ class History:
         preparing = {request.job.id for request in plan.data_requests}
         for name, job in world.jobs.items():
             runs_code = job.kind == "code" and name in plan.trials
-            if name in plan.workers or name in preparing or runs_code:
+            reads_data = (name in preparing or runs_code) and not world.agent.storage_problem
+            if world.runs(job) or reads_data:
                 assert self.model.permits(job), f"no consent to {job}"
                 is_affordable = job in self.started or self.model.affords(job, self.started)
                 assert is_affordable, f"no allowance for {job}"
+                if job not in self.started:
+                    self.check_charge(job)
                 self.started.add(job)
-            if name in plan.workers and job not in self.answered:
+            if world.runs(job) and job not in self.answered:
                 self.check_people(job)
                 self.answered.add(job)
-            if name in plan.workers:
+            if world.runs(job):
                 assert plan.workers[name].job.data.frozen in world.copies
             with suppress(KeyError):  # its hub was removed
                 if world.told(job) == ("refused", CAUSE) and job not in self.refused:
@@ -232,6 +307,18 @@ class History:
                     self.refused.add(job)
                     self.recent_refusals[job.study] += 1
                     assert self.recent_refusals[job.study] <= 5
+
+    def check_charge(self, job):
+        stored = self.world.steward.store.find_jobs([id_of(job)])
+        is_charged = any(offer_of(job).spec_sha256 in record.charges for record in stored)
+        assert is_charged, f"no stored charge for {job}"
+
+    def check_counts(self):
+        site = self.world.steward.site()
+        charges = Counter(job.study_id for job in site.jobs for _ in job.charges)
+        totals = Counter({study.id: study.charges for study in site.studies.values()})
+        assert charges == totals, "no stored charge for some of a total"
+        assert totals.total() >= len(self.started), "no stored charge for some jobs"
 
     def check_people(self, job):
         assert job.people >= 20
@@ -250,7 +337,9 @@ class History:
             # The model follows only the key of b.
             may_lack_keys = self.has_withdrawn or job.sites != study.approved.sites
             may_lack_keys |= not study.approved.masks
-            has_question = record.warnings or (may_lack_keys and record.new_partners)
+            has_question = record.verdict.warnings or (
+                may_lack_keys and record.verdict.new_partners
+            )
             if is_ordinary and not has_question and not has_subsets:
                 may_wait = not self.model.affords(job, self.permitted)
                 assert self.world.runs(job) or may_wait, f"{record.why}: {job}"

@@ -78,6 +78,8 @@ class Study:
     """The job whose request the steward has approved."""
     ask_each: bool = False
     paused: bool = False
+    has_expired: bool = False
+    """Whether the clock has ever been past the last day of the approved terms."""
     reviewed: set = field(default_factory=set)
     keys: set = field(default_factory=set)
 
@@ -99,9 +101,16 @@ class Consent:
         study = self.study(job)
         study.approved = job
         study.ask_each = ask_each
+        study.has_expired = False
         if job.masks:
             self.key_of_b[job.hub, job.namespace] = job.key_of_b
             study.keys.add(job.key_of_b)
+
+    def next_day(self):
+        self.day += 1
+        for study in self.studies.values():
+            if study.approved and study.approved.terms and self.day > study.approved.terms.last_day:
+                study.has_expired = True
 
     def withdraw(self, job):
         study = self.study(job)
@@ -130,6 +139,7 @@ class Consent:
             return False
         return (
             job.dataset in self.datasets.get(job.hub, ())
+            and not study.has_expired
             and (job.fits(study.approved.terms, self.day) if job.terms else job == study.approved)
             and (job.kind != "code" or job.program in study.reviewed)
             and (not job.masks or self.key_of_b.get((job.hub, job.namespace)) == job.key_of_b)

@@ -6,37 +6,45 @@ from textwrap import dedent
 
 import pytest
 
-from fedcore.federation.site.agent import consent, verdict
-from fedcore.federation.site.agent.consent import Consent
+from fedcore.federation.site.agent import consent, reconcile
+from fedcore.federation.site.agent.consent import JobConsent, StudyConsent
+from fedcore.federation.site.agent.job_verdict import _AdmittedJob
+from fedcore.federation.site.durable_agent import DurableAgent
 from fedcore.federation.site.policy import SitePolicy
-from fedcore.federation.site.records import JobRecord
+from fedcore.federation.site.records import JobRecord, SiteRecord
+from fedcore.federation.site.steward import Steward
+from fedcore.spec.sections.study import StudyTerms
 from tests.federation.site.agent.histories import play
 
 # The function, a part of its source, what replaces that, and a history that reveals the hole.
 HOLES = {
-    "a second hub uses an approval": (JobRecord.study_id.fget, "self.hub.key, ", "", 127),
-    "another namespace does": (JobRecord.study_id.fget, ", self.offer.namespace", "", 9),
-    "every hub may use every dataset": (SitePolicy.offered_to, "hub.datasets is None", "True", 1),
-    "a removed hub stays trusted": (Consent._unless_void, "self._trusted_since", "0", 12),
-    "an approval outlasts its counts": (Consent.__init__, "state.records_lost_at", "0", 56),
-    "withdrawn keys stay trusted": (consent.find_accepted_keys, '"withdrew"', '""', 105),
-    "replaced keys stay trusted": (Consent._questions_about_study, "job.new_partners", "False", 23),
-    "a job is changed for free": (JobRecord.booking.fget, ", self.offer.spec_sha256", "", 32),
-    "jobs are not counted": (Consent.find_excess, "jobs > terms.jobs", "False", 1),
-    "each job has the whole epsilon": (
-        Consent.find_excess,
-        "*self.study.bookings.values(), ",
-        "",
-        56,
+    "a second hub uses an approval": (JobRecord.study_id.fget, "self.hub.key, ", "", -1),
+    "another namespace does": (JobRecord.study_id.fget, ", self.offer.namespace", "", -1),
+    "every hub may use every dataset": (SitePolicy.offered_to, "hub.datasets is None", "True", -1),
+    "a removed hub stays trusted": (SiteRecord.find_void_until, "get(hub_key", "get(None", -1),
+    "an approval outlasts its counts": (SiteRecord.find_void_until, "self.last_loss", "0", -1),
+    "withdrawn keys stay trusted": (consent.find_accepted_keys, '"withdrew"', '""', -1),
+    "replaced keys stay trusted": (
+        StudyConsent._questions_about_study,
+        "verdict.new_partners",
+        "False",
+        -1,
     ),
-    "a study never ends": (Consent.find_excess, "now >= terms.ends_at", "False", 37),
-    "a review covers other code": (consent.runs_same_code, "job.project, ", "", 94),
-    "subsets are not compared": (
-        verdict._AdmittedJob._check_people,
-        "smallest is None",
-        "True",
-        13,
+    "a job is changed for free": (JobRecord.is_charged.fget, "self.offer.spec_sha256 in ", "", -1),
+    "jobs are not counted": (JobConsent.find_excess, "jobs > terms.jobs", "False", -1),
+    "each job has the whole epsilon": (JobConsent.find_excess, "self.study.epsilon + ", "", -1),
+    "a study never ends": (StudyTerms.ends_at.fget, "days=1", "days=99", -1),
+    "a review covers other code": (consent.runs_same_code, "job.project, ", "", -1),
+    "subsets are not compared": (_AdmittedJob._check_people, "smallest is None", "True", -1),
+    "the clock renews a study": (reconcile._notice_expiries, "approval.number", "None", -1),
+    "a full disk loses a withdrawal": (Steward._stop, "self.store.leave_pending", "", -1),
+    "work starts before its charge": (
+        DurableAgent._pause,
+        "observed, problem",
+        "observed, None",
+        -1,
     ),
+    "an archived job starts afresh": (DurableAgent._look_up_history, "if unknown", "if False", -1),
 }
 
 
@@ -70,5 +78,7 @@ def test_a_hole_is_found(monkeypatch, name):
     *hole, seed = HOLES[name]
     play(seed)
     open_hole(monkeypatch, *hole)
-    with pytest.raises(AssertionError, match=r"^no consent|^no allowance|^nobody was asked"):
+    with pytest.raises(
+        AssertionError, match=r"^no consent|^no allowance|^no stored charge|^nobody was asked"
+    ):
         play(seed)

@@ -51,7 +51,7 @@ def ask(analysis, parameters):
 )
 def test_a_regression_with_site_needs_results_by_site(options):
     record = ask("regression", MODEL | options)
-    assert [difference.term for difference in record.differences] == ["resultsBySite"]
+    assert [difference.term for difference in record.verdict.differences] == ["resultsBySite"]
 
 
 @pytest.mark.parametrize(
@@ -79,4 +79,4 @@ def test_a_fold_needs_results_by_site(by_site, exceeded):
     job = Job(sites="abc", terms=Terms(by_site=by_site))
     world = World()
     world.offer(job)
-    assert [difference.term for difference in world.record(job).differences] == exceeded
+    assert [difference.term for difference in world.record(job).verdict.differences] == exceeded

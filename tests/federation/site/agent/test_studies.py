@@ -6,13 +6,14 @@ import pytest
 
 from fedcore.federation.site.agent import lifecycle
 from fedcore.federation.site.agent.reconcile import reconcile
-from fedcore.federation.site.pauses import PauseReason
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from tests.federation.site.agent.model import Job, Terms
-from tests.federation.site.agent.world import CAUSE, DAY, World, offer_of
+from tests.federation.site.agent.world import CAUSE, DAY, World, id_of, offer_of
 
 FIRST = Job()
 WAITING = ("waiting", "it is waiting for approval at the site")
+HELD = ("waiting", "the site has paused the study until its steward resumes it")
+CHECKING = ("waiting", "the site has approved the study, and is checking this request")
 
 
 def approved(job=FIRST, **choices):
@@ -46,7 +47,7 @@ def test_one_notice_one_approval_and_one_copy_serve_all_jobs():
 def test_a_pass_changes_neither_its_state_nor_its_observation():
     world = approved()
     world.jobs["new"] = Job(1)
-    observed = world.observe()
+    observed = replace(world.observe(), decisions=world.agent.decisions)
     before = repr((world.state, observed))
     plan = reconcile(world.state, observed, world.now)
     assert plan.state != world.state
@@ -86,7 +87,7 @@ def test_a_job_beyond_a_term_is_refused_and_the_steward_sees_why(first, change, 
     world.offer(job)
     assert not world.runs(job)
     assert world.record(job).data is None
-    assert str(world.record(job).differences[0]) == difference
+    assert str(world.record(job).verdict.differences[0]) == difference
     assert "The job job-1 exceeds the terms of the study heart." in world.notices
     with pytest.raises(ValueError, match="not waiting for approval"):
         world.approve(job)
@@ -106,7 +107,7 @@ def test_a_running_job_that_is_changed_to_expose_the_site_stops(lies, term):
     world.lies = lies
     world.settle()
     assert not world.runs(FIRST)
-    assert [difference.term for difference in world.record(FIRST).differences] == [term]
+    assert [difference.term for difference in world.record(FIRST).verdict.differences] == [term]
 
 
 def test_a_further_pretrained_model_needs_an_amendment():
@@ -115,7 +116,7 @@ def test_a_further_pretrained_model_needs_an_amendment():
     world.lies = {"study": study}
     world.settle()
     assert not world.runs(FIRST)
-    assert {each.term for each in world.record(FIRST).differences} == {"pretrainedModels"}
+    assert {each.term for each in world.record(FIRST).verdict.differences} == {"pretrainedModels"}
 
 
 def test_workers_join_only_full_sums_even_among_many_sites():
@@ -133,7 +134,7 @@ def test_an_amendment_is_shown_as_a_difference_and_keeps_the_count():
     world = approved(Job(terms=Terms(jobs=1)))
     jobs = [Job(uid, terms=Terms(jobs=2)) for uid in (1, 2)]
     world.offer(*jobs)
-    assert list(map(str, world.record(jobs[0]).differences)) == ["jobs: 2 instead of 1"]
+    assert list(map(str, world.record(jobs[0]).verdict.differences)) == ["jobs: 2 instead of 1"]
     world.approve(jobs[0])
     assert list(map(world.runs, [FIRST, *jobs])) == [True, True, False]
 
@@ -195,7 +196,7 @@ def test_every_fifth_refusal_pauses_the_study():
     world = approved()
     jobs = [Job(uid, people=uid) for uid in range(1, 8)]
     world.offer(*jobs)
-    assert list(map(world.told, jobs)) == [("refused", CAUSE)] * 5 + [WAITING] * 2
+    assert list(map(world.told, jobs)) == [("refused", CAUSE)] * 5 + [HELD] * 2
     assert not world.runs(FIRST)
     manage(world, "resumed")
     assert world.runs(FIRST)
@@ -211,7 +212,7 @@ def test_a_subset_that_nearly_equals_an_earlier_one_needs_the_steward_also_in_a_
     world.offer(far, near)
     world.approve(far)
     assert world.runs(far)
-    assert world.told(near) == WAITING
+    assert world.told(near) == CHECKING
     with pytest.raises(ValueError, match="by only 3 people"):
         world.approve(near)
     world.approve(near, force=True)
@@ -249,7 +250,7 @@ def test_a_site_with_other_analyses_refuses_and_says_so():
 
 def test_a_hub_cannot_call_an_arbitrary_function_of_fedcore():
     world = World()
-    world.lies = {"entrypoint": "fedcore.version:build_version"}
+    world.lies = {"entrypoint": "fedcore.version:build_version", "analysis_protocol": None}
     world.offer(FIRST)
     assert world.told(FIRST) == ("refused", "it brings no code, and its entrypoint is not built in")
 
@@ -271,12 +272,21 @@ def test_each_hub_has_its_own_quotas(monkeypatch):
     assert len(world.state.jobs) == 2
 
 
+def test_a_tenant_cannot_use_up_the_changes_of_another(monkeypatch):
+    monkeypatch.setattr(lifecycle, "MAX_CHANGES_PER_DAY", 2)
+    world = World()
+    world.offer(*(Job(uid, namespace="busy") for uid in range(1, 5)), FIRST)
+    assert [job.offer.namespace for job in world.state.jobs] == ["busy", "busy", ""]
+
+
 def test_nothing_starts_or_is_told_while_the_state_cannot_be_stored():
     world = approved()
-    world.storage_problem = PauseReason("its disk is full", "")
+    world.fail("before")
     world.offer(Job(1), Job(2, people=5))
     assert not any(workers.may_start for workers in world.plan.workers.values())
-    assert world.told(Job(1)) == world.told(Job(2)) == ("paused", "its disk is full")
+    assert (
+        world.told(Job(1)) == world.told(Job(2)) == ("paused", "its state directory cannot be used")
+    )
 
 
 def test_a_hub_cannot_erase_the_latest_jobs_beyond_the_terms(monkeypatch):
@@ -285,7 +295,7 @@ def test_a_hub_cannot_erase_the_latest_jobs_beyond_the_terms(monkeypatch):
     world.offer(*(Job(uid, rounds=60) for uid in (1, 2, 3)))
     world.jobs.clear()
     world.settle()
-    assert [job.offer.uid for job in world.state.jobs if job.differences] == ["2", "3"]
+    assert [job.offer.uid for job in world.state.jobs if job.verdict.differences] == ["2", "3"]
 
 
 def test_an_old_job_that_would_undo_an_amendment_shows_the_difference():
@@ -293,10 +303,10 @@ def test_an_old_job_that_would_undo_an_amendment_shows_the_difference():
     narrower = Job(1, terms=Terms(jobs=2))
     world.offer(narrower)
     world.approve(narrower)
-    assert not world.record(FIRST).differences
+    assert not world.record(FIRST).verdict.differences
     world.steward.decline(world.record(FIRST).study_id, "Steward")
     world.settle()
-    assert list(map(str, world.record(FIRST).differences)) == ["jobs: 8 instead of 2"]
+    assert list(map(str, world.record(FIRST).verdict.differences)) == ["jobs: 8 instead of 2"]
 
 
 def cohort(**changes):
@@ -315,10 +325,19 @@ def with_parameters(**changes):
     ("lies", "why"),
     [
         (
-            {"entrypoint": "fedcore.analyses.curves:SurvivalCurves.task.__call__"},
+            {
+                "entrypoint": "fedcore.analyses.curves:SurvivalCurves.task.__call__",
+                "analysis_protocol": None,
+            },
             "brings no code",
         ),
-        ({"entrypoint": "fedcore.analyses.boosting.task:BoostingTask"}, "brings no code"),
+        (
+            {
+                "entrypoint": "fedcore.analyses.boosting.task:BoostingTask",
+                "analysis_protocol": None,
+            },
+            "brings no code",
+        ),
         (cohort(min_epochs=0.1), "minEpochs: 0.1 instead of 0.5"),
         ({"evaluate_only": True}, "contradict each other"),
         ({"settings": {"local_steps": "9"}}, "contradict each other"),
@@ -367,7 +386,7 @@ def test_a_stricter_amendment_reaches_a_job_that_is_under_way(looser):
         assert world.runs(job)
     world.lies = loose
     world.settle()
-    assert world.record(job).differences[0].term in looser
+    assert world.record(job).verdict.differences[0].term in looser
 
 
 def test_a_hub_cannot_move_a_job_out_of_its_study():
@@ -375,7 +394,7 @@ def test_a_hub_cannot_move_a_job_out_of_its_study():
     study_id = world.record(FIRST).study_id
     world.lies = {"namespace": "elsewhere"}
     world.settle()
-    assert world.record(FIRST).study_id == study_id
+    assert world.steward.job(id_of(FIRST)).study_id == study_id
 
 
 def test_a_job_that_changes_back_and_forth_does_not_grow():

@@ -1,30 +1,43 @@
-"""The real agent and steward, with hubs, data and a disk that exist only in memory."""
+"""The real agent, steward, store and audit log, with hubs and data that exist only in memory."""
 
 import hashlib
-from collections import defaultdict
+import shutil
+import sqlite3
+import tempfile
+import weakref
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import cache, lru_cache
+from itertools import count
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from fedcore.federation.offers import Offer
-from fedcore.federation.site.agent import reconcile
+from fedcore.federation.offers import Offer, StudyRequest
 from fedcore.federation.site.agent.lifecycle import job_id
 from fedcore.federation.site.agent.observation import DataPrepared, SiteObservation, TrialEnded
+from fedcore.federation.site.durable_agent import DurableAgent
 from fedcore.federation.site.frozen_data import FrozenCopy, PeopleSet
+from fedcore.federation.site.gate.audit import read_audit
+from fedcore.federation.site.inspection import inspect_offer
+from fedcore.federation.site.pauses import StorageFaults
 from fedcore.federation.site.policy import HubAddress, SitePolicy
 from fedcore.federation.site.policy_datasets import SiteDataset
-from fedcore.federation.site.records import Decisions, JobData, SiteRecord, TrialOutcome
+from fedcore.federation.site.records import JobData, TrialOutcome
 from fedcore.federation.site.steward import Steward
+from fedcore.federation.site.store.database import SiteDatabase
+from fedcore.federation.site.store.site_store import SiteStore
 from fedcore.protocol.auth.keys import public_text
 from fedcore.spec import StudySpec
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 
 DAY = 86_400
-START = datetime(2030, 1, 1, tzinfo=UTC).timestamp()
+START = datetime(2030, 1, 1, 12, tzinfo=UTC).timestamp()
 CAUSE = "the job would use too few people"
+_IN_MEMORY = Path("/dev/shm")
+"""Where there is such a folder, it saves waiting for the disk."""
+_INSPECTIONS = {}
+_VERSIONS = count()
 
 
 @cache
@@ -32,6 +45,7 @@ def key(name):
     return public_text(Ed25519PrivateKey.from_private_bytes(hashlib.sha256(name.encode()).digest()))
 
 
+@cache
 def study_of(terms):
     columns = ("ill", "age", "chol") if terms is None else terms.columns
     codebook = {"variables": {name: {} for name in columns}}
@@ -101,52 +115,90 @@ def offer_of(job):
     )
 
 
+@lru_cache(1000)
+def request_of(job):
+    """Return the request of a job's study."""
+    keys = {site: key(site) for site in job.terms.sites} | {"b": key(f"b{job.key_of_b}")}
+    return StudyRequest.of(study_of(job.terms), "a", keys, uid="study", namespace=job.namespace)
+
+
+@lru_cache(1000)
 def id_of(job):
     return job_id(key(job.hub), offer_of(job))
 
 
-class World:
-    """The site a. It is also its steward's store."""
+class FailingDatabase(SiteDatabase):
+    """Its writes fail ``before`` or ``after`` their commit, as `fault` says."""
 
-    def __init__(self, **policy):
+    fault = None
+
+    @contextmanager
+    def transaction(self, *, writes=False):
+        with super().transaction(writes=writes) as connection:
+            yield connection
+            has_written = connection.total_changes > 0
+            if has_written and self.fault == "before":
+                raise sqlite3.OperationalError("database or disk is full")
+        with self.translating_errors():
+            if has_written and self.fault == "after":
+                raise sqlite3.OperationalError("disk I/O error")
+
+
+class World:
+    """The site a, by default in a temporary folder."""
+
+    def __init__(self, folder=None, **policy):
+        if folder is None:
+            folder = Path(tempfile.mkdtemp(dir=_IN_MEMORY if _IN_MEMORY.is_dir() else None))
+            weakref.finalize(self, shutil.rmtree, folder)
+        self.folder = folder
+        self.log = folder / "logs/audit.jsonl"
+        for name in "private", "logs":
+            (folder / name).mkdir(exist_ok=True)
         self.now = START
         self.settings = policy
         self.datasets = {"first": ("stays", "labs"), "second": ("labs",)}
         self.jobs = {}
+        self.requested = None
+        """The job whose study has a request of its own."""
         self.lies = {}
         """Changes to all offers."""
-        self.state = SiteRecord(site="a")
-        self.decisions = defaultdict(Decisions)
-        self.steward = Steward(Path("site"), self.tick)
-        self.steward.store = self
-        self.events = []
         self.notices = []
-        self.audit = []
         self.copies = []
         self.identified = set()
-        self.storage_problem = None
-        self.plan = None
+        self.steward = Steward(folder, self.tick)
+        self.database = FailingDatabase(self.steward.store.database.path)
+        self.steward.store.database = FailingDatabase(self.database.path)
+        self.restart()
 
     def tick(self):
         self.now += 1
         return self.now
 
-    def read_site(self):
-        return self.state
+    @property
+    def state(self):
+        return self.agent.state
 
-    def read_decisions(self):
-        return dict(self.decisions)
+    @property
+    def audit(self):
+        return list(read_audit(self.log))
 
-    @contextmanager
-    def deciding(self):
-        yield self.decisions
+    def fail(self, fault):
+        """Let writes fail ``before`` or ``after`` their commit, or in the ``log``, or none."""
+        self.database.fault = fault
+        self.steward.store.database.fault = fault if fault == "before" else None
+        away = self.folder / "unmounted"
+        if away.exists():
+            away.rename(self.log.parent)
+        if fault == "log":
+            self.log.parent.rename(away)
 
     def record(self, job):
         name = id_of(job)
         return next((record for record in self.state.jobs if record.id == name), None)
 
     def runs(self, job):
-        return id_of(job) in self.plan.workers
+        return id_of(job) in self.running
 
     def told(self, job):
         report = self.plan.reports[key(job.hub)]
@@ -167,7 +219,11 @@ class World:
         self.settle()
 
     def restart(self):
-        self.state = SiteRecord.model_validate_json(self.state.model_dump_json(), strict=False)
+        store = SiteStore(self.folder)
+        store.database = self.database
+        without_backoff = StorageFaults(count(step=60).__next__)
+        self.agent = DurableAgent(store, "a", self.log, without_backoff)
+        self.running = set()
         self.events = []
         self.plan = None
 
@@ -179,30 +235,41 @@ class World:
 
     def step(self):
         """Make one pass and carry out its plan. Return whether anything has changed."""
-        before = self.state
-        self.plan = plan = reconcile.reconcile(before, self.observe(), self.tick())
-        self.state = plan.state
-        self.audit += plan.state.unlogged
-        plan.state.unlogged = []
+        agent = self.agent
+        before = agent.state
+        agent.read_decisions()
+        self.plan = plan = agent.decide(self.observe(), self.tick())
         self.notices += plan.notices
-        self.copies = [copy for copy in self.copies if copy in plan.copies]
-        self.events = [self._try(trial) for trial in plan.trials.values()]
-        self.events += map(self._prepare, plan.data_requests[:1])
-        return bool(self.events) or self.state != before
+        starting = {name for name, workers in plan.workers.items() if workers.may_start}
+        self.running = starting | (self.running & plan.workers.keys())
+
+        self.events = []
+        if agent.storage_problem is None:
+            self.copies = [copy for copy in self.copies if copy in plan.copies]
+            self.events += map(self._try, plan.trials.values())
+            self.events += map(self._prepare, plan.data_requests[:1])
+            for name, check in plan.table_checks.items():
+                self.events.append(
+                    TrialEnded(name, TrialOutcome(state="passed", subject=check.subject))
+                )
+        return bool(self.events) or agent.state != before
 
     def observe(self):
         offers = {key(hub): [] for hub in self.datasets}
         for job in self.jobs.values():
-            offers.get(key(job.hub), []).append(offer_of(job).model_copy(update=self.lies))
+            offer = offer_of(job).model_copy(update=self.lies) if self.lies else offer_of(job)
+            offers.get(key(job.hub), []).append(offer)
+        if self.requested is not None:
+            offers.get(key(self.requested.hub), []).append(request_of(self.requested))
+        inspections = [_inspect(offer) for listed in offers.values() for offer in listed]
         return SiteObservation(
             public_keys=dict.fromkeys(offers, key("a")),
             policy=_policy(tuple(self.datasets.items()), **self.settings),
-            decisions=self.read_decisions(),
+            inspections={inspection.key: inspection for inspection in inspections},
             events=self.events,
             offers=offers,
             archives={f"{code:064}": {"train.py": ""} for code in range(2)},
-            running=set(self.plan.workers if self.plan else ()),
-            storage_problem=self.storage_problem,
+            running=self.running,
         )
 
     def _prepare(self, request):
@@ -210,7 +277,10 @@ class World:
         if frozen not in self.copies:
             place = {"path": Path("copy"), "folder": Path("copy")}
             frozen = FrozenCopy(
-                version=str(self.now), codebook=request.job.offer.study.codebook, at=0, **place
+                version=str(next(_VERSIONS)),
+                codebook=request.job.offer.study.codebook,
+                at=0,
+                **place,
             )
             self.copies.append(frozen)
         job = self.jobs[request.job.id]
@@ -221,7 +291,7 @@ class World:
         }
         self.identified.add((job.dataset, job.people))
         people = PeopleSet(id=f"{job.dataset} {job.people}", near=near)
-        data = JobData(subject=request.subject, at=request.at, frozen=frozen, people=people)
+        data = JobData(subject=request.subject, after=request.after, frozen=frozen, people=people)
         return DataPrepared(request.job.id, request, data)
 
     def _try(self, trial):
@@ -229,6 +299,12 @@ class World:
         if self.jobs[trial.job.id].people < 20:
             outcome = TrialOutcome(state="failed", subject=trial.subject, cause=CAUSE)
         return TrialEnded(trial.job.id, outcome)
+
+
+def _inspect(offer):
+    if offer.spec_sha256 not in _INSPECTIONS:
+        _INSPECTIONS[offer.spec_sha256] = inspect_offer(offer)
+    return _INSPECTIONS[offer.spec_sha256]
 
 
 @cache

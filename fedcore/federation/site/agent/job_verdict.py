@@ -1,0 +1,451 @@
+"""Decide whether a job may run.
+
+It has to pass the policy, its study's terms, the site's people, and finally the data. Only that
+last step depends on the records, and the job counts against its study's allowance before it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedcore._util.text import count, printable
+from fedcore.federation.errors import ProtocolMismatchError
+from fedcore.federation.offers import DELIVERING
+from fedcore.federation.site.admission import admit_inspected, check_protocol, required_members
+from fedcore.federation.site.agent.consent import JobConsent
+from fedcore.federation.site.agent.lifecycle import require_inspection
+from fedcore.federation.site.agent.plan import DataRequest, JobProcesses
+from fedcore.federation.site.causes import CauseKind, VerdictCause
+from fedcore.federation.site.records import Hold, TrialOutcome, checksum
+from fedcore.federation.site.steward_warnings import (
+    describe_withheld,
+    find_contribution,
+    find_warnings,
+)
+from fedcore.federation.site.terms import describe_sandbox, describe_terms
+from fedcore.federation.site.verdicts import DataUse, Finding, Sharing, Verdict
+from fedcore.federation.site.worker_policy import narrow
+from fedcore.tasks.project_lookup import has_entrypoint
+
+if TYPE_CHECKING:
+    from fedcore.federation.site.admission import Grant
+    from fedcore.federation.site.agent.observation import SiteObservation
+    from fedcore.federation.site.agent.plan import SitePlan
+    from fedcore.federation.site.policy import Reveal, SitePolicy
+    from fedcore.federation.site.records import JobData, JobRecord
+    from fedcore.federation.site.worker_policy import WorkerPolicy
+
+REFUSALS_PER_PAUSE = 5
+
+
+def judge_job(plan: SitePlan, observed: SiteObservation, job: JobRecord) -> WorkerPolicy | None:
+    """Give an open job a new verdict, and add what it needs first to the plan.
+
+    Return the policy of its workers if, and only if, they may run.
+    """
+    consent = JobConsent(plan.state, observed, job)
+    job.verdict = Verdict(
+        is_study_declined=consent.on_study.declined,
+        use=None if job.approval is None else job.approval.use,
+        files=observed.archives.get(job.offer.code_sha256, {}),
+    )
+    worker_policy = None
+    try:
+        admitted = _admit(plan, observed, job, consent)
+        if isinstance(admitted, VerdictCause):
+            causes = [admitted]
+        else:
+            causes = admitted.find_causes()
+            worker_policy = admitted.worker_policy
+    except ProtocolMismatchError as error:
+        causes = [VerdictCause(CauseKind.OTHER_PROTOCOL, public=str(error))]
+    except Exception as error:  # noqa: BLE001 - the offer is untrusted, and must not stop the site's other jobs
+        causes = [VerdictCause(CauseKind.AGAINST_POLICY, printable(str(error)))]
+    job.verdict.causes = tuple(consent.find_decline() or causes)
+    job.verdict.jobs_left = consent.jobs_left
+    return None if job.verdict.causes else worker_policy
+
+
+def _admit(
+    plan: SitePlan, observed: SiteObservation, job: JobRecord, consent: JobConsent
+) -> _AdmittedJob | VerdictCause:
+    """Check a job against the policy. Raise ValueError for a violation of its rules."""
+    policy = observed.policy
+    if policy is None:
+        return VerdictCause(CauseKind.POLICY_UNUSABLE)
+    inspection = require_inspection(plan, observed, job)
+    # This comes first, because another protocol may have parameters that look invalid here.
+    check_protocol(job.offer)
+    if job.source == "hub":
+        job.verdict.is_confined = policy.sandbox.enabled
+        refusal = _check_code(observed, policy, job)
+        if refusal is not None:
+            return refusal
+    if inspection.obstacle is not None:
+        return inspection.obstacle
+
+    assert inspection.disclosure is not None
+    hub = policy.find_hub(job.hub.key)
+    grant = admit_inspected(policy, hub, job.offer, inspection.disclosure)
+    if not job.offer.lists(plan.state.site, observed.public_keys[hub.key]):
+        raise ValueError(
+            "its list of partners has a different key or different slots for this site"
+        )
+    _follow_mapping(observed, job, grant)
+    return _AdmittedJob(plan, policy, job, consent, grant)
+
+
+def _check_code(
+    observed: SiteObservation, policy: SitePolicy, job: JobRecord
+) -> VerdictCause | None:
+    """Refuse code from a hub that the site cannot run or review."""
+    offer = job.offer
+    files = job.verdict.files
+    if offer.project is None:
+        return VerdictCause(CauseKind.NO_CODE)
+    if not policy.code_reviewers:
+        return VerdictCause(CauseKind.CODE_NOT_ALLOWED)
+    if observed.sandbox_problem:
+        return VerdictCause(CauseKind.NO_SANDBOX, observed.sandbox_problem)
+    bad_archive = observed.bad_archives.get((job.id, offer.code_sha256))
+    if bad_archive and not files:
+        return VerdictCause(CauseKind.BAD_ARCHIVE, public=printable(bad_archive))
+    if files and not has_entrypoint(files, offer.entrypoint):
+        return VerdictCause(CauseKind.ENTRYPOINT_MISSING, public=offer.entrypoint)
+    return None
+
+
+def _follow_mapping(observed: SiteObservation, job: JobRecord, grant: Grant) -> None:
+    """Prepare a job again if its mapping has changed, unless it is under way."""
+    stamp = observed.stamp_mapping(job.study_id, grant.name)
+    can_redo = job.started_at is None or job.data is None or job.data.problem
+    if can_redo and stamp != job.mapping_stamp:
+        job.mapping_stamp = stamp
+        job.data = None
+
+
+class _AdmittedJob:
+    """A job that the policy allows."""
+
+    def __init__(
+        self, plan: SitePlan, policy: SitePolicy, job: JobRecord, consent: JobConsent, grant: Grant
+    ) -> None:
+        self._plan = plan
+        self._policy = policy
+        self._job = job
+        self._consent = consent
+        self._study = consent.study
+        self._grant = grant
+        self._use = _describe_use(job, grant)
+        self._pooled = find_contribution(job.offer, self._use)
+        self._reveal = self._find_reveal()
+        self.worker_policy = narrow(policy, grant, job.offer, self._reveal)
+
+    def find_causes(self) -> list[VerdictCause]:
+        """Return what keeps the job from running."""
+        job = self._job
+        verdict = job.verdict
+        consent = self._consent
+        self._describe()
+        self._forget_outdated()
+
+        # 1. The study's terms.
+        excess = tuple(consent.find_excess(self._grant.disclosure, self._plan.now))
+        if excess:
+            verdict.differences = excess
+            return [VerdictCause(CauseKind.EXCEEDS_TERMS, public="; ".join(map(str, excess)))]
+        verdict.is_approvable = True
+
+        # 2. The site's people. They may try a built-in analysis before they decide.
+        causes = consent.find_decline() or self._refusal_by_data() or self._ask_people()
+        if causes:
+            if causes[0].state != "refused":
+                verdict.differences = consent.amendments
+            if job.source == "built-in" and consent.on_record.trial_request:
+                self._try()
+            return causes
+        self._charge()
+
+        # 3. The data. Fetching a final model sends nothing, and so needs no check.
+        is_fetching = job.offer.phase == DELIVERING
+        causes = self._require_copy() if is_fetching else self._check_data()
+        if causes:
+            return causes
+        if not is_fetching:
+            self._record_use()
+        if self._grant.disclosure.has_metrics:
+            verdict.withheld = describe_withheld(job.offer, self._reveal)
+        return []
+
+    def _charge(self) -> None:
+        """Count a job that has consent against its study's allowance, once for its terms."""
+        job = self._job
+        job.approval = self._consent.approval
+        job.holds = ()
+        if job.is_charged:
+            return
+        job.charges += (job.offer.spec_sha256,)
+        self._study.charges += 1
+        if job.offer.privacy is not None:
+            self._study.epsilon += job.offer.privacy.epsilon
+
+    # -- what the steward is shown -----------------------------------------------------------------
+
+    def _fixed_sharing(self) -> Sharing:
+        """Return what is not the steward's choice."""
+        # Other jobs of a study may have metrics, even if this one has none.
+        if not self._grant.disclosure.has_metrics and self._job.offer.study.terms is None:
+            return Sharing(metrics=(), comparison=False)
+        return Sharing(**self._policy.reveal.model_dump(exclude_unset=True))
+
+    def _find_reveal(self) -> Reveal:
+        """Return what the workers reveal besides weights, or would if the request were approved."""
+        offer = self._job.offer
+        approval = self._consent.approval
+        chosen = Sharing(metrics=offer.metrics) if approval is None else approval.sharing
+        sharing = self._fixed_sharing().over(chosen)
+        # A coordinator gets no more than the offer has asked for.
+        asked = offer.metrics if self._grant.disclosure.has_metrics else ()
+        metrics = tuple(name for name in asked if name in (sharing.metrics or ()))
+        comparison = bool(sharing.comparison) and offer.has_baselines
+        return self._policy.reveal.model_copy(update={"metrics": metrics, "comparison": comparison})
+
+    def _describe(self) -> None:
+        job = self._job
+        verdict = job.verdict
+        verdict.use = self._use
+        verdict.sharing = self._fixed_sharing()
+        verdict.new_partners = self._consent.has_new_partners
+        verdict.terms = describe_terms(
+            job.offer,
+            self._use,
+            self._grant.disclosure,
+            self._reveal.metrics,
+            comparison=self._reveal.comparison,
+        )
+        if job.source == "hub":
+            verdict.terms += (("sandbox", describe_sandbox(self._policy.sandbox)),)
+        validates = job.offer.evaluate_only or self._grant.disclosure.validates
+        verdict.warnings = find_warnings(
+            self._plan.state, job, self._pooled, self._consent.approval, validates=validates
+        )
+
+    def _ask_people(self) -> list[VerdictCause]:
+        consent = self._consent
+        return consent.find_pause() or consent.find_questions() or self._check_measures()
+
+    def _check_measures(self) -> list[VerdictCause]:
+        """Refuse a validation whose measures may not leave. The gate cannot filter its sums."""
+        measures = self._grant.disclosure.measures
+        study = self._job.offer.study
+        approval = self._consent.approval
+        withheld = []
+        if "metrics" in self._policy.reveal.model_fields_set:
+            withheld = [name for name in measures if name not in self._policy.reveal.metrics]
+        elif study.terms and study.metrics and approval and not approval.sharing.metrics:
+            withheld = list(measures)  # the steward has chosen to share no metrics
+        if not withheld:
+            return []
+        return [VerdictCause(CauseKind.MEASURES_WITHHELD, public=", ".join(withheld))]
+
+    # -- the data ----------------------------------------------------------------------------------
+
+    @property
+    def _data_subject(self) -> str:
+        return checksum(self._job.id, self._job.offer.spec_sha256, self._use)
+
+    @property
+    def _code_subject(self) -> str:
+        return checksum(self._job.offer.code_sha256, self._job.offer.entrypoint)
+
+    @property
+    def _trial_subject(self) -> str:
+        request = self._consent.on_record.trial_request
+        surroundings = [self._policy.launcher, self.worker_policy.approved.sandbox]
+        data = [self._job.data, self._job.mapping_stamp]
+        return checksum(self._data_subject, data, surroundings, request)
+
+    def _forget_outdated(self) -> None:
+        job = self._job
+        consent = self._consent
+        if job.data is not None:
+            # A job that has started keeps its copy when the study's is refreshed.
+            last_request = max(consent.on_study.last("refreshed"), consent.on_record.trial_request)
+            can_redo = job.started_at is None or job.data.problem
+            if job.data.subject != self._data_subject or (
+                can_redo and job.data.after < last_request
+            ):
+                job.data = None
+        if job.trial is not None and job.trial.subject != self._trial_subject:
+            job.trial = None
+            job.error = ""
+
+    def _require_copy(self) -> list[VerdictCause]:
+        """Keep a hub's code, which also runs for a final model, away from the table's source."""
+        job = self._job
+        if job.source != "hub":
+            return []
+        if job.data is None:
+            return self._request_data()
+        return [VerdictCause(CauseKind.BAD_DATA, job.data.problem)] if job.data.problem else []
+
+    def _check_data(self) -> list[VerdictCause]:
+        data = self._job.data
+        if data is None:
+            return self._request_data()
+
+        # Only an amendment changes a codebook, so the organizer cannot probe with mismatches.
+        if data.mismatches:
+            self._try()
+            self._count_refusal()
+            return [VerdictCause(CauseKind.MISMATCH, public=data.cause)]
+
+        # A trial explains a problem with the data better than its error does.
+        if data.problem or not self._was_tried(data):
+            causes = self._await_trial()
+            if causes:
+                return causes
+        elif self._consent.on_record.trial_request:
+            self._try()  # only for the steward, so the job does not wait for it
+        if data.problem:
+            self._count_refusal()
+            return [VerdictCause(CauseKind.BAD_DATA, data.problem)]
+        self._record_trial(data)
+        return self._check_people()
+
+    def _was_tried(self, data: JobData) -> bool:
+        # A built-in analysis checks its thresholds in its trial. Other code is tried once.
+        if self._job.source == "built-in":
+            return self._job.tried_data == self._identify_rows(data)
+        return self._code_subject in self._study.tried_code
+
+    def _record_trial(self, data: JobData) -> None:
+        if self._job.source == "built-in":
+            self._job.tried_data = self._identify_rows(data)
+        elif self._code_subject not in self._study.tried_code:
+            self._study.tried_code += (self._code_subject,)
+
+    def _identify_rows(self, data: JobData) -> str:
+        return checksum(data.subject, data.frozen and data.frozen.version)
+
+    def _await_trial(self) -> list[VerdictCause]:
+        trial = self._try()
+        if trial.state == "passed":
+            return []
+        if trial.state == "running":
+            return [VerdictCause(CauseKind.TRYING)]
+        if not trial.is_sandbox_failure:
+            self._count_refusal()
+        return self._refusal_by_data() or [VerdictCause(CauseKind.TRIAL_FAILED)]
+
+    def _request_data(self) -> list[VerdictCause]:
+        study = self._study
+        consent = self._consent
+        use = self._use
+
+        # Once a job has used the copy, only a refresh or an amendment replaces it.
+        copied = study.frozen_use or use
+        codebook = self._job.offer.study.codebook
+        is_current = study.frozen is not None and study.frozen.codebook == codebook
+        is_current &= copied.name == use.name
+        # The copy must not outlast the offer of a column.
+        is_current &= copied.dataset.offers_same_columns(use.dataset)
+        is_current &= study.frozen_after >= consent.on_study.last("refreshed")
+        # Until then, it follows the corrections that a trial calls for.
+        if not study.has_started:
+            is_current &= copied.dataset == use.dataset
+            is_current &= study.frozen_mapping_stamp == self._job.mapping_stamp
+            is_current &= study.frozen_after >= consent.on_record.trial_request
+        frozen = study.frozen if is_current else None
+        request = DataRequest(self._job, self._data_subject, self._plan.sequence, use, frozen)
+        self._plan.data_requests.append(request)
+        return [VerdictCause(CauseKind.PREPARING)]
+
+    def _try(self) -> TrialOutcome:
+        """Return the job's trial, and plan it if it has no outcome yet."""
+        job = self._job
+        if job.trial is None:
+            job.trial = TrialOutcome(state="running", subject=self._trial_subject)
+            if job.data is not None and job.data.mismatches:
+                job.trial.state = "failed"
+                job.trial.errors = job.data.mismatches
+                job.error = " ".join(mismatch.problem for mismatch in job.data.mismatches)
+            # Without a copy, the trial would show the table's source to the hub's code.
+            elif job.source == "hub" and job.data is not None and job.data.problem:
+                remedy = "Ask your administrator to check the dataset's path and its export."
+                job.trial.state = "failed"
+                job.trial.errors = (Finding(problem=job.data.problem, remedy=remedy),)
+        if job.trial.state == "running":
+            self._plan.trials[job.id] = JobProcesses(job, self.worker_policy, job.trial.subject)
+        return job.trial
+
+    def _check_people(self) -> list[VerdictCause]:
+        """Ask the steward if the job's people differ from an earlier result's by only a few."""
+        job = self._job
+        people = job.data.people if job.data else None
+        released = self._plan.state.released
+        if people is None or people.id in released:
+            return []
+        # Of two sets, only the one that was identified later knows their difference.
+        differences = [
+            people.near.get(earlier.id) or earlier.near.get(people.id)
+            for earlier in released.values()
+        ]
+        smallest = min(filter(None, differences), default=None)
+        approval = self._consent.job_approval
+        if smallest is None or (approval is not None and approval.accepted_people == people.id):
+            return []
+        self._count_refusal()
+        return [VerdictCause(CauseKind.SIMILAR_PEOPLE, count(smallest, "person", "people"))]
+
+    def _count_refusal(self) -> None:
+        study = self._study
+        job = self._job
+        data = job.data
+        # Until its first release, a site may need many attempts to map and copy its table.
+        is_mending = data and data.problem and data.frozen is None and not study.has_started
+        if is_mending or job.offer.spec_sha256 in job.refusals:
+            return
+        job.refusals += (job.offer.spec_sha256,)
+        study.refusals += 1
+        if study.refusals % REFUSALS_PER_PAUSE == 0:
+            cause = VerdictCause(CauseKind.MANY_REFUSALS, str(study.refusals))
+            study.hold = Hold(cause=cause, after=self._plan.sequence)
+
+    def _refusal_by_data(self) -> list[VerdictCause]:
+        """Return the cause of a failed trial, but only once it has been counted."""
+        job = self._job
+        is_counted = job.data is not None and job.offer.spec_sha256 in job.refusals
+        # Other code could write anything into its outcome.
+        if is_counted and job.source == "built-in" and job.trial and job.trial.cause:
+            return [VerdictCause(CauseKind.THRESHOLD, public=job.trial.cause)]
+        return []
+
+    def _record_use(self) -> None:
+        """Remember the people and the partners, to compare later jobs with them."""
+        job = self._job
+        state = self._plan.state
+        people = job.data.people if job.data else None
+        if people is not None and people.id not in state.released:
+            state.released = state.released | {people.id: people}
+        is_recorded = any(map(self._pooled.is_like, self._study.contributions))
+        if not (is_recorded or job.offer.evaluate_only or self._grant.disclosure.validates):
+            contribution = self._pooled.model_copy(update={"after": self._plan.sequence})
+            self._study.contributions += (contribution,)
+
+
+def _describe_use(job: JobRecord, grant: Grant) -> DataUse:
+    cohort = job.offer.cohort
+    smallest_sum = ""
+    if cohort is not None:
+        members = cohort.members(required_members(job.offer, grant.dataset))
+        smallest_sum = members.describe(cohort.smallest, cohort.organizations)
+    return DataUse(
+        name=grant.name,
+        dataset=grant.dataset,
+        level=grant.disclosure.level,
+        columns=grant.disclosure.columns,
+        warning=grant.disclosure.warning,
+        leaves=grant.disclosure.leaves,
+        smallest_sum=smallest_sum,
+    )
