@@ -291,7 +291,6 @@ def test_the_level_of_an_analysis_does_not_depend_on_its_declaration(
         yaml.safe_load(POLICY),
         {
             "entrypoint": BUILT_IN_ANALYSES[analysis].task,
-            "analysis_protocol": BUILT_IN_ANALYSES[analysis].protocol,
             "parameters": parameters,
         },
     )

@@ -12,10 +12,12 @@ from fedcore.federation.console.receipt import write_receipt
 from fedcore.federation.console.server import start_console
 from fedcore.federation.site.causes import CauseKind, VerdictCause
 from fedcore.federation.site.verdicts import Finding
+from fedcore.spec.sections.codebook import Codebook
 from tests.federation.console.browsing import ConsoleTab
 from tests.federation.console.served import RECEIPT, REQUEST
 from tests.federation.console.test_mapping import CODEBOOK, EXPORT, MAPPING
 from tests.federation.console.test_study import ask
+from tests.federation.console.test_study_request import request_study
 
 pytestmark = pytest.mark.slow
 
@@ -74,6 +76,25 @@ def test_a_study_is_approved_and_paused_with_the_keyboard_alone(site, tab):
     tab.tab_to("Your name")
     tab.page.keyboard.insert_text("Data Steward")
     assert "Resume the study" in tab.follow("Pause the study")
+    assert tab.problems() == []
+
+
+def test_the_request_of_a_study_with_fifty_variables_fits_two_screens(site, tab):
+    names = [f"measure_{number}" for number in range(48)]
+    (site.folder / "stays.mapping.yaml").write_text(
+        "".join(f"{name}: {{absent: true}}\n" for name in names)
+    )
+    codebook = Codebook(
+        variables={name: {} for name in ["age", "ill", *names]},
+        derived={"is_old": {"value": "age > 65"}},
+        include=["age >= 32"],
+    )
+    kinds = ["statistics", "regression", "curves"]
+    record = request_study(site, codebook, kinds=kinds, results_by_site=True)
+    site.read_request(f"requests/{record.id}")
+    tab.visit(f"{site.url}requests/{record.id}")
+    tab.page.set_viewport_size({"width": 1400, "height": 900})
+    assert tab.page.evaluate("document.documentElement.scrollHeight") <= 2 * 900
     assert tab.problems() == []
 
 

@@ -30,8 +30,6 @@ class SteppedSite:
     Trials run in this process, unless they have code from the hub or a launcher.
     """
 
-    inspects_in_a_process = False
-
     def __init__(self, folder):
         self.folder = folder
         self.state_dir = folder / "state"
@@ -55,8 +53,7 @@ class SteppedSite:
         key = self.folder / "clinic.key"
         settings = SiteSettings(key, self.folder / "site.yaml", self.state_dir)
         self.runner = SiteRunner(settings, write_receipt, lambda: self.seconds)
-        if not self.inspects_in_a_process:
-            self.runner._inspector.process.inspect = inspect_offer
+        self.runner._inspector.process.inspect = inspect_offer
         self.running = set()
         """The job's ID and the name of each worker that has not been ended."""
         self._exits = []

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 FORMAT = 1
 """The file's ``user_version``. Raise it with any change of a table or a record."""
 _LOCK_SECONDS = 10.0
+_NO_SPACE_CODES = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE}
+"""SQLite reports a limit on the size of files as a failed write."""
 _SCHEMA = """
 CREATE TABLE sequence (number INTEGER NOT NULL);
 INSERT INTO sequence VALUES (0);
@@ -121,7 +123,7 @@ class SiteDatabase:
             message = f"cannot use {error.filename or self.path}: {error.strerror}"
             raise SiteStoreError(message, is_disk_full=error.errno in NO_SPACE) from error
         except sqlite3.OperationalError as error:
-            is_full = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL
+            is_full = getattr(error, "sqlite_errorcode", None) in _NO_SPACE_CODES
             raise SiteStoreError(
                 f"cannot use {self.path}: {error}", is_disk_full=is_full
             ) from error
