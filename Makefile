@@ -28,7 +28,7 @@ PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
-.PHONY: help run numpy bench test test-all lane-fast lane-installations lane-processes lane-cluster shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
+.PHONY: help run numpy bench test test-all lane-fast lane-installations lane-processes lane-cluster shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events golden metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
 
 help: ## Show the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-19s %s\n", $$1, $$2 }'
@@ -173,6 +173,9 @@ crd: $(VENV)/.base ## Generate the CRDs and docs/reference/job.md from the model
 
 cli: $(VENV)/.base ## Generate docs/reference/cli.md from the help texts
 	$(BIN)/python docs/site/cli_page.py > docs/reference/cli.md
+
+golden: $(VENV)/.dev ## Record the messages and results that guard the protocols of the analyses
+	PYTHONPATH=tests $(BIN)/python -m tests.analyses.golden
 
 events: $(VENV)/.base ## Generate docs/reference/events.md from the event classes
 	$(BIN)/python docs/site/events_page.py > docs/reference/events.md
