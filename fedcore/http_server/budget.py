@@ -25,7 +25,7 @@ _Connection = TypeVar("_Connection")
 
 
 @dataclass(slots=True)
-class _Usage:
+class _ConnectionUsage:
     """Whom a connection is charged to, and the memory that its request holds."""
 
     owner: str
@@ -36,7 +36,7 @@ class _ConnectionGroup(Generic[_Connection]):
     """Connections with their usage, the oldest first."""
 
     def __init__(self) -> None:
-        self.usage: dict[_Connection, _Usage] = {}
+        self.usage: dict[_Connection, _ConnectionUsage] = {}
         self.bytes_by_owner: Counter[str] = Counter()
 
     def set_body_bytes(self, connection: _Connection, size_bytes: int) -> None:
@@ -72,13 +72,13 @@ class ConnectionBudget(Generic[_Connection]):
     def charge_to_address(self, connection: _Connection, address: str) -> None:
         """Charge a connection to an IP address, in place of any earlier owner."""
         self.discard(connection)
-        self._unauthenticated.usage[connection] = _Usage(_network_of(address))
+        self._unauthenticated.usage[connection] = _ConnectionUsage(_network_of(address))
 
     def charge_to_client(self, connection: _Connection, client: str) -> None:
         """Charge a connection to an authenticated client, unless it has been discarded."""
         if self._group_of(connection) is not None:
             self.discard(connection)
-            self._authenticated.usage[connection] = _Usage(client)
+            self._authenticated.usage[connection] = _ConnectionUsage(client)
 
     def discard(self, connection: _Connection) -> None:
         """Forget a connection, and release its memory."""
