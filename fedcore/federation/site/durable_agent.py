@@ -106,11 +106,15 @@ class DurableAgent:
         return study.declined or study.paused or self.decisions.on(job.id).declined
 
     def decide(self, observed: SiteObservation, now: float) -> SitePlan:
-        """Return the plan for an observation, which need not have what is in the store."""
+        """Run a pass, and return its plan. If it cannot be stored, the plan starts nothing.
+
+        The fields of ``observed`` that come from the store are filled in here.
+        """
         self._events += observed.events
         if observed.policy is not None and observed.policy.audit is not None:
             self.audit = guard_audit(observed.policy.audit, self._store.folder.parent)
 
+        # Repeat the pass if a steward's decision has come in before it could be stored.
         while self._read_problem is None and self._faults.is_due(_STORE):
             try:
                 plan = self._decide_and_store(observed, now)
@@ -130,7 +134,7 @@ class DurableAgent:
         """Return a plan that may be carried out, or None if a decision has come in between."""
         # 1. Skip a pass that would change nothing.
         audit_problem = self._write_audit()
-        observed = self._complete(observed, audit_problem)
+        observed = self._add_stored_facts(observed, audit_problem)
         inputs = (observed, now // _IDLE_SECONDS)
         if self._settled is not None and self._settled[0] == inputs:
             return self._settled[1]
@@ -150,7 +154,7 @@ class DurableAgent:
         self._sequence += 1
         self._unlogged += [line | {"sequence": self._sequence} for line in plan.audit_lines]
 
-        # 4. Log them. If that has only now failed, the plan would allow too much.
+        # 4. Log them. If the plan has assumed a working audit log and that fails, pause instead.
         new_problem = self._write_audit()
         if audit_problem is None and new_problem is not None:
             paused = self._pause(observed, new_problem, now)
@@ -166,10 +170,12 @@ class DurableAgent:
 
     def _pause(self, observed: SiteObservation, problem: PauseReason, now: float) -> SitePlan:
         """Return a plan that starts nothing and reveals nothing, and so need not be stored."""
-        plan = reconcile(self.state, self._complete(observed, problem), now)
+        plan = reconcile(self.state, self._add_stored_facts(observed, problem), now)
         return replace(plan, ended=[], notices=[])
 
-    def _complete(self, observed: SiteObservation, problem: PauseReason | None) -> SiteObservation:
+    def _add_stored_facts(
+        self, observed: SiteObservation, problem: PauseReason | None
+    ) -> SiteObservation:
         self.storage_problem = problem
         return replace(
             observed,

@@ -178,9 +178,11 @@ class SiteRunner:
     def step(self, *, is_stopping: bool = False) -> None:
         """Decide, and act on the plan."""
         self._decide()
+        # An empty plan stops all processes.
         plan = SitePlan(self._plan.state, self._plan.now) if is_stopping else self._plan
         try:
-            self._sync_processes(plan)
+            self._sync_workers(plan)
+            self._sync_trials(plan)
             if not is_stopping:
                 self._sync_hubs(plan)
                 self._sync_files(plan)
@@ -213,26 +215,8 @@ class SiteRunner:
         self._probe_sandbox()
         events = self._take_events()
 
-        hub_problems = {}
-        offered = {}
-        unreached = set()
-        for hub, watcher in self._watchers.items():
-            offers, problem = watcher.answer
-            if offers is None:
-                hub_problems[hub.key] = problem
-            else:
-                self._offers[hub.key] = offers
-            for offer in self._offers.get(hub.key, ()):
-                if not isinstance(offer, Offer):
-                    continue
-                offered[job_id(hub.key, offer)] = offer
-                if not watcher.has_reached(offer):
-                    unreached.add(job_id(hub.key, offer))
-            while watcher.downloaded:
-                self._take_download(*watcher.downloaded.popleft())
-        # Until a hub has answered, its jobs count as offered.
-        jobs = self._plan.state.jobs
-        offered |= {job.id: job.offer for job in jobs if job.hub.key not in self._offers}
+        hub_problems = self._take_hub_answers()
+        offered, unreached = self._list_offered_jobs()
 
         problems = {name: workers.find_problem() for name, workers in self._workers.items()}
         worker_problems = {name: problem for name, problem in problems.items() if problem}
@@ -256,6 +240,35 @@ class SiteRunner:
             unfinished=set(self._unfinished),
             sandbox_problem=self._sandbox_problem,
         )
+
+    def _take_hub_answers(self) -> dict[str, str]:
+        """Take each hub's latest offers and downloads. Return why polls have failed, by hub key."""
+        problems = {}
+        for hub, watcher in self._watchers.items():
+            offers, problem = watcher.answer
+            if offers is None:
+                problems[hub.key] = problem
+            else:
+                self._offers[hub.key] = offers
+            while watcher.downloaded:
+                self._take_download(*watcher.downloaded.popleft())
+        return problems
+
+    def _list_offered_jobs(self) -> tuple[dict[str, Offer], set[str]]:
+        """Return the offers by job ID, and the IDs of those whose coordinator has had no report."""
+        offered = {}
+        unreached = set()
+        for hub, watcher in self._watchers.items():
+            for offer in self._offers.get(hub.key, ()):
+                if not isinstance(offer, Offer):
+                    continue
+                offered[job_id(hub.key, offer)] = offer
+                if not watcher.has_reached(offer):
+                    unreached.add(job_id(hub.key, offer))
+        # Until a hub has answered, its jobs count as offered.
+        jobs = self._plan.state.jobs
+        offered |= {job.id: job.offer for job in jobs if job.hub.key not in self._offers}
+        return offered, unreached
 
     def _take_events(self) -> list[SiteEvent]:
         """Return what has happened since the last pass, apart from faults of the storage."""
@@ -306,17 +319,18 @@ class SiteRunner:
             self._log_problem("policy_unusable", str(error))
 
     def _take_download(self, download: WantedFile, data: bytes | None) -> None:
+        """Store a job's code or results, if still wanted. ``data`` is None if the hub has none."""
         name = download.job_id
         offer = download.offer
         still_wanted = [file for files in self._plan.downloads.values() for file in files]
-        if not any(file[:2] == download[:2] for file in still_wanted):
+        if not any(file.job_id == name and file.kind == download.kind for file in still_wanted):
             return
         try:
             if download.kind == "project":
                 self._code.keep(data, offer.code_sha256)
             elif data is None:
                 self._without_results.add(name)
-            elif offer.restarts == self._plan.offers[name].restarts:
+            elif offer.restarts == self._plan.offers[name].restarts:  # not of an earlier run
                 store_results(self._shared / name, data)
                 self._unfinished.add(name)
                 log_event("results", job=offer.name, folder=str(self._shared / name / RESULTS))
@@ -335,6 +349,7 @@ class SiteRunner:
     # -- decide and store --------------------------------------------------------------------------
 
     def _decide(self) -> None:
+        """Run one pass of the agent, and make its plan the current one."""
         # A withdrawal does not wait for the pass, whose duration depends on the hubs' offers.
         agent = self._agent
         agent.read_decisions()
@@ -342,24 +357,27 @@ class SiteRunner:
             if name in self._workers and agent.must_stop(planned.job):
                 self._workers[name].sync(None)
 
-        stored = agent.state
+        state_before = agent.state
         plan = agent.decide(self._observe(), time.time())
         _log_changes(self._plan.state, plan.state)
         self._plan = plan
         problem = agent.storage_problem
         self._log_problem("storage_failed", problem.detail if problem else "")
         self._notify(plan.notices)
+
+        # A job that was continued ends again, and then needs new results and a new receipt.
         self._without_results.difference_update(plan.ended)
         self._unfinished.update(plan.ended)
         for name in plan.ended:
             with suppress(OSError):
                 (self._shared / name / RECEIPT).unlink()
-        if agent.state is not stored:
+
+        if agent.state is not state_before:
             self._wake()  # one job's change may affect a job that was judged before it
 
     # -- act ---------------------------------------------------------------------------------------
 
-    def _sync_processes(self, plan: SitePlan) -> None:
+    def _sync_workers(self, plan: SitePlan) -> None:
         for name, workers in list(self._workers.items()):
             if not workers.sync(plan.workers.get(name)):
                 del self._workers[name]
@@ -367,6 +385,8 @@ class SiteRunner:
             self._workers[name] = JobWorkers(plan.workers[name], self._processes, self._settings)
             self._workers[name].sync(plan.workers[name])
 
+    def _sync_trials(self, plan: SitePlan) -> None:
+        """Run the planned trials, except while a fault of the storage delays them."""
         faults = self._preparation_faults
         faults.keep_only([*plan.trials, *(request.job.id for request in plan.data_requests)])
         trials = {}
@@ -375,6 +395,7 @@ class SiteRunner:
         self._trials.sync(trials, self._policy.max_jobs if self._policy else None)
 
     def _sync_hubs(self, plan: SitePlan) -> None:
+        """Keep one watcher for each hub of the policy, and give it its report and downloads."""
         hubs = set(self._watchers if self._policy is None else self._policy.hubs)
         for hub in self._watchers.keys() - hubs:
             self._watchers.pop(hub).stop()
@@ -422,6 +443,7 @@ class SiteRunner:
             self._unfinished.discard(job.id)
 
     def _finish_folder(self, job: JobRecord) -> None:
+        """Delete the data in an ended job's folder, and add its report and its receipt."""
         folder = self._shared / job.id
         if not folder.exists():
             return

@@ -136,7 +136,10 @@ class Steward:
         return study
 
     def find(self, name: str) -> tuple[str, OfferRecord | None]:
-        """Return the ID of the study with this ID or name, or else a `record` and its study's."""
+        """Look up a study, a request or a job by its ID or name.
+
+        Return the ID of its study, and its `record`, which is None for a study itself.
+        """
         site = self.site(with_archive=False)
         job_ids = [job.id for job in self.store.find_jobs([name])]
         # A job without terms has a study of the same ID and name.
@@ -159,17 +162,22 @@ class Steward:
     def source_changes(
         self, study: StudyRecord, record: OfferRecord | None = None
     ) -> DataChanges | None:
-        """Return what a refresh would change in a study's copy, or else an offered codebook.
+        """Return how a new copy of the table would differ from a study's frozen data.
 
-        Return None if nothing has been touched, or there is no copy.
+        With a ``record``, the new copy would follow the codebook that it offers. Without one, it
+        would be a refresh. Return None if there is no frozen data, or no reason for a new copy.
         """
         if study.frozen is None or study.frozen_use is None or not study.frozen.path.exists():
             return None
         datasets = self.site(with_archive=False).datasets
         dataset = datasets.get(study.frozen_use.name, study.frozen_use.dataset)
-        codebook = study.frozen.codebook if record is None else record.offer.study.codebook
-        is_touched = record is None and self.vault.has_changed(study.id, dataset, study.frozen)
-        if codebook == study.frozen.codebook and not is_touched:
+        if record is None:
+            codebook = study.frozen.codebook
+            has_changed = self.vault.has_changed(study.id, dataset, study.frozen)
+        else:
+            codebook = record.offer.study.codebook
+            has_changed = codebook != study.frozen.codebook
+        if not has_changed:
             return None
         return self.vault.compare(study.id, dataset, study.frozen, codebook)
 
@@ -195,6 +203,14 @@ class Steward:
         job = self.job(job_id)
         if job.source != "hub" or not job.verdict.files:
             return []
+        previous_sha256 = self._find_previous_code(job)
+        current = self._read_code(job.offer.code_sha256)
+        previous = {} if previous_sha256 is None else self._read_code(previous_sha256)
+        names = sorted(current | previous)
+        return [CodeFile(name, current.get(name), previous.get(name)) for name in names]
+
+    def _find_previous_code(self, job: JobRecord) -> str | None:
+        """Return the digest of the last reviewed archive, preferring those of the job's study."""
         candidates = []
         log = DecisionLog().extended(self.store.read_decisions())
         for subject, decisions in log.by_subject.items():
@@ -204,10 +220,10 @@ class Steward:
                 is_itself = is_same_study and sha256 == job.offer.code_sha256
                 if not is_itself and self.store.archive(sha256).exists():
                     candidates.append((is_same_study, review.number, sha256))
-        current = self._read_code(job.offer.code_sha256)
-        previous = self._read_code(max(candidates)[-1]) if candidates else {}
-        names = sorted(current | previous)
-        return [CodeFile(name, current.get(name), previous.get(name)) for name in names]
+        if not candidates:
+            return None
+        _is_same_study, _number, sha256 = max(candidates)
+        return sha256
 
     def request_trial(self, name: str) -> int:
         """Ask for a trial of a `record`, or for another one, and return the number of that request.
@@ -263,7 +279,8 @@ class Steward:
             verdict = record.verdict
             self._check_approvable(record)
             assert verdict.use is not None
-            if not record.decides_study and (not metrics or comparison or ask_each):
+            changes_defaults = not metrics or comparison or ask_each
+            if changes_defaults and not record.decides_study:
                 raise ValueError("those choices were made for the whole study when it was approved")
             if verdict.risk and not force:
                 raise ValueError(f"{verdict.risk}; accept that risk explicitly, or decline")
@@ -292,8 +309,10 @@ class Steward:
                 f"{record.offer.name} is not waiting for approval: it is {record.state}{reason}"
             )
         # A page about one job must not undo a withdrawal that the site has yet to notice.
-        is_unnoticed = self.decisions(record.study_id).declined != record.verdict.is_study_declined
-        if is_unnoticed and record.study_id != record.id:
+        is_verdict_outdated = (
+            self.decisions(record.study_id).declined != record.verdict.is_study_declined
+        )
+        if is_verdict_outdated and record.study_id != record.id:
             raise ValueError(_CHANGED)
 
     def decline(self, subject: str, by: str, note: str = "") -> None:
@@ -307,6 +326,7 @@ class Steward:
             subject = record.id
             is_charged = isinstance(record, JobRecord) and bool(record.charges)
         earlier = self.decisions(subject)
+        # It is a withdrawal if there was consent. A charged job has had that of its study.
         has_agreed = (is_charged or earlier.approval) and not earlier.declined
         action: Action = "withdrew" if has_agreed else "declined"
         self._stop(self._decision(action, subject, by, _check_message(note)))

@@ -102,6 +102,7 @@ class StudyConsent:
         return [*self._questions_about_study()]
 
     def _questions_about_study(self) -> Iterator[VerdictCause]:
+        """Yield why the study needs an approval: it has none, or something has changed since."""
         verdict = self._record.verdict
         approval = self.approval
         if approval is None:
@@ -156,6 +157,7 @@ class JobConsent(StudyConsent):
         if self._job.is_charged:
             return
 
+        # A job that has not been charged yet must fit into what is left of the allowance.
         jobs = self.study.charges + 1
         if jobs > terms.jobs:
             yield TermDifference("jobs", jobs, terms.jobs)
@@ -173,12 +175,17 @@ class JobConsent(StudyConsent):
         ]
 
     def _questions_about_job(self) -> Iterator[VerdictCause]:
+        """Yield why the job needs an approval of its own, besides that of its study."""
         job = self._job
         last_approval = self.on_record.last("approved")
         for hold in job.holds:
-            if last_approval <= hold.after:
+            is_lifted = last_approval > hold.after
+            if not is_lifted:
                 yield hold.cause
-        if self.approval is None or self.job_approval is not None or job.study_id == job.id:
+
+        # The rest applies only to a job that would run on its study's approval alone.
+        is_own_study = job.study_id == job.id
+        if self.approval is None or self.job_approval is not None or is_own_study:
             return
         if self.approval.ask_each:
             yield VerdictCause(CauseKind.ASK_EACH)
@@ -190,6 +197,7 @@ class JobConsent(StudyConsent):
                 yield VerdictCause(CauseKind.OTHER_EXAMPLE)
 
     def _questions_about_code(self) -> Iterator[VerdictCause]:
+        """Yield why code from a hub still needs a review."""
         job = self._job
         if job.source != "hub":
             return

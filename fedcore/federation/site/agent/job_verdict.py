@@ -1,7 +1,11 @@
 """Decide whether a job may run.
 
-It has to pass the policy, its study's terms, the site's people, and finally the data. Only that
-last step depends on the records, and the job counts against its study's allowance before it.
+It has to pass the policy, its study's terms, the steward, and finally the data. Only that last
+step depends on the records, and the job counts against its study's allowance before it.
+
+Each check returns the *causes* that keep the job from running, so an empty list means that it has
+passed. A *subject* is a checksum of all that a stored outcome depends on. "People" are those in the
+data.
 """
 
 from __future__ import annotations
@@ -61,6 +65,7 @@ def judge_job(plan: SitePlan, observed: SiteObservation, job: JobRecord) -> Work
         causes = [VerdictCause(CauseKind.OTHER_PROTOCOL, public=str(error))]
     except Exception as error:  # noqa: BLE001 - the offer is untrusted, and must not stop the site's other jobs
         causes = [VerdictCause(CauseKind.AGAINST_POLICY, printable(str(error)))]
+    # A steward's decline replaces any other cause.
     job.verdict.causes = tuple(consent.find_decline() or causes)
     job.verdict.jobs_left = consent.jobs_left
     return None if job.verdict.causes else worker_policy
@@ -118,10 +123,14 @@ def _check_code(
 def _follow_mapping(observed: SiteObservation, job: JobRecord, grant: Grant) -> None:
     """Prepare a job again if its mapping has changed, unless it is under way."""
     stamp = observed.stamp_mapping(job.study_id, grant.name)
-    can_redo = job.started_at is None or job.data is None or job.data.problem
-    if can_redo and stamp != job.mapping_stamp:
+    if _may_replace_data(job) and stamp != job.mapping_stamp:
         job.mapping_stamp = stamp
         job.data = None
+
+
+def _may_replace_data(job: JobRecord) -> bool:
+    """Return False for a job that has started with usable data, which it has to keep."""
+    return job.started_at is None or job.data is None or bool(job.data.problem)
 
 
 class _AdmittedJob:
@@ -137,7 +146,7 @@ class _AdmittedJob:
         self._study = consent.study
         self._grant = grant
         self._use = _describe_use(job, grant)
-        self._pooled = find_contribution(job.offer, self._use)
+        self._contribution = find_contribution(job.offer, self._use)
         self._reveal = self._find_reveal()
         self.worker_policy = narrow(policy, grant, job.offer, self._reveal)
 
@@ -146,7 +155,7 @@ class _AdmittedJob:
         job = self._job
         verdict = job.verdict
         consent = self._consent
-        self._describe()
+        self._describe_in_verdict()
         self._forget_outdated()
 
         # 1. The study's terms.
@@ -156,13 +165,13 @@ class _AdmittedJob:
             return [VerdictCause(CauseKind.EXCEEDS_TERMS, public="; ".join(map(str, excess)))]
         verdict.is_approvable = True
 
-        # 2. The site's people. They may try a built-in analysis before they decide.
-        causes = consent.find_decline() or self._refusal_by_data() or self._ask_people()
+        # 2. Consent. The steward may try a built-in analysis before deciding.
+        causes = consent.find_decline() or self._find_threshold_refusal() or self._check_consent()
         if causes:
             if causes[0].state != "refused":
                 verdict.differences = consent.amendments
             if job.source == "built-in" and consent.on_record.trial_request:
-                self._try()
+                self._ensure_trial()
             return causes
         self._charge()
 
@@ -210,7 +219,7 @@ class _AdmittedJob:
         comparison = bool(sharing.comparison) and offer.has_baselines
         return self._policy.reveal.model_copy(update={"metrics": metrics, "comparison": comparison})
 
-    def _describe(self) -> None:
+    def _describe_in_verdict(self) -> None:
         job = self._job
         verdict = job.verdict
         verdict.use = self._use
@@ -227,10 +236,10 @@ class _AdmittedJob:
             verdict.terms += (("sandbox", describe_sandbox(self._policy.sandbox)),)
         validates = job.offer.evaluate_only or self._grant.disclosure.validates
         verdict.warnings = find_warnings(
-            self._plan.state, job, self._pooled, self._consent.approval, validates=validates
+            self._plan.state, job, self._contribution, self._consent.approval, validates=validates
         )
 
-    def _ask_people(self) -> list[VerdictCause]:
+    def _check_consent(self) -> list[VerdictCause]:
         consent = self._consent
         return consent.find_pause() or consent.find_questions() or self._check_measures()
 
@@ -239,11 +248,14 @@ class _AdmittedJob:
         measures = self._grant.disclosure.measures
         study = self._job.offer.study
         approval = self._consent.approval
+        policy_lists_metrics = "metrics" in self._policy.reveal.model_fields_set
+        study_asks_for_metrics = bool(study.terms and study.metrics)
+        steward_shares_none = approval is not None and not approval.sharing.metrics
         withheld = []
-        if "metrics" in self._policy.reveal.model_fields_set:
+        if policy_lists_metrics:
             withheld = [name for name in measures if name not in self._policy.reveal.metrics]
-        elif study.terms and study.metrics and approval and not approval.sharing.metrics:
-            withheld = list(measures)  # the steward has chosen to share no metrics
+        elif study_asks_for_metrics and steward_shares_none:
+            withheld = list(measures)
         if not withheld:
             return []
         return [VerdictCause(CauseKind.MEASURES_WITHHELD, public=", ".join(withheld))]
@@ -266,15 +278,14 @@ class _AdmittedJob:
         return checksum(self._data_subject, data, surroundings, request)
 
     def _forget_outdated(self) -> None:
+        """Drop the job's data and trial if they are out of date, so that they are redone."""
         job = self._job
         consent = self._consent
         if job.data is not None:
-            # A job that has started keeps its copy when the study's is refreshed.
             last_request = max(consent.on_study.last("refreshed"), consent.on_record.trial_request)
-            can_redo = job.started_at is None or job.data.problem
-            if job.data.subject != self._data_subject or (
-                can_redo and job.data.after < last_request
-            ):
+            steward_wants_newer = job.data.after < last_request
+            is_for_other_use = job.data.subject != self._data_subject
+            if is_for_other_use or (steward_wants_newer and _may_replace_data(job)):
                 job.data = None
         if job.trial is not None and job.trial.subject != self._trial_subject:
             job.trial = None
@@ -290,26 +301,32 @@ class _AdmittedJob:
         return [VerdictCause(CauseKind.BAD_DATA, job.data.problem)] if job.data.problem else []
 
     def _check_data(self) -> list[VerdictCause]:
+        """Require that the data is prepared, fits the codebook, and passes the job's trial."""
         data = self._job.data
         if data is None:
             return self._request_data()
 
         # Only an amendment changes a codebook, so the organizer cannot probe with mismatches.
         if data.mismatches:
-            self._try()
+            self._ensure_trial()  # it fails at once, and shows the mismatches to the steward
             self._count_refusal()
             return [VerdictCause(CauseKind.MISMATCH, public=data.cause)]
 
         # A trial explains a problem with the data better than its error does.
-        if data.problem or not self._was_tried(data):
-            causes = self._await_trial()
-            if causes:
-                return causes
-        elif self._consent.on_record.trial_request:
-            self._try()  # only for the steward, so the job does not wait for it
         if data.problem:
+            trial_causes = self._await_trial()
+            if trial_causes:
+                return trial_causes
             self._count_refusal()
             return [VerdictCause(CauseKind.BAD_DATA, data.problem)]
+
+        # The job waits for its first trial, but not for another that the steward has asked for.
+        if not self._was_tried(data):
+            trial_causes = self._await_trial()
+            if trial_causes:
+                return trial_causes
+        elif self._consent.on_record.trial_request:
+            self._ensure_trial()
         self._record_trial(data)
         return self._check_people()
 
@@ -329,82 +346,101 @@ class _AdmittedJob:
         return checksum(data.subject, data.frozen and data.frozen.version)
 
     def _await_trial(self) -> list[VerdictCause]:
-        trial = self._try()
+        trial = self._ensure_trial()
         if trial.state == "passed":
             return []
         if trial.state == "running":
             return [VerdictCause(CauseKind.TRYING)]
         if not trial.is_sandbox_failure:
             self._count_refusal()
-        return self._refusal_by_data() or [VerdictCause(CauseKind.TRIAL_FAILED)]
+        return self._find_threshold_refusal() or [VerdictCause(CauseKind.TRIAL_FAILED)]
 
     def _request_data(self) -> list[VerdictCause]:
-        study = self._study
-        consent = self._consent
-        use = self._use
-
-        # Once a job has used the copy, only a refresh or an amendment replaces it.
-        copied = study.frozen_use or use
-        codebook = self._job.offer.study.codebook
-        is_current = study.frozen is not None and study.frozen.codebook == codebook
-        is_current &= copied.name == use.name
-        # The copy must not outlast the offer of a column.
-        is_current &= copied.dataset.offers_same_columns(use.dataset)
-        is_current &= study.frozen_after >= consent.on_study.last("refreshed")
-        # Until then, it follows the corrections that a trial calls for.
-        if not study.has_started:
-            is_current &= copied.dataset == use.dataset
-            is_current &= study.frozen_mapping_stamp == self._job.mapping_stamp
-            is_current &= study.frozen_after >= consent.on_record.trial_request
-        frozen = study.frozen if is_current else None
-        request = DataRequest(self._job, self._data_subject, self._plan.sequence, use, frozen)
+        frozen = self._study.frozen if self._can_reuse_copy() else None
+        request = DataRequest(self._job, self._data_subject, self._plan.sequence, self._use, frozen)
         self._plan.data_requests.append(request)
         return [VerdictCause(CauseKind.PREPARING)]
 
-    def _try(self) -> TrialOutcome:
+    def _can_reuse_copy(self) -> bool:
+        """Return whether the study has frozen data that is still right for this job."""
+        study = self._study
+        wanted = self._use
+        copied = study.frozen_use or wanted
+        if study.frozen is None or study.frozen.codebook != self._job.offer.study.codebook:
+            return False
+        # The copy must not keep a column that the policy no longer offers.
+        if copied.name != wanted.name or not copied.dataset.offers_same_columns(wanted.dataset):
+            return False
+        is_refresh_due = study.frozen_after < self._consent.on_study.last("refreshed")
+        if is_refresh_due:
+            return False
+        if study.has_started:
+            return True
+
+        # Until the first job starts, the copy also follows the corrections that a trial calls for.
+        has_same_mapping = study.frozen_mapping_stamp == self._job.mapping_stamp
+        is_new_trial_due = study.frozen_after < self._consent.on_record.trial_request
+        return copied.dataset == wanted.dataset and has_same_mapping and not is_new_trial_due
+
+    def _ensure_trial(self) -> TrialOutcome:
         """Return the job's trial, and plan it if it has no outcome yet."""
         job = self._job
         if job.trial is None:
             job.trial = TrialOutcome(state="running", subject=self._trial_subject)
-            if job.data is not None and job.data.mismatches:
-                job.trial.state = "failed"
-                job.trial.errors = job.data.mismatches
-                job.error = " ".join(mismatch.problem for mismatch in job.data.mismatches)
-            # Without a copy, the trial would show the table's source to the hub's code.
-            elif job.source == "hub" and job.data is not None and job.data.problem:
-                remedy = "Ask your administrator to check the dataset's path and its export."
-                job.trial.state = "failed"
-                job.trial.errors = (Finding(problem=job.data.problem, remedy=remedy),)
+            if job.data is not None:
+                self._fail_if_data_is_unfit(job.trial, job.data)
         if job.trial.state == "running":
             self._plan.trials[job.id] = JobProcesses(job, self.worker_policy, job.trial.subject)
         return job.trial
 
+    def _fail_if_data_is_unfit(self, trial: TrialOutcome, data: JobData) -> None:
+        """Fail a new trial without running it, if preparing the data has already ruled it out."""
+        if data.mismatches:
+            trial.state = "failed"
+            trial.errors = data.mismatches
+            self._job.error = " ".join(mismatch.problem for mismatch in data.mismatches)
+        elif data.problem and self._job.source == "hub":
+            # The problem may have left no frozen copy, and a hub's code must not see the source.
+            remedy = "Ask your administrator to check the dataset's path and its export."
+            trial.state = "failed"
+            trial.errors = (Finding(problem=data.problem, remedy=remedy),)
+
     def _check_people(self) -> list[VerdictCause]:
-        """Ask the steward if the job's people differ from an earlier result's by only a few."""
+        """Ask the steward if the job's rows differ from an earlier result's by only a few people.
+
+        Subtracting the two results would reveal those people.
+        """
         job = self._job
         people = job.data.people if job.data else None
         released = self._plan.state.released
         if people is None or people.id in released:
             return []
-        # Of two sets, only the one that was identified later knows their difference.
+        # `near` has the small differences from older sets, and either set may be the older one.
         differences = [
             people.near.get(earlier.id) or earlier.near.get(people.id)
             for earlier in released.values()
         ]
         smallest = min(filter(None, differences), default=None)
         approval = self._consent.job_approval
-        if smallest is None or (approval is not None and approval.accepted_people == people.id):
+        is_risk_accepted = approval is not None and approval.accepted_people == people.id
+        if smallest is None or is_risk_accepted:
             return []
         self._count_refusal()
         return [VerdictCause(CauseKind.SIMILAR_PEOPLE, count(smallest, "person", "people"))]
 
     def _count_refusal(self) -> None:
+        """Count a refusal that depends on the data, and put a hold on a study that has many.
+
+        Each one tells the organizer something about the records.
+        """
         study = self._study
         job = self._job
         data = job.data
         # Until its first release, a site may need many attempts to map and copy its table.
-        is_mending = data and data.problem and data.frozen is None and not study.has_started
-        if is_mending or job.offer.spec_sha256 in job.refusals:
+        has_copy_failed = data is not None and bool(data.problem) and data.frozen is None
+        is_setting_up = has_copy_failed and not study.has_started
+        is_counted = job.offer.spec_sha256 in job.refusals
+        if is_setting_up or is_counted:
             return
         job.refusals += (job.offer.spec_sha256,)
         study.refusals += 1
@@ -412,7 +448,7 @@ class _AdmittedJob:
             cause = VerdictCause(CauseKind.MANY_REFUSALS, str(study.refusals))
             study.hold = Hold(cause=cause, after=self._plan.sequence)
 
-    def _refusal_by_data(self) -> list[VerdictCause]:
+    def _find_threshold_refusal(self) -> list[VerdictCause]:
         """Return the cause of a failed trial, but only once it has been counted."""
         job = self._job
         is_counted = job.data is not None and job.offer.spec_sha256 in job.refusals
@@ -428,9 +464,10 @@ class _AdmittedJob:
         people = job.data.people if job.data else None
         if people is not None and people.id not in state.released:
             state.released = state.released | {people.id: people}
-        is_recorded = any(map(self._pooled.is_like, self._study.contributions))
-        if not (is_recorded or job.offer.evaluate_only or self._grant.disclosure.validates):
-            contribution = self._pooled.model_copy(update={"after": self._plan.sequence})
+        is_recorded = any(map(self._contribution.is_like, self._study.contributions))
+        only_validates = job.offer.evaluate_only or self._grant.disclosure.validates
+        if not is_recorded and not only_validates:
+            contribution = self._contribution.model_copy(update={"after": self._plan.sequence})
             self._study.contributions += (contribution,)
 
 

@@ -72,6 +72,7 @@ def require_inspection(
     key = inspection_key(offer)
     if record.inspection is not None and record.inspection.key == key:
         return record.inspection
+    # Only expressions are costly enough to need another process.
     if not has_expressions(offer):
         return inspect_offer(offer)
 
@@ -111,9 +112,13 @@ def _take_trial(record: OfferRecord, outcome: TrialOutcome) -> None:
 
 
 def _take_data(plan: SitePlan, job: JobRecord, event: DataPrepared) -> None:
+    """Give a job its prepared data, and make a new frozen copy the study's own.
+
+    If the study's data has changed without a steward's request, put a hold on the study.
+    """
     mapping_stamp = event.request.job.mapping_stamp
     if mapping_stamp != job.mapping_stamp:
-        return  # the data is requested again
+        return  # the mapping has changed meanwhile, so the data is requested again
     job.data = event.data
     study = plan.state.studies[event.request.job.study_id]
     if event.data.frozen is not None and event.data.frozen != study.frozen:
@@ -130,6 +135,7 @@ def _take_data(plan: SitePlan, job: JobRecord, event: DataPrepared) -> None:
 
 
 def _take_exit(plan: SitePlan, job: JobRecord, event: SiteWorkerEnded) -> None:
+    """Record a worker's exit: as the job's end, or as a hold if a steward has to decide."""
     exited = event.exited
     if exited.reason == ExitReason.STOPPED:
         job.end = RecordedEnd(
@@ -138,6 +144,8 @@ def _take_exit(plan: SitePlan, job: JobRecord, event: SiteWorkerEnded) -> None:
     if job.end is not None:
         return
 
+    # `exited.approval` is a token with which the slot's next worker may go on, once a steward has
+    # lifted the hold. A coordinator that has deviated from its offer forfeits all such tokens.
     cause = None
     if exited.reason == ExitReason.INVALID and exited.deviated:
         job.rollbacks = {}
@@ -205,7 +213,7 @@ def _take_requests(
             record = StudyRequestRecord(id=name, hub=hub, offer=request, offered_at=plan.now)
             is_taken = _accept_new(plan, observed, record)
         else:
-            is_taken = request == record.offer or _count_change(plan, record)
+            is_taken = request == record.offer or _spend_quota(plan, record)
         if is_taken:
             record.hub = hub
             record.offer = request
@@ -214,6 +222,7 @@ def _take_requests(
 
 
 def _take_jobs(plan: SitePlan, observed: SiteObservation, hub: HubAddress) -> None:
+    """Update a hub's known jobs, bring back archived ones, and add new ones up to a limit."""
     state = plan.state
     known = {job.id: job for job in state.jobs if job.hub.key == hub.key}
     # Until a hub has answered, its last offers stand.
@@ -223,17 +232,17 @@ def _take_jobs(plan: SitePlan, observed: SiteObservation, hub: HubAddress) -> No
 
     received = observed.offers[hub.key]
     offers = {job_id(hub.key, offer): offer for offer in received if isinstance(offer, Offer)}
-    open_offers = sum(job.approval is None and name in offers for name, job in known.items())
+    unapproved = sum(job.approval is None and name in offers for name, job in known.items())
     for name, offer in offers.items():
         if name in known:
             _update(plan, observed, known[name], hub, offer)
         elif name in observed.archived:
             job = observed.archived[name].model_copy()
-            if _count_change(plan, job):
+            if _spend_quota(plan, job):
                 state.jobs.append(job)
                 _update(plan, observed, job, hub, offer)
-        elif open_offers < MAX_OPEN_OFFERS:
-            open_offers += 1
+        elif unapproved < MAX_OPEN_OFFERS:
+            unapproved += 1
             job = JobRecord(
                 id=name, hub=hub, offer=offer, offered_at=plan.now, offered_after=plan.sequence
             )
@@ -247,10 +256,10 @@ def _accept_new(plan: SitePlan, observed: SiteObservation, record: OfferRecord) 
     obstacle = require_inspection(plan, observed, record).obstacle
     if obstacle is not None and obstacle.kind is CauseKind.NOT_INSPECTED:
         return False
-    return _count_change(plan, record)
+    return _spend_quota(plan, record)
 
 
-def _count_change(plan: SitePlan, record: OfferRecord) -> bool:
+def _spend_quota(plan: SitePlan, record: OfferRecord) -> bool:
     """Count a new or changed offer. Return False if it exceeds the day's quota, and is ignored."""
     state = plan.state
     by_namespace = state.changes_today.get(record.hub.key, {})
@@ -269,7 +278,7 @@ def _update(
 ) -> None:
     """Mark a job as offered, and reopen it if the hub continues it."""
     reopens = _should_reopen(job, offer, observed)
-    if (reopens or _has_changed(job, offer)) and not _count_change(plan, job):
+    if (reopens or _has_changed(job, offer)) and not _spend_quota(plan, job):
         return
     if reopens:
         job.end = None
@@ -284,6 +293,7 @@ def _update(
 def _retire_jobs(plan: SitePlan, observed: SiteObservation) -> None:
     """End the jobs whose workers have exited, and remove those that are no longer offered."""
     state = plan.state
+    # The steward should see the latest attempts to exceed a study's terms.
     excesses = [job.id for job in state.jobs if _exceeds_terms(job)]
     kept_excesses = excesses[-KEPT_EXCESSES:]
     removed = set()
@@ -298,6 +308,7 @@ def _retire_jobs(plan: SitePlan, observed: SiteObservation) -> None:
         elif not job.has_ended and (is_gone or job.end is not None):
             _close(plan, job, job.end or RecordedEnd(message="the hub no longer offers it"))
         elif is_gone and not is_untouched and job.id not in observed.unfinished:
+            # It has ended in an earlier pass, and its report and receipt are written.
             removed.add(job.id)
             plan.archived.append(job)
             state.studies[job.study_id].has_archived_jobs = True
@@ -326,21 +337,30 @@ def _should_reopen(job: JobRecord, offer: Offer, observed: SiteObservation) -> b
 
 def _follow(plan: SitePlan, observed: SiteObservation, job: JobRecord, offer: Offer) -> None:
     """Take the latest offer of a job, and notice its end."""
-    # The site's own workers can be refused right after a restart.
+    # `contested` counts the workers that were refused because their slot was taken. Right after a
+    # restart, they can be the site's own.
     if job.id in observed.steady and offer.contested > job.offer.contested:
-        warning = (
-            f"another process with the key of {plan.state.site} was refused; if it was not yours, "
-            "create a new key"
-        )
-        plan.log("contested", job, problem=warning)
-        plan.notices.append(warning)
+        _warn_of_copied_key(plan, job)
+    is_running = job.id in observed.running
     # A hub cannot rewrite a job whose workers have finished.
-    if job.end is None or job.id in observed.running:
+    if job.end is None or is_running:
         job.offer = offer
+    if offer.phase in ENDED and not is_running:
+        _confirm_end(plan, job, offer)
 
-    if offer.phase not in ENDED or job.id in observed.running:
-        return
-    # A worker that has learned of the end knows its reason. The hub gives only the phase.
+
+def _warn_of_copied_key(plan: SitePlan, job: JobRecord) -> None:
+    warning = (
+        f"another process with the key of {plan.state.site} was refused; if it was not yours, "
+        "create a new key"
+    )
+    plan.log("contested", job, problem=warning)
+    plan.notices.append(warning)
+
+
+def _confirm_end(plan: SitePlan, job: JobRecord, offer: Offer) -> None:
+    """Record that the hub reports a job as ended."""
+    # Keep the reason that a worker has learned, if any. The hub gives only the phase.
     if job.end is None or not job.end.reason:
         status = after_stop(Phase.INTERRUPTED if offer.stopped else offer.phase)
         job.end = RecordedEnd(

@@ -136,28 +136,34 @@ def _plan_workers(
     active = set(observed.running)
     place_in_line = 0
     for job in sorted(plan.state.jobs, key=_rank):
-        offer = job.offer
+        # 1. Skip a job that cannot run. One that is running outlasts an outage of its hub.
         policy = policies.get(job.id)
         is_connected = job.hub.key in observed.offers and job.hub.key not in observed.hub_problems
-        has_coordinator = offer.phase not in {QUEUED, *ENDED}
+        has_coordinator = job.offer.phase not in {QUEUED, *ENDED}
         if policy is None or not has_coordinator or not (is_connected or job.id in active):
             continue
 
+        # 2. Wait for a place, and for the job that has lost that place to stop.
         place_in_line += 1
-        # A job that has to make room may need some time to stop.
         has_room = job.id in active or len(active) < limit
         if place_in_line > limit or not has_room:
             job.verdict.causes = (VerdictCause(CauseKind.BUSY),)
             continue
 
+        # 3. Keep its running workers, and decide whether new ones may start.
         is_reachable = is_connected and job.id not in observed.unreached
         may_start = is_reachable and job.end is None and observed.storage_problem is None
-        address = [job.hub.url, offer.path, offer.coordinator_key, offer.restarts]
-        subject = checksum(offer.spec_sha256, policy, job.data, address, offer.phase == DELIVERING)
-        plan.workers[job.id] = JobProcesses(job, policy, subject, may_start)
+        plan.workers[job.id] = JobProcesses(job, policy, _checksum_setup(job, policy), may_start)
         if may_start:
             active.add(job.id)
             _record_start(plan, job)
+
+
+def _checksum_setup(job: JobRecord, policy: WorkerPolicy) -> str:
+    """Return a checksum that changes whenever the job's workers have to be replaced."""
+    offer = job.offer
+    address = [job.hub.url, offer.path, offer.coordinator_key, offer.restarts]
+    return checksum(offer.spec_sha256, policy, job.data, address, offer.phase == DELIVERING)
 
 
 def _rank(job: JobRecord) -> tuple[bool, bool, float, str]:
@@ -175,10 +181,14 @@ def _record_start(plan: SitePlan, job: JobRecord) -> None:
     job.started_at = job.started_at or plan.now
     study = plan.state.studies[job.study_id]
     study.has_started = True
-    terms = job.offer.spec_sha256
-    if not job.runs or job.runs[-1].spec_sha256 != terms:
-        others = [offer for offer in job.runs if offer.spec_sha256 != terms]
+
+    # Keep one offer for each spec that has run, with the current one last.
+    spec = job.offer.spec_sha256
+    if not job.runs or job.runs[-1].spec_sha256 != spec:
+        others = [offer for offer in job.runs if offer.spec_sha256 != spec]
         job.runs = (*others, job.offer)
+
+    # List each version of the data that it has read, once.
     use = job.verdict.use
     if use is not None and job.data is not None:
         version = job.data.frozen.version if job.data.frozen else ""
@@ -223,18 +233,20 @@ def _keep_copies(plan: SitePlan, observed: SiteObservation) -> None:
     state = plan.state
     open_jobs = [job for job in state.jobs if not job.has_ended]
     open_ids = {job.id for job in open_jobs}
-    lasting = set()
+    live_studies = set()
     for study in state.studies.values():
         decisions = observed.decisions.on(study.id)
         terms = decisions.approval.offer.study.terms if decisions.approval else None
-        goes_on = study.id in open_ids if terms is None else plan.now < terms.ends_at
-        goes_on &= study.hub in state.hub_keys
-        if goes_on and not decisions.declined:
-            lasting.add(study.id)
+        # A study without terms is a single job, and has that job's ID.
+        is_open = study.id in open_ids if terms is None else plan.now < terms.ends_at
+        if is_open and study.hub in state.hub_keys and not decisions.declined:
+            live_studies.add(study.id)
             if study.frozen is not None:
                 plan.copies.append(study.frozen)
+
+    # A job may still read an older copy than its study's.
     for job in open_jobs:
-        if job.study_id not in lasting:
+        if job.study_id not in live_studies:
             job.data = None
         elif job.data is not None and job.data.frozen is not None:
             plan.copies.append(job.data.frozen)

@@ -110,15 +110,18 @@ def _list_offered_jobs(plan: SitePlan, hub_key: str) -> list[JobRecord]:
 
 
 def _list_data_versions(plan: SitePlan, observed: SiteObservation, hub_key: str) -> dict[str, str]:
-    """Return `SiteReport.studies`, from which an organizer sees that stored results are stale."""
+    """Return the version of each started study's frozen data, or "" if that is about to change.
+
+    From it, an organizer sees that stored results are stale.
+    """
     studies = plan.state.studies.values()
     started = [study for study in studies if study.hub == hub_key and study.has_started]
     versions = {}
     for study in started[-MAX_JOBS:]:
-        is_refreshed = observed.decisions.on(study.id).last("refreshed") > study.frozen_after
-        # Whether a new copy could be made depends on the records, so only a job may reveal it.
+        is_refresh_due = observed.decisions.on(study.id).last("refreshed") > study.frozen_after
+        # A new copy stays secret until a job uses it: that it could be made depends on the records.
         version = ""
-        if study.frozen is not None and study.is_frozen_used and not is_refreshed:
+        if study.frozen is not None and study.is_frozen_used and not is_refresh_due:
             version = study.frozen.version
         versions[qualify_study(study.namespace, study.name)] = version
     return versions
@@ -127,6 +130,7 @@ def _list_data_versions(plan: SitePlan, observed: SiteObservation, hub_key: str)
 def _add_to_report(
     plan: SitePlan, observed: SiteObservation, record: OfferRecord, report: SiteReport
 ) -> None:
+    """Add the state of a job or a study's request, with the details that its hub may know."""
     uid = record.offer.uid
     verdict = record.verdict
     report.states[uid] = _state_for_hub(record, observed)
@@ -137,6 +141,7 @@ def _add_to_report(
             report.refused[uid] = str(observed.storage_problem.public)
         return
 
+    # The note says what is withheld, and has the steward's message. Each new one is logged.
     message = observed.decisions.on(record.id).note or observed.decisions.on(record.study_id).note
     note = printable(f"{verdict.withheld} {message}".strip())[:MAX_NOTE_CHARS]
     if note != record.note:
@@ -144,6 +149,8 @@ def _add_to_report(
         plan.log("told", record, note=note, names_withheld=bool(verdict.withheld))
     if note:
         report.notes[uid] = note
+
+    # `told` is the public wording of why it does not run.
     if record.told:
         report.refused[uid] = record.told
     if any(cause.is_final for cause in record.causes):

@@ -43,6 +43,7 @@ class _OpenRequest:
         self._consent = consent
 
     def find_causes(self) -> list[VerdictCause]:
+        """Return what keeps the site from being ready for the study."""
         record = self._record
         consent = self._consent
 
@@ -51,7 +52,7 @@ class _OpenRequest:
         if refusal is not None:
             return [refusal]
 
-        # 2. The site's people. They may check the table before they decide.
+        # 2. Consent. The steward may check the table before deciding.
         obstacles = consent.find_decline() or consent.find_pause() or consent.find_questions()
         if obstacles:
             record.verdict.differences = consent.amendments
@@ -114,6 +115,7 @@ class _OpenRequest:
         use = record.verdict.use
         assert use is not None
         mapping = self._observed.stamp_mapping(record.study_id, use.name)
+        # An outcome is valid until one of these changes.
         subject = checksum(record.id, use, mapping, self._consent.on_record.trial_request)
 
         # The study keeps the outcome too, or a hub could watch the source by asking again.

@@ -47,6 +47,7 @@ def delete_job(connection: Connection, job_id: str) -> None:
 
 
 def _set_parts(connection: Connection, job_id: str, parts: Mapping[str, str]) -> None:
+    """Link a job to exactly these parts, given by digest, and delete those that no job uses."""
     rows = connection.execute("SELECT digest FROM job_parts WHERE job = ?", (job_id,))
     earlier = {digest for (digest,) in rows}
     for digest in parts.keys() - earlier:

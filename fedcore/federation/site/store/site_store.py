@@ -82,13 +82,14 @@ class SiteStore:
             number = _read_sequence(connection)
             is_current = number >= self._expected and not self._list_pending()
         if not is_current:
-            with self._writing() as connection:
+            with self._writing() as connection:  # entering it records both
                 number = _read_sequence(connection)
         self.expect(number)
         return number
 
     @contextmanager
     def _writing(self) -> Iterator[Connection]:
+        """Yield a transaction for writing, in which any loss and withdrawals are already stored."""
         with self.database.transaction(writes=True) as connection:
             # 1. Notice a loss. No number is used twice, or another backup could pass as current.
             self._read_counter()
@@ -232,8 +233,9 @@ class SiteStore:
                 return False
             number = _advance_sequence(connection)
 
-            own_tables: dict[str, Any] = {"jobs": [], "requests": [], "studies": {}, "released": {}}
-            _write_records(connection, {}, {"site": state.model_copy(update=own_tables)})
+            # The site's row leaves out the collections, whose items have rows of their own.
+            emptied: dict[str, Any] = {"jobs": [], "requests": [], "studies": {}, "released": {}}
+            _write_records(connection, {}, {"site": state.model_copy(update=emptied)})
             _write_records(connection, before.studies, state.studies)
             _write_records(connection, before.released, state.released)
             _write_records(
@@ -309,7 +311,7 @@ def _write_records(
         kind = _KINDS[type(before[name])]
         connection.execute("DELETE FROM records WHERE kind = ? AND id = ?", (kind, name))
     for name, model in after.items():
-        if (name, model) in before.items():
+        if (name, model) in before.items():  # unchanged
             continue
         record = model.model_dump_json(by_alias=True)
         connection.execute(
