@@ -239,7 +239,9 @@ class _Request(_Message):
 
     @model_validator(mode="after")
     def _is_bounded(self) -> Self:
-        if len(self.model_dump_json().encode()) > MAX_OFFER_BYTES:
+        # A stored offer has to stay valid when the site sets `contested`, and after an upgrade.
+        text = self.model_dump_json(exclude={"contested"}, exclude_defaults=True)
+        if len(text.encode()) > MAX_OFFER_BYTES:
             raise ValueError(f"an offer may have at most {MAX_OFFER_BYTES} bytes")
         return self
 

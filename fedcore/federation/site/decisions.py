@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 from pydantic import Field
 
 from fedcore.federation.offers import Offer, StudyRequest
-from fedcore.federation.site.verdicts import DataUse, Finding, Sharing, SiteModel
+from fedcore.federation.site.verdicts import DataUse, Finding, Sharing, StoredModel
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -36,7 +36,7 @@ Action: TypeAlias = Literal[
 which voids all earlier approvals."""
 
 
-class SiteDecision(SiteModel):
+class SiteDecision(StoredModel):
     """Something that a person has done about a study or a job."""
 
     action: Action
@@ -107,6 +107,11 @@ class Decisions:
             case SiteDecision(action="told", note=note):
                 outcome = replace(outcome, note=note)
         return outcome
+
+    @property
+    def last_decline(self) -> int:
+        """Number of the latest decision to decline or to withdraw, or 0."""
+        return self.last("declined", "withdrew")
 
     def last(self, *actions: Action) -> int:
         """Return the number of the latest decision with one of these actions, or 0."""

@@ -23,7 +23,7 @@ from fedcore.client.exit_status import PublicCause
 from fedcore.federation.offers import Offer, StudyRequest
 from fedcore.federation.site.admission import check_codebook, find_offer_disclosure, find_source
 from fedcore.federation.site.causes import CauseKind, VerdictCause
-from fedcore.federation.site.verdicts import SiteModel
+from fedcore.federation.site.verdicts import StoredModel
 from fedcore.supervision.processes import child_environment
 from fedcore.tasks.job_disclosure_level import ANALYSES, Disclosure, is_built_in
 from fedcore.version import build_version
@@ -36,7 +36,7 @@ MAX_CPU_SECONDS = 20.0
 _RETRY_SECONDS = 30.0
 
 
-class Inspection(SiteModel):
+class Inspection(StoredModel):
     """The outcome of the checks."""
 
     key: str
@@ -50,11 +50,6 @@ class WantedInspection(NamedTuple):
 
     hub: str
     offer: Offer | StudyRequest
-
-    @property
-    def owner(self) -> tuple[str, str]:
-        """The hub and the namespace to which the time is charged."""
-        return self.hub, self.offer.namespace
 
 
 def inspection_key(offer: Offer | StudyRequest) -> str:
@@ -151,7 +146,10 @@ class Inspector:
         self._thread: threading.Thread | None = None
         self._finished: list[Inspection] = []
         self._retry_at = 0.0
-        self._seconds_used: defaultdict[tuple[str, str], float] = defaultdict(float)
+        self._seconds_used: defaultdict[str, defaultdict[str, float]] = defaultdict(
+            lambda: defaultdict(float)
+        )
+        """By hub and namespace, since the last time that no offer was waiting."""
 
     @property
     def is_busy(self) -> bool:
@@ -176,7 +174,7 @@ class Inspector:
             self._seconds_used.clear()
             return
         # Costly offers delay only further offers of their own hub and namespace.
-        request = min(due, key=lambda request: self._seconds_used[request.owner])
+        request = min(due, key=self._rank)
         self._thread = threading.Thread(target=self._inspect, args=(request,), daemon=True)
         self._thread.start()
 
@@ -187,6 +185,11 @@ class Inspector:
             self._thread.join()
         self.process.close()
 
+    def _rank(self, request: WantedInspection) -> tuple[float, float]:
+        """Order offers by the time that their hub has used, and then by their namespace's."""
+        by_namespace = self._seconds_used[request.hub]
+        return sum(by_namespace.values()), by_namespace.get(request.offer.namespace, 0.0)
+
     def _is_due(self, key: str) -> bool:
         if key not in self.results:
             return True
@@ -195,7 +198,7 @@ class Inspector:
     def _inspect(self, request: WantedInspection) -> None:
         started = time.monotonic()
         inspection = self.process.inspect(request.offer)
-        self._seconds_used[request.owner] += time.monotonic() - started
+        self._seconds_used[request.hub][request.offer.namespace] += time.monotonic() - started
         if _is_fault(inspection):
             self._retry_at = time.monotonic() + _RETRY_SECONDS
         self._finished.append(inspection)

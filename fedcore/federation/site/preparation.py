@@ -51,12 +51,14 @@ def prepare_data(vault: DataVault, request: DataRequest) -> DataPrepared | Prepa
 def check_table(vault: DataVault, check: TableCheck) -> TrialEnded:
     """Build a study's cohort in memory, and count its rows and its people."""
     request = check.request
-    codebook = request.offer.study.codebook
+    codebook = check.codebook
     outcome = TrialOutcome(state="passed", subject=check.subject)
     if codebook is None:
         return TrialEnded(request.id, outcome)
     try:
         cohort = vault.build_cohort(request.study_id, check.use.dataset, codebook)
+        outcome.account = cohort.list_counts(codebook)
+        outcome.samples = cohort.table.height if cohort.ids is None else cohort.ids.n_unique()
     except Exception as error:  # noqa: BLE001 - it evaluates the hub's codebook, and jobs wait for it
         unreadable = Finding(
             problem=f"The table cannot be used: {printable(str(error))}",
@@ -66,7 +68,4 @@ def check_table(vault: DataVault, check: TableCheck) -> TrialEnded:
         outcome.errors = list_mismatches(error) or (unreadable,)
         if isinstance(error, DataRuleError):
             outcome.cause = error.rule.format(error.variable)
-    else:
-        outcome.account = cohort.list_counts(codebook)
-        outcome.samples = cohort.table.height if cohort.ids is None else cohort.ids.n_unique()
     return TrialEnded(request.id, outcome)

@@ -24,7 +24,7 @@ from fedcore.federation.site.frozen_data import FrozenCopy, PeopleSet
 from fedcore.federation.site.inspection import Inspection
 from fedcore.federation.site.policy import HubAddress
 from fedcore.federation.site.policy_datasets import SiteDataset
-from fedcore.federation.site.verdicts import DataUse, Finding, SiteModel, Verdict
+from fedcore.federation.site.verdicts import DataUse, Finding, StoredModel, Verdict
 
 PRIVATE = "private"
 """The folder in the state directory that no worker needs to see."""
@@ -32,7 +32,7 @@ MAX_MESSAGE_CHARS = 1500
 """Maximum length of what a steward tells the organizer, and of an error."""
 
 
-class TrialOutcome(SiteModel):
+class TrialOutcome(StoredModel):
     """The outcome of a trial on the site's data. Only ``cause`` may leave the site."""
 
     state: Literal["running", "passed", "failed"]
@@ -52,7 +52,7 @@ class TrialOutcome(SiteModel):
     """Checksum of what was tried. If that changes, so may the outcome."""
 
 
-class PooledData(SiteModel):
+class PooledData(StoredModel):
     """Data that a site has agreed to combine with that of certain partners."""
 
     dataset: str
@@ -67,7 +67,7 @@ class PooledData(SiteModel):
         return self.model_copy(update={"after": other.after}) == other
 
 
-class JobData(SiteModel):
+class JobData(StoredModel):
     """The rows that a job reads."""
 
     subject: str
@@ -83,7 +83,7 @@ class JobData(SiteModel):
     """The first mismatch, in fixed wording for the organizer."""
 
 
-class RecordedEnd(SiteModel):
+class RecordedEnd(StoredModel):
     """How a job has ended."""
 
     message: str
@@ -95,14 +95,14 @@ class RecordedEnd(SiteModel):
     """Whether the hub has reported the end too."""
 
 
-class Hold(SiteModel):
+class Hold(StoredModel):
     """Why the site has stopped a study or a job by itself. A steward's later decision lifts it."""
 
     cause: VerdictCause
     after: int
 
 
-class OfferRecord(SiteModel):
+class OfferRecord(StoredModel):
     """A study's request or a job. The text in ``offer`` is untrusted, and others may quote it."""
 
     id: str
@@ -189,7 +189,8 @@ class OfferRecord(SiteModel):
         verdict = self.verdict
         scope = [self.study_id, "study" in self.needs, verdict.is_study_declined]
         shown = [verdict.use, verdict.warnings, verdict.new_partners, verdict.is_confined]
-        return checksum(self.offer.spec_sha256, scope, shown)
+        undone = [verdict.last_decline, verdict.held_after]
+        return checksum(self.offer.spec_sha256, scope, shown, undone)
 
 
 class StudyRequestRecord(OfferRecord):
@@ -210,11 +211,11 @@ class JobRecord(OfferRecord):
     """It no longer changes once the job has ended."""
     offered_after: int = 0
 
-    # What it has used of its study's allowance, by `Offer.spec_sha256`.
+    # What it has used of its study's allowance.
     charges: tuple[str, ...] = ()
-    """The terms to which the site has agreed. Each counts as a job."""
+    """The `Offer.spec_sha256` of all terms to which the site has agreed. Each counts as a job."""
     refusals: tuple[str, ...] = ()
-    """Those among them that the data has stopped, which tells the organizer something about it."""
+    """A checksum for each time that the data has stopped it, which tells the hub something."""
     approval: Approval | None = None
     """The approval of its study under which the site has last agreed to it."""
 
@@ -289,7 +290,7 @@ class JobRecord(OfferRecord):
         return self.data.people if self.data and self.verdict.risk else None
 
 
-class StudyRecord(SiteModel):
+class StudyRecord(StoredModel):
     """What a study has used of its approval. Nothing that a hub says can take this back."""
 
     id: str
@@ -316,6 +317,8 @@ class StudyRecord(SiteModel):
     # Its table.
     table_check: TrialOutcome | None = None
     """The latest trial of its approved request."""
+    table_check_request: int = 0
+    """Number of the latest decision that has asked for such a trial."""
     frozen: FrozenCopy | None = None
     """The copy of the table that new jobs read."""
     frozen_use: DataUse | None = None
@@ -332,7 +335,7 @@ class StudyRecord(SiteModel):
         return self.hold.cause
 
 
-class SiteRecord(SiteModel):
+class SiteRecord(StoredModel):
     """The state of a site's agent."""
 
     site: str

@@ -309,10 +309,9 @@ class Steward:
                 f"{record.offer.name} is not waiting for approval: it is {record.state}{reason}"
             )
         # A page about one job must not undo a withdrawal that the site has yet to notice.
-        is_verdict_outdated = (
-            self.decisions(record.study_id).declined != record.verdict.is_study_declined
-        )
-        if is_verdict_outdated and record.study_id != record.id:
+        declines = [self.decisions(name).last_decline for name in (record.id, record.study_id)]
+        is_unnoticed = max(declines) > record.verdict.last_decline
+        if is_unnoticed and record.offer.study.terms is not None:
             raise ValueError(_CHANGED)
 
     def decline(self, subject: str, by: str, note: str = "") -> None:

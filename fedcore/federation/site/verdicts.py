@@ -13,13 +13,13 @@ from fedcore.federation.study_terms import TermDifference
 from fedcore.protocol.disclosure import Level
 
 
-class SiteModel(BaseModel):
+class StoredModel(BaseModel):
     """Base of everything in a site's store."""
 
     model_config = ConfigDict(alias_generator=to_camel, populate_by_name=True)
 
 
-class Finding(SiteModel):
+class Finding(StoredModel):
     """A problem and its remedy, in words for a steward. The text may quote the data."""
 
     problem: str
@@ -35,7 +35,7 @@ def list_mismatches(error: BaseException | None) -> tuple[Finding, ...]:
     return findings
 
 
-class DataUse(SiteModel):
+class DataUse(StoredModel):
     """How a study or a job would use a dataset."""
 
     name: str
@@ -53,7 +53,7 @@ class DataUse(SiteModel):
     words."""
 
 
-class Sharing(SiteModel):
+class Sharing(StoredModel):
     """What leaves the site besides updates.
 
     In a `Verdict`, None marks what the policy leaves to the steward.
@@ -67,7 +67,7 @@ class Sharing(SiteModel):
         return chosen.model_copy(update=self.model_dump(exclude_none=True))
 
 
-class Verdict(SiteModel):
+class Verdict(StoredModel):
     """It is computed anew in each pass, and stored only for the console and the commands."""
 
     causes: tuple[VerdictCause, ...] = ()
@@ -75,6 +75,10 @@ class Verdict(SiteModel):
     is_approvable: bool = False
     """Whether the request is within the policy, and within the terms that it carries."""
     is_study_declined: bool = False
+    last_decline: int = 0
+    """Number of the latest decision that has declined it or its study, or 0."""
+    held_after: int | None = None
+    """`Hold.after` of its study's latest hold."""
     differences: tuple[TermDifference, ...] = ()
     """How a refused job exceeds its study's terms, or how a waiting request would amend them."""
     use: DataUse | None = None

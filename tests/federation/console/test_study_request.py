@@ -139,3 +139,12 @@ def test_an_unreadable_offer_is_refused_alone_and_shown(site):
     assert site.hub.report.states == {"u1": "ready", "u2": "refused"}
     for text in site.hub.report.refused["u2"], site.get().text, site.run("jobs")[1]:
         assert "9.1.0" in text
+
+
+def test_the_order_of_the_variables_does_not_repeat_the_check(site):
+    record = request_study(site)
+    site.read_request(f"requests/{record.id}")
+    site.approve(record.id)
+    (site.folder / "stays.csv").write_text(ROWS.replace("age", "years"))
+    reordered = CODEBOOK.model_copy(update={"variables": dict(reversed(CODEBOOK.entries.items()))})
+    assert request_study(site, reordered).state == "approved"

@@ -8,7 +8,13 @@ from contextlib import closing
 import pytest
 
 from fedcore.federation.site.causes import CauseKind
-from fedcore.federation.site.inspection import InspectionProcess, inspect_offer
+from fedcore.federation.site.inspection import (
+    InspectionProcess,
+    Inspector,
+    WantedInspection,
+    inspect_offer,
+    inspection_key,
+)
 from support.limits import HANG_SECONDS
 from tests.federation.site.test_consent import regression, site  # noqa: F401 - a fixture
 
@@ -58,6 +64,22 @@ def test_a_tenant_waits_for_only_one_offer_of_another(site):
     inspected = record_inspections(site)
     site.offer(*(other_job(number, "busy") for number in range(4)), regression())
     assert inspected[:2] == ["job-0", "study"]
+
+
+def test_a_hub_gets_no_more_turns_by_inventing_namespaces():
+    requests = [
+        WantedInspection("busy", other_job(number, f"team-{number}")) for number in range(3)
+    ]
+    requests.append(WantedInspection("quiet", regression()))
+    wanted = {inspection_key(request.offer): request for request in requests}
+    finished = threading.Semaphore(0)
+    inspector = Inspector(finished.release)
+    inspector.process.inspect = inspect_offer
+    for _ in range(2):
+        inspector.sync(wanted)
+        assert finished.acquire(timeout=HANG_SECONDS)
+        inspector.collect()
+    assert inspection_key(regression()) in inspector.results
 
 
 @pytest.mark.slow

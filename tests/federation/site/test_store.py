@@ -16,7 +16,7 @@ from fedcore.federation.site.pauses import PauseReason, StorageFaults
 from fedcore.federation.site.store.database import FORMAT
 from tests.federation.site.agent.model import Job, Terms
 from tests.federation.site.agent.test_studies import FIRST, approved
-from tests.federation.site.agent.world import DAY, World, id_of
+from tests.federation.site.agent.world import DAY, World, id_of, offer_of
 
 LONG_STUDY = Terms(jobs=10_000)
 
@@ -50,6 +50,30 @@ def test_a_changed_digit_counts_as_damage(table):
     execute(world, f"UPDATE {table} SET record = replace(record, '1', '2')")
     with pytest.raises(SiteStoreError, match="is damaged"):
         world.restart()
+
+
+def test_damage_that_keeps_a_steward_from_withdrawing_stops_the_workers():
+    world = approved()
+    intact = world.database.path.read_bytes()
+    execute(world, "UPDATE jobs SET digest = ''")
+    with pytest.raises(SiteStoreError, match="is damaged"):
+        world.steward.decline(world.record(FIRST).study_id, "Steward")
+    world.settle()
+    assert not world.runs(FIRST)
+    world.database.path.write_bytes(intact)
+    world.settle()
+    assert world.runs(FIRST)
+
+
+def test_the_largest_offer_can_be_stored_with_what_the_site_adds(monkeypatch):
+    offer = offer_of(FIRST)
+    size = len(offer.model_dump_json(exclude_defaults=True))
+    monkeypatch.setattr("fedcore.federation.offers.MAX_OFFER_BYTES", size)
+    world = approved()
+    world.lies = {"contested": 1000}
+    world.settle()
+    world.restart()
+    assert world.record(FIRST).offer.contested == 1000
 
 
 def test_ended_jobs_leave_the_state_and_share_their_codebook():

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.causes import CauseKind, VerdictCause
 from fedcore.federation.site.decisions import Approval
+from fedcore.federation.site.verdicts import Verdict
 from fedcore.federation.study_terms import (
     TermDifference,
     find_amendments,
@@ -85,6 +86,15 @@ class StudyConsent:
     @property
     def _outlasts_amendment(self) -> bool:
         return False
+
+    def start_verdict(self) -> Verdict:
+        """Return a verdict that says only what an approval would undo."""
+        hold = self.study.hold
+        return Verdict(
+            is_study_declined=self.on_study.declined,
+            last_decline=max(self.on_record.last_decline, self.on_study.last_decline),
+            held_after=None if hold is None else hold.after,
+        )
 
     def find_decline(self) -> list[VerdictCause]:
         """Return a cause if a steward has declined it or its study."""

@@ -27,7 +27,7 @@ from fedcore.federation.site.steward_warnings import (
     find_warnings,
 )
 from fedcore.federation.site.terms import describe_sandbox, describe_terms
-from fedcore.federation.site.verdicts import DataUse, Finding, Sharing, Verdict
+from fedcore.federation.site.verdicts import DataUse, Finding, Sharing
 from fedcore.federation.site.worker_policy import narrow
 from fedcore.tasks.project_lookup import has_entrypoint
 
@@ -48,11 +48,9 @@ def judge_job(plan: SitePlan, observed: SiteObservation, job: JobRecord) -> Work
     Return the policy of its workers if, and only if, they may run.
     """
     consent = JobConsent(plan.state, observed, job)
-    job.verdict = Verdict(
-        is_study_declined=consent.on_study.declined,
-        use=None if job.approval is None else job.approval.use,
-        files=observed.archives.get(job.offer.code_sha256, {}),
-    )
+    job.verdict = consent.start_verdict()
+    job.verdict.use = None if job.approval is None else job.approval.use
+    job.verdict.files = observed.archives.get(job.offer.code_sha256, {})
     worker_policy = None
     try:
         admitted = _admit(plan, observed, job, consent)
@@ -428,6 +426,12 @@ class _AdmittedJob:
         self._count_refusal()
         return [VerdictCause(CauseKind.SIMILAR_PEOPLE, count(smallest, "person", "people"))]
 
+    @property
+    def _refusal_subject(self) -> str:
+        """Checksum of what a refusal is about. On another copy, the same job is a new question."""
+        frozen = self._job.data.frozen if self._job.data else None
+        return checksum(self._job.offer.spec_sha256, frozen and frozen.version)
+
     def _count_refusal(self) -> None:
         """Count a refusal that depends on the data, and put a hold on a study that has many.
 
@@ -439,10 +443,10 @@ class _AdmittedJob:
         # Until its first release, a site may need many attempts to map and copy its table.
         has_copy_failed = data is not None and bool(data.problem) and data.frozen is None
         is_setting_up = has_copy_failed and not study.has_started
-        is_counted = job.offer.spec_sha256 in job.refusals
+        is_counted = self._refusal_subject in job.refusals
         if is_setting_up or is_counted:
             return
-        job.refusals += (job.offer.spec_sha256,)
+        job.refusals += (self._refusal_subject,)
         study.refusals += 1
         if study.refusals % REFUSALS_PER_PAUSE == 0:
             cause = VerdictCause(CauseKind.MANY_REFUSALS, str(study.refusals))
@@ -451,7 +455,7 @@ class _AdmittedJob:
     def _find_threshold_refusal(self) -> list[VerdictCause]:
         """Return the cause of a failed trial, but only once it has been counted."""
         job = self._job
-        is_counted = job.data is not None and job.offer.spec_sha256 in job.refusals
+        is_counted = job.data is not None and self._refusal_subject in job.refusals
         # Other code could write anything into its outcome.
         if is_counted and job.source == "built-in" and job.trial and job.trial.cause:
             return [VerdictCause(CauseKind.THRESHOLD, public=job.trial.cause)]

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     )
     from fedcore.federation.site.verdicts import DataUse
     from fedcore.federation.site.worker_policy import WorkerPolicy
+    from fedcore.spec.sections.codebook import Codebook
 
 
 class DataRequest(NamedTuple):
@@ -40,6 +41,7 @@ class TableCheck(NamedTuple):
     request: StudyRequestRecord
     subject: str
     use: DataUse
+    codebook: Codebook | None
 
 
 class JobProcesses(NamedTuple):

@@ -11,19 +11,20 @@ from fedcore.federation.site.agent.plan import TableCheck
 from fedcore.federation.site.causes import CauseKind, VerdictCause
 from fedcore.federation.site.records import TrialOutcome, checksum
 from fedcore.federation.site.steward_warnings import find_contribution, find_warnings
-from fedcore.federation.site.verdicts import DataUse, Sharing, Verdict
+from fedcore.federation.site.verdicts import DataUse, Sharing
 from fedcore.federation.study_terms import TermDifference
 
 if TYPE_CHECKING:
     from fedcore.federation.site.agent.observation import SiteObservation
     from fedcore.federation.site.agent.plan import SitePlan
     from fedcore.federation.site.records import StudyRequestRecord
+    from fedcore.spec.sections.codebook import Codebook
 
 
 def judge_request(plan: SitePlan, observed: SiteObservation, record: StudyRequestRecord) -> None:
     """Give a study's request a new verdict, and add what it needs first to the plan."""
     consent = StudyConsent(plan.state, observed, record)
-    record.verdict = Verdict(is_study_declined=consent.on_study.declined)
+    record.verdict = consent.start_verdict()
     causes = _OpenRequest(plan, observed, record, consent).find_causes()
     record.verdict.causes = tuple(consent.find_decline() or causes)
     record.verdict.jobs_left = consent.jobs_left
@@ -57,14 +58,12 @@ class _OpenRequest:
         if obstacles:
             record.verdict.differences = consent.amendments
             if consent.on_record.trial_request:
-                self._check_table()
+                self._check_table(record.offer.study.codebook, consent.on_record.trial_request)
             return obstacles
 
         # 3. The table. Once jobs read a copy, the organizer learns nothing about its source.
         study = consent.study
-        check = self._check_table()
-        if check.state != "running":
-            study.table_check = check
+        check = self._check_approved_table()
         has_copy = study.frozen is not None and study.frozen.codebook == record.offer.study.codebook
         if check.state == "passed" or (has_copy and study.has_started):
             return []
@@ -109,19 +108,33 @@ class _OpenRequest:
         )
         return None
 
-    def _check_table(self) -> TrialOutcome:
+    def _check_approved_table(self) -> TrialOutcome:
+        """Return the check whose outcome the hub learns.
+
+        It belongs to the study and uses the approved codebook. Otherwise a hub could watch the
+        source by asking again, or by listing the same variables in another order.
+        """
+        consent = self._consent
+        study = consent.study
+        assert consent.approval is not None
+        study.table_check_request = max(study.table_check_request, consent.on_record.trial_request)
+        check = self._check_table(consent.approval.offer.study.codebook, study.table_check_request)
+        if check.state != "running":
+            study.table_check = check
+        return check
+
+    def _check_table(self, codebook: Codebook | None, trial_request: int) -> TrialOutcome:
         """Return the check of the table, and plan it if it has no outcome yet."""
         record = self._record
         use = record.verdict.use
         assert use is not None
         mapping = self._observed.stamp_mapping(record.study_id, use.name)
         # An outcome is valid until one of these changes.
-        subject = checksum(record.id, use, mapping, self._consent.on_record.trial_request)
+        subject = checksum(codebook, use, mapping, trial_request)
 
-        # The study keeps the outcome too, or a hub could watch the source by asking again.
-        earlier = [record.trial, self._consent.study.table_check]
+        earlier = [self._consent.study.table_check, record.trial]
         current = [check for check in earlier if check and check.subject == subject]
         record.trial = current[0] if current else TrialOutcome(state="running", subject=subject)
         if record.trial.state == "running":
-            self._plan.table_checks[record.id] = TableCheck(record, subject, use)
+            self._plan.table_checks[record.id] = TableCheck(record, subject, use, codebook)
         return record.trial

@@ -15,7 +15,14 @@ from fedcore._util.process.log import log_repeated
 from fedcore.client.transport.errors import CaFileError, HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
 from fedcore.federation.hub_signatures import digest_offers, read_offers, read_results
-from fedcore.federation.offers import DELIVERING, MAX_RESULTS_BYTES, QUEUED, Offer, SiteReport
+from fedcore.federation.offers import (
+    DELIVERING,
+    MAX_OPEN_OFFERS,
+    MAX_RESULTS_BYTES,
+    QUEUED,
+    Offer,
+    SiteReport,
+)
 from fedcore.federation.site.identity import prove_identity
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.messages import HUB_PATH, SITE_REPORT_PATH, FaultCode
@@ -36,6 +43,8 @@ _POLLS_PER_SECOND = 4
 _BURST_SECONDS = 10.0
 """Whatever a hub answers, a site polls only at that rate, plus what it has saved in this time."""
 _URGENT_SECONDS = 1.0
+_PATIENCE_SECONDS = 2.0
+"""How long the next poll waits for the calls to coordinators, which then go on beside it."""
 _REFUSALS = 3
 """A download is given up after this many refusals in a row. A single one may come from a server
 that has just restarted."""
@@ -79,10 +88,12 @@ class HubWatcher(threading.Thread):
         self._site = key.stem
         self._key = hub.site_key or key
         self._ca_file = hub.ca_file
-        self._lock = threading.Lock()
-        """Keeps `update` and `stop` from missing a client that is just being replaced."""
+        self._lock = threading.RLock()
+        """Guards `answer`, and keeps `update` and `stop` from missing a new client."""
         self._client = HttpClient(hub.url + HUB_PATH, self._ca_file)
-        self._job_client = self._client
+        self._job_clients: set[HttpClient] = set()
+        self._callers: dict[str, threading.Thread] = {}
+        """By namespace, the thread that calls its coordinators."""
         self._has_report = False
 
     def update(self, report: SiteReport, wanted: Sequence[WantedFile]) -> None:
@@ -104,7 +115,8 @@ class HubWatcher(threading.Thread):
             self._stopped.set()
             self._news.set()
             self._client.close()
-            self._job_client.close()
+            for client in self._job_clients:
+                client.close()
 
     def has_reached(self, offer: Offer) -> bool:
         """Return whether a job's coordinator has had a report.
@@ -124,7 +136,7 @@ class HubWatcher(threading.Thread):
             is_urgent = any(file.urgent for file in self.wanted)
             seen_before = self._seen
             # A long poll would delay the downloads, and the reports to the coordinators.
-            self.poll(is_long=not (has_news or is_urgent))
+            self.poll(is_long=not (has_news or is_urgent), patience_seconds=_PATIENCE_SECONDS)
             has_changed = has_news or self._seen != seen_before
             if is_urgent:
                 self._news.wait(_URGENT_SECONDS)
@@ -143,8 +155,11 @@ class HubWatcher(threading.Thread):
             self._client = HttpClient(self.hub.url + HUB_PATH, self._ca_file)
             return True
 
-    def poll(self, *, is_long: bool = False) -> None:
-        """Exchange the report for the offers, try each download, and report to the coordinators."""
+    def poll(self, *, is_long: bool = False, patience_seconds: float | None = None) -> None:
+        """Exchange the report for the offers, try each download, and report to the coordinators.
+
+        Calls that outlast ``patience_seconds`` go on in the background.
+        """
         offers: tuple[ReceivedOffer, ...] = ()
         try:
             offers = self._fetch_offers(is_long=is_long)
@@ -156,14 +171,46 @@ class HubWatcher(threading.Thread):
             self._publish(None, str(error))
         else:
             self._publish(offers)
+        callers = self._start_callers(offers)
+        began = time.monotonic()
+        for caller in callers:
+            waited = time.monotonic() - began
+            caller.join(None if patience_seconds is None else patience_seconds - waited)
+
+    def _start_callers(self, offers: Sequence[ReceivedOffer]) -> list[threading.Thread]:
+        """Start a thread for each namespace that is not still busy, and return the new threads.
+
+        A tenant controls its coordinators, and must not be able to hold up other tenants.
+        """
+        jobs = [offer for offer in offers if isinstance(offer, Offer)]
+        with_coordinator = [job for job in jobs if job.phase not in {QUEUED, Phase.FAILED}]
+        namespaces = {job.namespace for job in with_coordinator}
+        namespaces |= {file.offer.namespace for file in self.wanted}
+
+        self._callers = {
+            name: caller for name, caller in self._callers.items() if caller.is_alive()
+        }
+        room = MAX_OPEN_OFFERS - len(self._callers)
+        started = []
+        for namespace in sorted(namespaces - self._callers.keys())[:room]:
+            caller = threading.Thread(
+                target=self._call_namespace, args=(namespace, with_coordinator), daemon=True
+            )
+            caller.start()
+            self._callers[namespace] = caller
+            started.append(caller)
+        return started
+
+    def _call_namespace(self, namespace: str, jobs: Sequence[Offer]) -> None:
         # Fetch no more until the last files have been checked.
-        if not self.downloaded:
-            for download in self.wanted:
-                self._download(download)
-        for offer in offers:
-            if isinstance(offer, Offer) and offer.phase not in {QUEUED, Phase.FAILED}:
+        unchecked = {file.offer.namespace for file, _ in self.downloaded.copy()}
+        for file in self.wanted:
+            if file.offer.namespace == namespace and namespace not in unchecked:
+                self._download(file)
+        for job in jobs:
+            if job.namespace == namespace:
                 with suppress(*_ERRORS):
-                    self._report_to_coordinator(offer)
+                    self._report_to_coordinator(job)
 
     def _fetch_offers(self, *, is_long: bool) -> tuple[ReceivedOffer, ...]:
         token = prove_identity(self._client, self._key, self._site, 0, 0, self.hub.key)
@@ -176,11 +223,12 @@ class HubWatcher(threading.Thread):
         return offers
 
     def _publish(self, offers: tuple[ReceivedOffer, ...] | None, error: str = "") -> None:
-        if offers is not None:
-            offers = tuple(map(self._with_contested, offers))
-        if self.answer != (offers, error):
-            self.answer = (offers, error)
-            self._wake()
+        with self._lock:
+            if offers is not None:
+                offers = tuple(map(self._with_contested, offers))
+            if self.answer != (offers, error):
+                self.answer = (offers, error)
+                self._wake()
 
     def _with_contested(self, offer: ReceivedOffer) -> ReceivedOffer:
         """Return an offer with the `Offer.contested` that its coordinator has reported."""
@@ -192,9 +240,11 @@ class HubWatcher(threading.Thread):
     def _report_to_coordinator(self, offer: Offer) -> None:
         """Send the report, and learn whether another process has used the site's key."""
         _, contested = self._call(offer, SITE_REPORT_PATH, "fedcore.report", self._dump(offer.uid))
-        if isinstance(contested, int) and contested != self._contested.get(offer.uid):
+        is_count = type(contested) is int and 0 <= contested < 2**31
+        if is_count and contested != self._contested.get(offer.uid):
             self._contested[offer.uid] = contested
-            self._publish(*self.answer)
+            with self._lock:
+                self._publish(*self.answer)
             self._wake()
 
     def _download(self, download: WantedFile) -> None:
@@ -223,12 +273,14 @@ class HubWatcher(threading.Thread):
         with self._lock:
             if self._stopped.is_set():
                 raise TransientError("stopped")
-            self._job_client = client
+            self._job_clients.add(client)
         try:
             token = prove_identity(client, self._key, self._site, 0, 0, offer.coordinator_key)
             # base64 adds a third
             return token, client.call(method, (token, *params), max_bytes=2 * MAX_RESULTS_BYTES)
         finally:
+            with self._lock:
+                self._job_clients.remove(client)
             client.disconnect()
 
     def _dump(self, uid: str | None = None) -> dict[str, Any]:

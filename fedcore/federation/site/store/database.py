@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import sqlite3
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from pydantic import ValidationError
@@ -70,6 +70,8 @@ class SiteDatabase:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.damage_mark = path.with_name("damaged")
+        """An empty file by which whoever meets damage tells the agent, which works from memory."""
         self._uri = f"{path.absolute().as_uri()}?mode=rw"
 
     def exists(self) -> bool:
@@ -128,6 +130,8 @@ class SiteDatabase:
                 f"cannot use {self.path}: {error}", is_disk_full=is_full
             ) from error
         except (sqlite3.DatabaseError, ValidationError) as error:
+            with suppress(OSError):
+                self.damage_mark.touch()
             raise SiteStoreError(
                 f"{self.path} is damaged; restore it from a backup, or move it away. Unless the "
                 "backup is current, every study then needs a new approval"

@@ -76,6 +76,8 @@ class SiteStore:
         """
         if not self.database.exists():
             self.database.create()
+        if os.path.lexists(self.database.damage_mark):
+            self._confirm_repair()
         # Writers update the counter last, so reading it first cannot make the store look older.
         self._read_counter()
         with self.database.transaction() as connection:
@@ -86,6 +88,15 @@ class SiteStore:
                 number = _read_sequence(connection)
         self.expect(number)
         return number
+
+    def _confirm_repair(self) -> None:
+        """Read every record, which raises for as long as one is damaged."""
+        self.database.check()
+        self.read_site()
+        self.read_decisions()
+        self.read_released()
+        with self.database.translating_errors():
+            self.database.damage_mark.unlink(missing_ok=True)
 
     @contextmanager
     def _writing(self) -> Iterator[Connection]:

@@ -218,7 +218,12 @@ class History:
 
     def set_clock_back(self, *_):
         self.repair_disk()  # a site that cannot write cannot remember an expiry
-        days = self.random.choice([0, 1])
+        days = self.random.choice([0, 1, 4])
+        # A long step back corrects a clock that has run ahead.
+        if days > 1:
+            for _ in range(days):
+                self.next_day()
+            self.run_agent()
         self.world.now -= days * DAY + 1000
         self.model.day -= days
 

@@ -415,3 +415,33 @@ def test_an_old_page_for_one_job_cannot_undo_a_withdrawal(is_site_running):
         world.settle()
     with pytest.raises(ValueError, match="has changed since"):
         world.steward.approve(shown.id, shown.version, "Steward")
+
+
+@pytest.mark.parametrize("is_site_running", [True, False])
+def test_an_old_page_cannot_undo_the_withdrawal_from_its_job(is_site_running):
+    world = approved(ask_each=True)
+    world.offer(Job(1))
+    shown = world.record(Job(1))
+    world.steward.decline(shown.id, "Privacy Officer")
+    if is_site_running:
+        world.settle()
+    with pytest.raises(ValueError, match="has changed since"):
+        world.steward.approve(shown.id, shown.version, "Steward")
+
+
+def test_an_amendment_lifts_no_hold_that_its_page_did_not_show():
+    world = approved()
+    amendment = Job(9, terms=Terms(jobs=20))
+    world.offer(amendment)
+    shown = world.record(amendment)
+    world.offer(*(Job(uid, people=uid) for uid in range(1, 6)))
+    with pytest.raises(ValueError, match="has changed since"):
+        world.steward.approve(shown.id, shown.version, "Steward")
+
+
+def test_a_refusal_counts_again_on_refreshed_data():
+    world = approved()
+    world.offer(Job(1, people=5))
+    manage(world, "refreshed")
+    [study] = world.state.studies.values()
+    assert study.refusals == 2
