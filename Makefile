@@ -167,7 +167,7 @@ bench: $(VENV)/.base ## Run the benchmarks for docs/benchmarks.md, about 15 minu
 	$(BIN)/python -m bench table
 
 crd: $(VENV)/.base ## Generate the CRDs and docs/reference/job.md from the models
-	for kind in federatedjobs federatedsites; do $(BIN)/fedcore crd $$kind > crds/$$kind.yaml || exit; done
+	for kind in federatedjobs federatedsites federatedstudies; do $(BIN)/fedcore crd $$kind > crds/$$kind.yaml || exit; done
 	cp crds/*.yaml charts/fedcore/files/crds/ && $(BIN)/python docs/site/job_page.py > docs/reference/job.md
 	$(BIN)/python docs/site/compatibility_page.py > docs/reference/compatibility.md
 

@@ -114,7 +114,7 @@ spec:
                   analysis:
                     description: Built-in analysis of tables to run instead. It brings its own strategy and number of rounds.
                     type: string
-                    enum: [statistics, regression, validation, curves, incidence, trial, boosting]
+                    enum: [statistics, regression, validation, curves, incidence, boosting]
                   parameters:
                     description: Strings that are passed to the task, for example its learning rate.
                     type: object
@@ -369,7 +369,7 @@ spec:
                         maxItems: 16
                         items:
                           type: string
-                          enum: [statistics, regression, validation, curves, incidence, trial, boosting, code]
+                          enum: [statistics, regression, validation, curves, incidence, boosting, code]
                         x-kubernetes-list-type: atomic
                       arguments:
                         description: Parameters of a task, or options of a script such as ``--lr``, that may vary without a new review. Each has a list of values, or of ranges such as ``0.001..0.1``.

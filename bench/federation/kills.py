@@ -90,9 +90,8 @@ def measure_federation(count: int, seed: int, keep: Path | None) -> dict[str, An
             for number in range(count)
         ]
         held_jobs = [jobs[number] for number in held_numbers]
-        excess = _add_job(federation, count, terms)
         kills, ends = _work_through(federation, jobs, held_jobs, random.Random(seed))
-        _check_refused(federation, excess)
+        _check_refused(federation, _add_job(federation, count, terms))
         errors = [_check(federation, job, number, ends[job.id]) for number, job in enumerate(jobs)]
         return {
             "jobs": count,
@@ -120,6 +119,12 @@ def _add_job(federation: LocalFederation, number: int, terms: dict[str, Any] | N
 
 def _check_refused(federation: LocalFederation, excess: HubJob) -> None:
     """Check that no crash has made a site forget how many jobs the study has had."""
+    for name in {HUB, *_SITES} - federation.processes.keys():
+        federation.start(name)
+    deadline = time.monotonic() + _STALL_SECONDS
+    while not excess.read_status().has_ended:
+        _require(time.monotonic() < deadline, f"{excess.id} has not ended")
+        time.sleep(0.5)
     for site in _SITES:
         record = federation.record(site, excess)
         assert record is not None

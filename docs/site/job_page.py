@@ -37,6 +37,9 @@ def page() -> str:
         "[Connect outside sites to a cluster](../guides/gateway.md) has an example.\n",
         _table({"properties": {"spec": site["properties"]["spec"]}}, with_default=True),
         _table({"properties": {"status": site["properties"]["status"]}}, with_default=False),
+        "## FederatedStudy\n",
+        "[Asks a study's sites for their approval](../guides/gateway.md#ask-for-approval-first). "
+        "Its `spec` has the fields of a job's `spec.study`, and its name is `spec.terms.name`.\n",
     ]
     return "\n".join(parts)
 

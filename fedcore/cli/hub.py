@@ -59,6 +59,7 @@ def print_sites(sites: Sequence[SiteState]) -> None:
 
     rows = [(site.name, site.state, site.fingerprint) for site in sites]
     notes = [f"{site.name}: {site.note}" for site in sites if site.note]
+    notes += sorted(sentence for site in sites for sentence in site.studies)
     print(align([("SITE", "STATE", "FINGERPRINT"), *rows]), *notes, sep="\n", flush=True)
 
 

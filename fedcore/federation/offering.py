@@ -7,14 +7,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from fedcore.federation.hub_signatures import digest_offers, encode_offers
-from fedcore.federation.offers import MAX_RESULTS_BYTES, Offer
+from fedcore.federation.offers import MAX_RESULTS_BYTES, Offer, StudyRequest
 from fedcore.protocol.xmlrpc import encode_response
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection
+    from collections.abc import Callable, Collection, Mapping
 
-    from fedcore.spec import Spec
+    from fedcore.spec import Spec, StudySpec
 
 MAX_LIST_BYTES = MAX_RESULTS_BYTES - 1024
 """Room for offers in the longest answer that a site reads. The rest is for the signature."""
@@ -42,6 +42,15 @@ def make_offer(
     )
 
 
+def make_study_request(
+    study: StudySpec, site_name: str, keys: Mapping[str, str], *, uid: str, namespace: str = ""
+) -> StudyRequest:
+    """Return the request of a study to one of its sites, given all sites' public keys."""
+    return StudyRequest.of(
+        study, site_name, keys, uid=uid, namespace=namespace, hub_version=_HUB_VERSION
+    )
+
+
 class OfferQuota:
     """Collects a site's offers up to a number and a size.
 
@@ -51,11 +60,11 @@ class OfferQuota:
     def __init__(self, max_offers: int, max_bytes: int = MAX_LIST_BYTES) -> None:
         self._max_offers = max_offers
         self._free_bytes = max_bytes
-        self.offers: list[Offer] = []
+        self.offers: list[Offer | StudyRequest] = []
         self.is_exceeded = False
         """Whether an offer has been left out."""
 
-    def add(self, offer: Offer) -> None:
+    def add(self, offer: Offer | StudyRequest) -> None:
         """Add an offer if it fits."""
         # Measure it as it is sent, because escaping can make a text five times as long.
         size_bytes = len(encode_response(encode_offers([offer])))
@@ -84,7 +93,9 @@ class LongPolls:
                 while not condition():
                     await self._changed.wait()
 
-    async def next_offers(self, list_offers: Callable[[], list[Offer]], seen: str) -> list[Offer]:
+    async def next_offers(
+        self, list_offers: Callable[[], list[Offer | StudyRequest]], seen: str
+    ) -> list[Offer | StudyRequest]:
         """Return a site's offers once their digest is not ``seen``, or the time is up."""
         if seen:
             await self.wait_until(lambda: digest_offers(encode_offers(list_offers())) != seen)

@@ -386,7 +386,7 @@ class Offer(_Request):
     phase: str = Field("", max_length=32)
     stopped: bool = False
     """Whether the phase is ``Failed`` because the organizer has stopped the job."""
-    restarts: int = 0
+    restarts: int = Field(0, ge=0, lt=2**31)
     """How often the run has been resumed or, on a cluster, continued after its end."""
     contested: int = 0
     """Number of times that another process with the site's key was rejected because the slot was
@@ -537,6 +537,8 @@ class SiteReport(_Message):
     """Why the site does not take part in a job for the moment."""
     final: dict[_Uid, bool] = Field({}, max_length=MAX_JOBS)
     """True if a job is refused by its study's terms or frozen data, so that waiting is futile."""
+    restarts: dict[_Uid, int] = Field({}, max_length=MAX_JOBS)
+    """The `Offer.restarts` that the state of a job refers to, if it is ``refused``."""
     jobs_left: dict[_Uid, Annotated[int, Field(ge=0, lt=2**31)]] = Field({}, max_length=MAX_JOBS)
     """How many further jobs its study allows at the site, if that study is approved."""
     data: dict[_Uid, Annotated[str, Field(max_length=64)]] = Field({}, max_length=MAX_JOBS)

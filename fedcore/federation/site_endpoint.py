@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from aiohttp import web
 
-    from fedcore.federation.offers import Offer
+    from fedcore.federation.offers import Offer, StudyRequest
     from fedcore.http_server.connection import ClientConnection
     from fedcore.protocol.auth.keys import Challenger
     from fedcore.protocol.xmlrpc import MethodCall
@@ -64,7 +64,9 @@ class SiteEndpoint(ABC):
     def keys_of(self, site: str) -> Collection[str]:
         """Return the public keys with which a site of this name may authenticate now."""
 
-    async def offers(self, caller: SiteCaller, report: SiteReport, seen: str) -> list[Offer]:
+    async def offers(
+        self, caller: SiteCaller, report: SiteReport, seen: str
+    ) -> list[Offer | StudyRequest]:
         """Answer ``fedcore.jobs``: return the site's offers, once their digest is not ``seen``."""
         raise _unknown_call()
 

@@ -96,10 +96,10 @@ def find_excess(
     implied = {"validation"} if "regression" in terms.kinds else set()
     sites = terms.sites + terms.validation_sites if disclosure.validates else terms.sites
 
-    # Names that must be listed. A trial reveals no more than the start of any other job.
+    # Names that must be listed.
     listed: dict[str, tuple[Sequence[object], Sequence[object]]] = {
         "dataset": ([offer.dataset], [terms.dataset]),
-        "kinds": (sorted(kinds - implied - {"trial"}), terms.kinds),
+        "kinds": (sorted(kinds - implied), terms.kinds),
         "metrics": (offer.metrics, study.metrics),
         "pretrainedModels": (offer.study.pretrained_models, study.pretrained_models),
         "sites": (offer.partners, sites),

@@ -7,7 +7,7 @@ A backend neither prints nor asks. It tells its `Messenger`, and raises
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Literal, Protocol, runtime_checkable
 
 from fedcore.reporting.views.explanations import Remark as Remark  # noqa: PLC0414, TC001
 
@@ -15,9 +15,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
+    from fedcore.federation.standing import StudyOverview
     from fedcore.protocol.events import Event
     from fedcore.runs.summary import RunSummary
-    from fedcore.spec import FederatedJob
+    from fedcore.spec import FederatedJob, StudySpec
 
 PlaceName = Literal["local", "hub", "kubernetes"]
 
@@ -67,10 +68,12 @@ class SiteState:
     state: str
     fingerprint: str
     note: str = ""
+    studies: tuple[str, ...] = ()
+    """A sentence on where it stands on each study."""
 
 
 @dataclass(frozen=True, slots=True)
-class Holdup:
+class Blocker:
     """Why a site, or the hub, is not working on a job."""
 
     sentence: str
@@ -109,7 +112,7 @@ class JobHandle(Protocol):
     def explain(self) -> list[Remark]:
         """Return the job's state, what blocks it, and whether it can be continued."""
 
-    def holdups(self) -> list[Holdup]:
+    def blockers(self) -> list[Blocker]:
         """Return the sites that the job waits for, and those that have said no."""
 
     def logs(self, selection: LogSelection) -> Iterator[str]:
@@ -156,3 +159,20 @@ class Backend(Protocol):
 
     def find(self, name: str) -> JobHandle:
         """Return the job with this name, or the newest one for ``latest``."""
+
+
+@runtime_checkable
+class StudyBackend(Protocol):
+    """A place with sites, which can be asked to approve a study."""
+
+    def members(self) -> Sequence[str]:
+        """Return the names of the sites that are admitted."""
+
+    def request_study(self, study: StudySpec) -> str:
+        """Offer a study with terms to its sites until it expires, and return the request's UID.
+
+        It replaces any study of that name. The UID stays the same if nothing has changed.
+        """
+
+    def read_study(self, name: str) -> StudyOverview:
+        """Return the sites' last answers to the current request of a study."""

@@ -397,16 +397,21 @@ def _find_study_excess(spec: Spec) -> Iterator[tuple[str, str]]:
         yield "study.terms.until", "the study has ended; amend it with a later date"
 
 
-def find_site_objections(spec: Spec) -> Iterator[tuple[str, str]]:
-    """Yield each field of a spec that every site would refuse, with the reason."""
-    entrypoint = spec.task.worker_entrypoint
-    if spec.study is None or not spec.study.purpose.strip():
+def find_study_objections(study: StudySpec | None) -> Iterator[tuple[str, str]]:
+    """Yield each field that the stewards need and a study lacks, with advice."""
+    if study is None or not study.purpose.strip():
         yield (
             "study.purpose",
             "missing; tell the data stewards in a sentence or two why you need their data",
         )
-    if spec.study is None or not spec.study.contact.strip():
+    if study is None or not study.contact.strip():
         yield "study.contact", "missing; tell the data stewards whom they can ask, and how"
+
+
+def find_site_objections(spec: Spec) -> Iterator[tuple[str, str]]:
+    """Yield each field of a spec that every site would refuse, with the reason."""
+    entrypoint = spec.task.worker_entrypoint
+    yield from find_study_objections(spec.study)
 
     has_one_worker_per_site = len(spec.workers.sites) == spec.workers.replicas
     has_numbered_tables = "{index}" in spec.task.parameters.get("table", "")

@@ -29,7 +29,7 @@ class EndReason(StrEnum):
     """Why a job ended.
 
     ``COORDINATOR_FAILED``, ``UNSUPPORTED_ADMISSION`` and ``INTERRUPTED`` are set by the supervisor,
-    the others by the coordinator.
+    ``SITE_REFUSED`` by a hub, and the others by the coordinator.
     """
 
     COMPLETED = "Completed"
@@ -45,6 +45,7 @@ class EndReason(StrEnum):
     UPDATES_REJECTED = "UpdatesRejected"
     COORDINATOR_FAILED = "CoordinatorFailed"
     UNSUPPORTED_ADMISSION = "UnsupportedAdmission"
+    SITE_REFUSED = "SiteRefused"
     INTERNAL_ERROR = "InternalError"
     QUORUM_LOST = "QuorumLost"
     QUORUM_UNREACHABLE = "QuorumUnreachable"
@@ -71,6 +72,7 @@ EXIT_CODE: dict[EndReason, int] = {
     EndReason.UPDATES_REJECTED: 1,
     EndReason.COORDINATOR_FAILED: 1,
     EndReason.UNSUPPORTED_ADMISSION: 1,
+    EndReason.SITE_REFUSED: 1,
     EndReason.INTERNAL_ERROR: 1,
     EndReason.QUORUM_LOST: 3,
     EndReason.QUORUM_UNREACHABLE: 3,

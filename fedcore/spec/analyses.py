@@ -64,7 +64,6 @@ BUILT_IN_ANALYSES: dict[str, BuiltInAnalysis] = {
     "validation": BuiltInAnalysis("validation.analysis:Validation", lambda *_: 1, protocol=1),
     "curves": BuiltInAnalysis("curves:SurvivalCurves", lambda *_: 1, protocol=1),
     "incidence": BuiltInAnalysis("incidence:CumulativeIncidence", lambda *_: 1, protocol=1),
-    "trial": BuiltInAnalysis("trial:StudyTrial", lambda *_: 1, protocol=1),
     "boosting": BuiltInAnalysis(
         "boosting.analysis:Boosting",
         _boosting_rounds,

@@ -9,7 +9,9 @@ import yaml
 
 from fedcore.spec import API_VERSION, KIND, FederatedJob, Spec, Status
 from fedcore.spec.federated_site import SITE_KIND, FederatedSite, SiteSpec, SiteStatus
+from fedcore.spec.federated_study import STUDY_KIND, FederatedStudy
 from fedcore.spec.field_schema import Schema, without_null
+from fedcore.spec.sections.study import StudySpec
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
@@ -183,6 +185,11 @@ _SITE_COLUMNS = (
     _PrinterColumn("Version", "string", ".status.version"),
     _AGE,
 )
+_STUDY_COLUMNS = (
+    _PrinterColumn("Jobs", "integer", ".spec.terms.jobs"),
+    _PrinterColumn("Until", "string", ".spec.terms.until"),
+    _AGE,
+)
 _SCALE = {
     "specReplicasPath": ".spec.workers.replicas",
     "statusReplicasPath": ".status.workers.active",
@@ -190,18 +197,25 @@ _SCALE = {
 }
 JOBS = "federatedjobs"
 SITES = "federatedsites"
+STUDIES = "federatedstudies"
+PLURALS = (JOBS, SITES, STUDIES)
 
 
 def definition(plural: str = JOBS) -> dict[str, Any]:
-    """Return the CRD of the FederatedJob, or of the FederatedSite, as a manifest."""
+    """Return the CRD of one of `PLURALS` as a manifest."""
     if plural == JOBS:
         schema = resource_schema(FederatedJob, Spec, Status)
         # Helm and Flux consider an object without observedGeneration ready, and would not wait for
         # the operator's verdict.
         schema["properties"]["status"]["default"] = {"observedGeneration": 0}
-        return _definition(KIND, plural, "fj", _JOB_COLUMNS, {"scale": _SCALE}, schema)
+        return _definition(
+            KIND, plural, "fj", _JOB_COLUMNS, {"status": {}, "scale": _SCALE}, schema
+        )
+    if plural == STUDIES:
+        schema = resource_schema(FederatedStudy, StudySpec, None)
+        return _definition(STUDY_KIND, plural, "fstudy", _STUDY_COLUMNS, {}, schema)
     schema = resource_schema(FederatedSite, SiteSpec, SiteStatus)
-    return _definition(SITE_KIND, plural, "fs", _SITE_COLUMNS, {}, schema)
+    return _definition(SITE_KIND, plural, "fs", _SITE_COLUMNS, {"status": {}}, schema)
 
 
 def _definition(
@@ -233,7 +247,7 @@ def _definition(
                     "served": True,
                     "storage": True,
                     "additionalPrinterColumns": [column.to_manifest() for column in columns],
-                    "subresources": {"status": {}, **subresources},
+                    "subresources": subresources,
                     "schema": {"openAPIV3Schema": schema},
                 }
             ],
@@ -244,7 +258,7 @@ def _definition(
 def definition_yaml(*plurals: str) -> str:
     """Return CRDs as YAML; all of them if none is named."""
     documents = []
-    for plural in plurals or (JOBS, SITES):
+    for plural in plurals or PLURALS:
         manifest = definition(plural)
         documents.append(
             yaml.dump(
@@ -270,10 +284,13 @@ _CrdDumper.add_representer(list, _represent_list)
 
 
 def resource_schema(
-    resource: type[BaseModel], spec: type[BaseModel], status: type[BaseModel]
+    resource: type[BaseModel], spec: type[BaseModel], status: type[BaseModel] | None
 ) -> Schema:
-    """Return the OpenAPI schema of a whole resource, from the models of it and of its two parts."""
+    """Return the OpenAPI schema of a whole resource, from the models of it and of its parts."""
     root = structural(resource, defaults=True)
+    parts = {"spec": structural(spec, defaults=True)}
+    if status is not None:
+        parts["status"] = structural(status, defaults=False)
     return {
         "description": root["description"],
         "type": "object",
@@ -283,8 +300,7 @@ def resource_schema(
             "apiVersion": {"type": "string"},
             "kind": {"type": "string"},
             "metadata": {"type": "object"},
-            "spec": structural(spec, defaults=True),
-            "status": structural(status, defaults=False),
+            **parts,
         },
         "x-kubernetes-validations": root["x-kubernetes-validations"],
     }

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from datetime import UTC, date, datetime, time, timedelta
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import ConfigDict, Field
 
@@ -13,7 +13,7 @@ from fedcore._util.files.strict_model import Model
 from fedcore.spec.field_types import PublicKey
 from fedcore.spec.models import NAME_RULE
 from fedcore.spec.rules import rules
-from fedcore.spec.status import MESSAGE_CHARS, ObjectName, StatusModel, Word
+from fedcore.spec.status import MESSAGE_CHARS, Count, ObjectName, StatusModel, Word
 from fedcore.spec.times import Time
 
 if TYPE_CHECKING:
@@ -70,6 +70,21 @@ class SiteNote(StatusModel):
     """Which metrics the site will not share, and what its steward has written."""
 
 
+class StudyAnswer(StatusModel):
+    """A site's answer to a FederatedStudy."""
+
+    study: ObjectName
+    """Name of the study."""
+    request: Word
+    """UID and generation of the FederatedStudy that the site has seen, joined by a hyphen."""
+    state: Literal["waiting", "ready", "paused", "declined", "refused", "done"]
+    """``ready`` if the site has approved the study, and its table fits the codebook."""
+    reason: Annotated[str, Field(max_length=MESSAGE_CHARS)] = ""
+    """Why the site is not ready, or why the gateway does not offer it the study."""
+    note: Annotated[str, Field(max_length=2000)] = ""
+    """What its steward has written."""
+
+
 class SiteStatus(StatusModel):
     """The site's last report to the hub."""
 
@@ -85,6 +100,11 @@ class SiteStatus(StatusModel):
     """The site's notes on its jobs."""
     studies: dict[str, Word] = Field({}, max_length=1000)
     """The version of the frozen data of each study in this namespace; empty after a refresh."""
+    answers: tuple[StudyAnswer, ...] = Field((), max_length=1000)
+    """The site's answers to the FederatedStudies of this namespace."""
+    jobs_left: dict[str, Count] = Field({}, max_length=1000)
+    """How many further jobs the site allows for each approved study that has a FederatedStudy or
+    an unfinished job."""
 
 
 class FederatedSite(Model):

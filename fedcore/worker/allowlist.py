@@ -79,7 +79,7 @@ SUM_ANSWER = frozenset(
 members."""
 
 SITE_REPORT = frozenset(
-    {"version", "states", "notes", "refused", "final", "jobs_left", "data", "studies"}
+    {"version", "states", "notes", "refused", "final", "restarts", "jobs_left", "data", "studies"}
 )
 
 

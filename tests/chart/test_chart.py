@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fedcore.spec.crd import JOBS, SITES, definition, definition_yaml
+from fedcore.spec.crd import PLURALS, definition, definition_yaml
 from fedcore.version import RELEASE
 from fedcore_operator.api import names
 from fedcore_operator.api.profiles import Profile, RoleProfile
@@ -453,7 +453,7 @@ def test_values_schema_and_page_name_the_same():
     assert sorted(named) == sorted(leaves(values, SCHEMA))
 
 
-@pytest.mark.parametrize("plural", [JOBS, SITES])
+@pytest.mark.parametrize("plural", PLURALS)
 def test_a_crd_is_that_of_the_models_and_stays_when_the_release_goes(render, plural):
     crd = render().one("CustomResourceDefinition", f"{plural}.fedcore.dev")
     assert crd["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"

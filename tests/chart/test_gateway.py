@@ -43,7 +43,7 @@ def test_there_is_no_gateway_by_default(render):
 def test_the_hub_reads_jobs_and_sites_and_writes_only_what_sites_say(render):
     expected = {
         ("fedcore.dev", kind, verb, ())
-        for kind in ("federatedjobs", "federatedsites")
+        for kind in ("federatedjobs", "federatedsites", "federatedstudies")
         for verb in ("list", "watch")
     }
     expected.add(("fedcore.dev", "federatedsites/status", "patch", ()))
@@ -66,6 +66,7 @@ def test_who_may_edit_jobs_may_not_let_sites_in(render):
     assert {resource for _, resource, _, _ in rights(edit)} == {
         "federatedjobs",
         "federatedjobs/scale",
+        "federatedstudies",
     }
 
 

@@ -54,7 +54,7 @@ def test_a_release_leaves_only_the_crd_and_finds_it_again(fresh):
     names = [(one["kind"], one["metadata"]["name"]) for one in left]
     assert names == [
         ("CustomResourceDefinition", f"{plural}.fedcore.dev")
-        for plural in ("federatedjobs", "federatedsites")
+        for plural in ("federatedjobs", "federatedsites", "federatedstudies")
     ]
     install(fresh, "fedcore")
 

@@ -195,6 +195,7 @@ def uninstall_all(cluster: Kubernetes) -> None:
         "crd",
         "federatedjobs.fedcore.dev",
         "federatedsites.fedcore.dev",
+        "federatedstudies.fedcore.dev",
         "--ignore-not-found",
     )
 

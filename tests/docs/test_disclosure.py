@@ -35,7 +35,6 @@ JOBS = {
     "validation": [{"fit": FIT}],
     "curves": [{"formula": "Surv(days, died) ~ arm", **BINS}],
     "incidence": [{"formula": "Surv(days, arm) ~ 1", **BINS}],
-    "trial": [{}],
     "boosting": [{"target": "days", "features": "age, arm", "maxDepth": "2", "maxBins": "4"}],
 }
 """Task parameters. Together, they must turn on every request and result of their analysis."""

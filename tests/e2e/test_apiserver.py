@@ -62,7 +62,7 @@ def kubectl(apiserver):
     with apiserver.namespace() as namespace:
         kubectl = Kubectl(apiserver, namespace)
         kubectl.done("apply", "-f", "-", given=definition_yaml())
-        apiserver.wait_for_crds("federatedjobs.fedcore.dev")
+        apiserver.wait_for_crds("federatedjobs.fedcore.dev", "federatedstudies.fedcore.dev")
         yield kubectl
 
 
@@ -525,3 +525,19 @@ def test_a_dry_run_says_what_is_wrong_with_a_template(fresh, template, reason, w
     ]
     assert dry_run_result(ApiStatus(code, said)).reason == reason
     assert words in said
+
+
+def test_a_study_needs_terms_with_its_name(kubectl):
+    study = {"apiVersion": "fedcore.dev/v1alpha1", "kind": "FederatedStudy"}
+    study["metadata"] = {"name": "heart"}
+    terms = {
+        "dataset": "stays",
+        "sites": ["a"],
+        "kinds": ["code"],
+        "jobs": 5,
+        "until": "2999-01-01",
+    }
+    for spec in {}, {"terms": terms | {"name": "bone"}}:
+        error = kubectl.refused("create", "-f", "-", given=study | {"spec": spec})
+        assert "terms.name must equal metadata.name" in error
+    kubectl.done("create", "-f", "-", given=study | {"spec": {"terms": terms | {"name": "heart"}}})

@@ -404,7 +404,10 @@ def test_sites_are_listed_with_their_workers_and_what_they_refuse(job, fedjob):
     ):
         spec = {"publicKey": f"ed25519:{'a' * 43}=", **more}
         cluster.apply({**kind, "metadata": {"name": name}, "spec": spec}, namespace=namespace)
-    said = {"version": "1.2", "refused": [{"job": "other", "reason": "not\napproved"}]}
+    said = {
+        "version": "1.2",
+        "refused": [{"job": "other", "reason": "not\napproved", "final": True}],
+    }
     subresource = (
         "--subresource=status",
         "--type=merge",

@@ -229,6 +229,8 @@ def test_a_study_takes_one_command_for_each_job_and_one_approval_at_each_site(
         for name in ("KUBECONFIG", "PATH"):
             monkeypatch.setenv(name, cluster.environment()[name])
         session = Study(example / "study.yaml", on="kubernetes", namespace=namespace)
+        session.wait_for_approval()
+        assert "study heart: " in fedjob("sites")
         formula = "disease ~ age + sex + painless + oldpeak"
         fit = session.glm(formula, family="binomial")
         assert fit.params.to_dict() == pytest.approx(study.fit_pooled(tables), rel=1e-6)

@@ -314,6 +314,7 @@ def test_jobs_outlive_the_release_that_started_them(cluster, old_chart):
         "crd",
         "federatedjobs.fedcore.dev",
         "federatedsites.fedcore.dev",
+        "federatedstudies.fedcore.dev",
         f"--timeout={HANG_SECONDS}s",
     )
     eventually(

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from docs.site import job_page
 from fedcore.cli.main import app
 from fedcore.spec import FederatedJob, Status
-from fedcore.spec.crd import JOBS, SITES, definition, definition_yaml, structural
+from fedcore.spec.crd import JOBS, PLURALS, SITES, definition, definition_yaml, structural
 
 ROOT = Path(__file__).parents[2]
 SCHEMA, SITE_SCHEMA = (
@@ -40,7 +40,7 @@ FIELDS, SITE_FIELDS = (
 )
 
 
-@pytest.mark.parametrize("plural", [JOBS, SITES])
+@pytest.mark.parametrize("plural", PLURALS)
 def test_a_committed_crd_is_what_the_models_say(plural):
     assert (ROOT / f"crds/{plural}.yaml").read_text() == definition_yaml(plural), "run `make crd`"
 
@@ -70,14 +70,14 @@ def test_no_rule_compares_optional_values():
 
 
 @pytest.mark.slow
-def test_the_commands_print_both():
+def test_the_command_prints_all_or_one():
     assert CliRunner().invoke(app, ["crd"]).stdout == definition_yaml()
     assert CliRunner().invoke(app, ["crd", "federatedsites"]).stdout == definition_yaml(SITES)
 
 
 def test_each_crd_fits_into_the_annotation_of_kubectl_apply():
-    assert max(len(definition_yaml(plural)) for plural in (JOBS, SITES)) < 200_000
-    assert [*yaml.safe_load_all(definition_yaml())] == [definition(JOBS), definition(SITES)]
+    assert max(len(definition_yaml(plural)) for plural in PLURALS) < 200_000
+    assert [*yaml.safe_load_all(definition_yaml())] == [*map(definition, PLURALS)]
 
 
 @pytest.mark.parametrize(

@@ -79,7 +79,7 @@ metadata:
   {{- end }}
   labels: {{- include "fedcore.gatewayLabels" $top | nindent 4 }}
 rules:
-  - {apiGroups: [fedcore.dev], resources: [federatedjobs, federatedsites], verbs: [list, watch]}
+  - {apiGroups: [fedcore.dev], resources: [federatedjobs, federatedsites, federatedstudies], verbs: [list, watch]}
   - {apiGroups: [fedcore.dev], resources: [federatedsites/status], verbs: [patch]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

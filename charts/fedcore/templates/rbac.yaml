@@ -89,7 +89,7 @@ metadata:
     {{- include "fedcore.labels" . | nindent 4 }}
     rbac.authorization.k8s.io/aggregate-to-view: "true"
 rules:
-  - {apiGroups: [fedcore.dev], resources: [federatedjobs, federatedjobs/status, federatedjobs/scale, federatedsites], verbs: [get, list, watch]}
+  - {apiGroups: [fedcore.dev], resources: [federatedjobs, federatedjobs/status, federatedjobs/scale, federatedsites, federatedstudies], verbs: [get, list, watch]}
 ---
 # Beware: whoever can create a FederatedJob can create pods in that namespace, unless jobs.templates limits them.
 apiVersion: rbac.authorization.k8s.io/v1
@@ -100,7 +100,7 @@ metadata:
     {{- include "fedcore.labels" . | nindent 4 }}
     rbac.authorization.k8s.io/aggregate-to-edit: "true"
 rules:
-  - {apiGroups: [fedcore.dev], resources: [federatedjobs], verbs: [create, update, patch, delete, deletecollection]}
+  - {apiGroups: [fedcore.dev], resources: [federatedjobs, federatedstudies], verbs: [create, update, patch, delete, deletecollection]}
   - {apiGroups: [fedcore.dev], resources: [federatedjobs/scale], verbs: [update, patch]}
 ---
 # What `kubectl fedjob submit` needs besides the two roles above. Kubernetes' edit role already includes it.

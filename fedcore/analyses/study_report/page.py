@@ -59,7 +59,6 @@ def write_study_report(
     """Write one page, and return its notes on jobs without results. Raise ValueError or OSError."""
     if file.suffix.lower() != ".html":
         raise ValueError(f"{file} must end in .html; for a PDF, print that page from a browser")
-    jobs = [job for job in jobs if job.spec.task.analysis != "trial"]
     if not jobs:
         raise ValueError("there is nothing to report yet")
     link_jobs(jobs)

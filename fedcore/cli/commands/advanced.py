@@ -77,15 +77,18 @@ def token(
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore crd | kubectl apply -f -[/bold]")
 def crd(
     kind: Annotated[
-        str, typer.Argument(metavar="KIND", help="federatedjobs or federatedsites. Default: both.")
+        str,
+        typer.Argument(
+            metavar="KIND", help="federatedjobs, federatedsites or federatedstudies. Default: all."
+        ),
     ] = "",
 ) -> None:
     """Print the CustomResourceDefinitions for Kubernetes."""
-    from fedcore.spec.crd import JOBS, SITES, definition_yaml
+    from fedcore.spec.crd import PLURALS, definition_yaml
 
-    if kind not in {"", JOBS, SITES}:
+    if kind and kind not in PLURALS:
         raise typer.BadParameter(
-            f'unknown kind "{kind}"; choose {JOBS} or {SITES}', param_hint="KIND"
+            f'unknown kind "{kind}"; choose one of {", ".join(PLURALS)}', param_hint="KIND"
         )
     if kind:
         print(definition_yaml(kind), end="")

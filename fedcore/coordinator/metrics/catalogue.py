@@ -21,9 +21,9 @@ from fedcore.protocol.reasons import EndReason, Outcome, Phase, Rejection, Resul
 _ENDS = tuple(
     str(reason)
     for reason in EndReason
-    if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED}
+    if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED, EndReason.SITE_REFUSED}
 )
-"""The end reasons that a coordinator can report. The two that are left out come only from its
+"""The end reasons that a coordinator can report. Those that are left out come only from its
 supervisor."""
 _PHASES = tuple(str(phase) for phase in Phase if phase is not Phase.INTERRUPTED)
 _CLOSED = (str(Outcome.FULL), str(Outcome.QUORUM))

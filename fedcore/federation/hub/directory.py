@@ -104,6 +104,7 @@ class HubDirectory:
         self.record = path / "hub.json"
         self.server_state = path / "server.json"
         self.jobs = path / HUB_JOBS
+        self.studies = path / "studies"
         self.keys = path / "keys"
         self.token_key = self.keys / "hub.key"
         self.tls_key = self.keys / "tls.key"

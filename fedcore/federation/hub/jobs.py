@@ -19,7 +19,8 @@ from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.log import log_event, log_failure
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.hub.file_format import HubFile, read_hub_file
-from fedcore.federation.offers import OfferedProject, SiteState  # noqa: TC001 - pydantic reads the annotations
+from fedcore.federation.offers import OfferedProject  # noqa: TC001 - pydantic reads the annotations
+from fedcore.federation.standing import SiteAnswer  # noqa: TC001 - likewise
 from fedcore.protocol.events import ModelDelivered
 from fedcore.protocol.run_files import EVENTS, HUB_REQUEST, REPORT, SUMMARY, worker_name
 from fedcore.reporting.write_report import can_draw, read_summary
@@ -64,17 +65,6 @@ class HubJobRequest(HubFile, Model):
             raise ValueError(str(error)) from None
 
 
-class SiteAnswer(Model):
-    """What a site has last said about a job.
-
-    The text is untrusted, but has no control characters.
-    """
-
-    state: SiteState
-    reason: str = ""
-    note: str = ""
-
-
 class HubJobStatus(HubFile):
     """What the hub knows about a job."""
 
@@ -98,6 +88,16 @@ class HubJobStatus(HubFile):
     def has_ended(self) -> bool:
         """Whether the job has succeeded or failed."""
         return self.phase in {"Succeeded", "Failed"}
+
+    @property
+    def restarts(self) -> int:
+        """How often the sites have been called back after an end."""
+        return self.continuations + self.lost_ends
+
+    @property
+    def final_refusals(self) -> dict[str, str]:
+        """The reason of each site whose refusal will not change."""
+        return {site: answer.reason for site, answer in self.answers.items() if answer.is_final}
 
     def is_done(self, site: str) -> bool:
         """Return whether a site has said that it needs nothing more."""

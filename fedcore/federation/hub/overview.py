@@ -1,4 +1,4 @@
-"""Describe a hub's job for the organizer. The commands and the hub's page show the same text."""
+"""Describe a hub's jobs and studies. The commands and the hub's page show the same text."""
 
 from __future__ import annotations
 
@@ -6,16 +6,23 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import first_names
-from fedcore.federation.hub.jobs import SiteAnswer
-from fedcore.federation.hub.readiness import Readiness, Standing
+from fedcore.federation.hub.readiness import Readiness
+from fedcore.federation.standing import (
+    Standing,
+    StudyOverview,
+    describe_standing,
+    list_participants,
+)
 from fedcore.runs.event_reader import read_end
 
 if TYPE_CHECKING:
     from fedcore.federation.hub.directory import Federation, ServerState
     from fedcore.federation.hub.jobs import HubJob, HubJobStatus
+    from fedcore.federation.hub.studies import HubStudy
     from fedcore.spec import Spec
 
 _NAMED = 8
+_HUB_IS_OFF = "The hub is not running; start it with `fedcore hub serve`"
 
 
 class SiteLine(NamedTuple):
@@ -26,6 +33,7 @@ class SiteLine(NamedTuple):
     note: str
     is_ready: bool
     is_out: bool
+    has_final_refusal: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +92,7 @@ def read_overview(job: HubJob, federation: Federation, server: ServerState | Non
     if status.has_ended:
         wait = JobWait()
     elif server is None:
-        wait = JobWait("The hub is not running; start it with `fedcore hub serve`")
+        wait = JobWait(_HUB_IS_OFF)
     elif is_concluding:
         wait = JobWait("The hub is writing the results")
     elif request.stopped:
@@ -96,16 +104,35 @@ def read_overview(job: HubJob, federation: Federation, server: ServerState | Non
     )
 
 
+def read_study_overview(
+    study: HubStudy, federation: Federation, server: ServerState | None
+) -> StudyOverview:
+    """Describe a study's request, with the arguments and errors of `read_overview`."""
+    request = study.read_request()
+    answers = study.read_status(request.uid).answers
+    connected = () if server is None else server.connected
+    sites = list_participants(request.terms, answers, federation.keys, connected)
+    return StudyOverview(request.uid, request.terms, sites, _HUB_IS_OFF if server is None else "")
+
+
 def _describe_site(name: str, readiness: Readiness, status: HubJobStatus) -> SiteLine:
     standing = readiness.sites[name]
-    answer = status.answers.get(name, SiteAnswer(state="waiting"))
-    text = str(standing)
-    if status.has_ended and standing is not Standing.REMOVED:
+    answer = status.answers.get(name)
+    has_final_refusal = name in status.final_refusals
+    if not status.has_ended or standing is Standing.NOT_A_MEMBER:
+        text = describe_standing(standing, answer, "job")
+    elif has_final_refusal:
+        text = describe_standing(Standing.REFUSED, answer, "job")
+    else:
         text = _describe_delivery(name, status)
-    elif answer.reason and standing in {Standing.READY, Standing.PAUSED, Standing.REFUSED}:
-        text += f": {answer.reason}"
-    label = f"{name} (validation)" if name in readiness.validators else name
-    return SiteLine(label, text, answer.note, standing is Standing.READY, name in readiness.out)
+    return SiteLine(
+        name=f"{name} (validation)" if name in readiness.validators else name,
+        standing=text,
+        note="" if answer is None else answer.note,
+        is_ready=standing is Standing.READY,
+        is_out=name in readiness.out,
+        has_final_refusal=has_final_refusal,
+    )
 
 
 def _describe_delivery(name: str, status: HubJobStatus) -> str:
@@ -122,6 +149,8 @@ def _describe_wait(readiness: Readiness, status: HubJobStatus) -> JobWait:
             "It will wait in case that changes; you can also stop it, and change the job or its "
             "sites"
         )
+        if not readiness.can_do_without(status.final_refusals):
+            advice = "It will end within a minute"
         headline = f"The job cannot run without {first_names(readiness.out, _NAMED)}"
         return JobWait(headline, f"{readiness.obstacle}. {advice}")
     if not readiness.can_run(status):

@@ -1,4 +1,4 @@
-"""The hub's page: its sites and jobs, with a link to each job's report.
+"""The hub's page: its sites, studies and jobs, with a link to each job's report.
 
 It is read-only, and for this machine. Stewards' notes can quote patients, so its address has a
 secret that other users of the machine do not know.
@@ -7,6 +7,7 @@ secret that other users of the machine do not know.
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -15,7 +16,8 @@ from aiohttp import web
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from fedcore._util.process.options import is_loopback
-from fedcore.federation.hub.overview import read_overview
+from fedcore.federation.hub.overview import read_overview, read_study_overview
+from fedcore.federation.hub.studies import list_studies
 from fedcore.http_server.connection import connection_of
 from fedcore.protocol.run_files import REPORT
 
@@ -82,7 +84,12 @@ class HubPage:
         for job in jobs[:_SHOWN_JOBS]:
             with suppress(ValueError):  # the runner logs it
                 shown.append((read_overview(job, federation, server), (job.path / REPORT).exists()))
+        studies = []
+        for study in list_studies(self._runner.directory):
+            with suppress(ValueError):  # likewise
+                studies.append(read_study_overview(study, federation, server))
         return self._template.render(
+            studies=[study for study in studies if time.time() < study.terms.ends_at],
             federation=federation,
             connected=server.connected,
             jobs=shown,

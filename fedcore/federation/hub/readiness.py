@@ -6,10 +6,10 @@ There is no I/O and no clock here.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import TYPE_CHECKING, Self
 
 from fedcore._util.text import count
+from fedcore.federation.standing import OUT, Standing, find_standing
 from fedcore.protocol.groups import FEW_SITES
 from fedcore.spec.main_metric import TEST_PREFIX
 from fedcore.spec.quorum import required
@@ -19,31 +19,6 @@ if TYPE_CHECKING:
 
     from fedcore.federation.hub.jobs import HubJobStatus
     from fedcore.spec import Spec
-
-
-class Standing(StrEnum):
-    """Where a site stands on a job. The values follow the site's name in a sentence."""
-
-    READY = "is ready"
-    WAITING = "has yet to approve, or is checking its data"
-    UNREACHED = "has yet to approve, and is not connected"
-    AWAY = "has approved, but is not connected"
-    PAUSED = "has paused the job"
-    DECLINED = "has declined"
-    REFUSED = "refuses the job"
-    FINISHED = "has already finished the job"
-    REMOVED = "was removed from the federation"
-
-
-_OUT = (Standing.DECLINED, Standing.REFUSED, Standing.FINISHED, Standing.REMOVED)
-_IF_AWAY = {
-    "ready": Standing.AWAY,
-    "paused": Standing.AWAY,
-    "declined": Standing.DECLINED,
-    "refused": Standing.REFUSED,
-    "done": Standing.FINISHED,
-}
-_IF_CONNECTED = _IF_AWAY | {"ready": Standing.READY, "paused": Standing.PAUSED}
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,16 +35,14 @@ class Readiness:
         """Return the readiness of a job, given the sites of the federation and those that are
         connected.
         """
-
-        def find_standing(name: str) -> Standing:
-            state = status.answers[name].state if name in status.answers else ""
-            if name not in members:
-                return Standing.REMOVED
-            if name in connected:
-                return _IF_CONNECTED.get(state, Standing.WAITING)
-            return _IF_AWAY.get(state, Standing.UNREACHED)
-
-        return cls(spec, {site.name: find_standing(site.name) for site in spec.workers.sites})
+        standings = {}
+        for site in spec.workers.sites:
+            standings[site.name] = find_standing(
+                status.answers.get(site.name),
+                is_member=site.name in members,
+                is_connected=site.name in connected,
+            )
+        return cls(spec, standings)
 
     def having(self, *standings: Standing) -> list[str]:
         """Return the sites with one of these standings."""
@@ -78,13 +51,13 @@ class Readiness:
     @property
     def out(self) -> list[str]:
         """The sites that do not take part, unless something changes."""
-        return self.having(*_OUT)
+        return self.having(*OUT)
 
     @property
     def pending(self) -> list[str]:
         """The sites that are neither ready nor out."""
         return [
-            name for name, standing in self.sites.items() if standing not in {Standing.READY, *_OUT}
+            name for name, standing in self.sites.items() if standing not in {Standing.READY, *OUT}
         ]
 
     @property
@@ -120,6 +93,10 @@ class Readiness:
         """Return whether the job can start or, if it has had a turn, continue."""
         has_started = status.phase == "Running" or status.yields
         return self.can_continue if has_started else self.can_start
+
+    def can_do_without(self, sites: Collection[str]) -> bool:
+        """Return whether the job could run if all but these sites were ready."""
+        return not self._find_shortage(self.sites.keys() - sites)
 
     def are_enough(self, present: Collection[str]) -> bool:
         """Return whether these sites can complete a round."""

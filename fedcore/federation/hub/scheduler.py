@@ -23,10 +23,12 @@ from fedcore._util.text import first_names, one_line
 from fedcore.coordinator.main import EXIT_FAILED, EXIT_TERMINATED, EXIT_USAGE
 from fedcore.federation.final_model import FinalModel
 from fedcore.federation.hub.directory import HubDirectory, HubSite, ServerState
-from fedcore.federation.hub.jobs import HubJobStatus, SiteAnswer, list_jobs
-from fedcore.federation.hub.readiness import Readiness, Standing
-from fedcore.federation.offering import LongPolls, OfferQuota, make_offer
+from fedcore.federation.hub.jobs import HubJobStatus, list_jobs
+from fedcore.federation.hub.readiness import Readiness
+from fedcore.federation.hub.studies import list_studies
+from fedcore.federation.offering import LongPolls, OfferQuota, make_offer, make_study_request
 from fedcore.federation.offers import DELIVERING, MAX_JOBS, Offer
+from fedcore.federation.standing import OTHER_SITES_SECONDS, SiteAnswer, Standing
 from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.auth.tokens import read_or_create_key
 from fedcore.protocol.errors import RpcFaultError
@@ -51,7 +53,8 @@ if TYPE_CHECKING:
 
     from fedcore._util.files.fingerprint import Fingerprint
     from fedcore.federation.hub.jobs import HubJob, HubJobRequest
-    from fedcore.federation.offers import SiteReport
+    from fedcore.federation.hub.studies import HubStudy, HubStudyRequest, HubStudyStatus
+    from fedcore.federation.offers import SiteReport, StudyRequest
     from fedcore.protocol.progress_response import Progress
     from fedcore.runs.state import RunState
     from fedcore.spec import FederatedJob, Site, Spec
@@ -112,6 +115,8 @@ class ServedJob:
     """The status as it is on disk."""
     done_since: dict[str, float] = field(default_factory=dict)
     """When each site first reported ``done`` although the job has not ended."""
+    refused_since: float | None = None
+    """Since when final refusals have kept it from running, in monotonic seconds."""
     process: CoordinatorProcess | None = None
     conclusion: Future[RunState] | None = None
     """The writing of its final files."""
@@ -157,8 +162,18 @@ class ServedJob:
         return self.request.continuations > self.status.continuations
 
 
+@dataclass(slots=True)
+class ServedStudy:
+    """A study's request, and the sites' answers to it."""
+
+    folder: HubStudy
+    request: HubStudyRequest
+    status: HubStudyStatus
+    is_status_written: bool = True
+
+
 class HubRunner:
-    """The jobs of a running hub.
+    """The jobs and studies of a running hub.
 
     Parameters
     ----------
@@ -175,6 +190,7 @@ class HubRunner:
         self.federation = directory.read()
         self.jobs: dict[str, ServedJob] = {}
         """By their ID, which is the name of their folder."""
+        self._studies: dict[str, ServedStudy] = {}
         self.page = ""
         self.polls = LongPolls()
         self.wake: Callable[[], object] = lambda: None
@@ -230,8 +246,11 @@ class HubRunner:
         for job in self.jobs.values():
             if job.request.uid in report.states and site in job.sites:
                 self._take_answer(job, site, report)
+        for study in self._studies.values():
+            if study.request.uid in report.states and site in study.request.terms.all_sites:
+                self._take_study_answer(study, site, SiteAnswer.of(report, study.request.uid))
 
-    def offers(self, site: str) -> list[Offer]:
+    def offers(self, site: str) -> list[Offer | StudyRequest]:
         """Return the offers for a site."""
         jobs = [job for job in self.jobs.values() if self._is_offered(job, site)]
         # If not all fit, leave out those first that the site is done with.
@@ -242,6 +261,13 @@ class HubRunner:
                 quota.add(self._offer(job, site))
             if quota.is_exceeded:
                 break
+
+        keys = {name: member.key for name, member in self.federation.sites.items() if member.key}
+        for name, study in self._studies.items():
+            request = study.request
+            if site in request.terms.all_sites and time.time() < request.terms.ends_at:
+                with self._surviving(f"study {name}"):
+                    quota.add(make_study_request(request.study, site, keys, uid=request.uid))
         return quota.offers
 
     def _is_offered(self, job: ServedJob, site: str) -> bool:
@@ -254,22 +280,41 @@ class HubRunner:
         is_recent = time.time() < status.since + _NOTES_SECONDS
         return status.phase == "Failed" and site in status.participants and is_recent
 
-    def _take_answer(self, job: ServedJob, site: str, report: SiteReport) -> None:
+    def _take_study_answer(self, study: ServedStudy, site: str, answer: SiteAnswer) -> None:
+        if answer != study.status.answers.get(site):
+            study.status.answers[site] = answer
+            study.is_status_written = False
+            reason = answer.reason or None
+            log_event("site", name=site, study=study.folder.name, state=answer.state, why=reason)
+            self.wake()
+
+    def _is_outdated(self, job: ServedJob, site: str, report: SiteReport) -> bool:
+        """Return whether a site has answered before it learned that the job was resumed."""
         uid = job.request.uid
         status = job.status
-        state = report.states[uid]
-        # Give the site time to learn that the job was resumed.
-        if state == "done" and status.continuations and not status.has_ended:
+        if status.has_ended or not status.continuations:
+            return False
+        if report.states[uid] == "refused":
+            return report.restarts.get(uid, 0) < status.restarts
+        # A site that stays done knows more than the hub, which may have been restored.
+        if report.states[uid] == "done":
             done_since = job.done_since.setdefault(site, self._clock())
-            if self._clock() < done_since + AWAY_SECONDS:
-                state = "waiting"
+            return self._clock() < done_since + AWAY_SECONDS
+        return False
 
-        # Store the answer. After the end, a note stays even if the site no longer repeats it.
+    def _take_answer(self, job: ServedJob, site: str, report: SiteReport) -> None:
+        status = job.status
+        if self._is_outdated(job, site, report):
+            status.answers.pop(site, None)
+            return
+        answer = SiteAnswer.of(report, job.request.uid)
+        state = answer.state
+
+        # After the end, a note and a final refusal stay even if the site no longer repeats them.
         before = status.answers.get(site)
-        note = one_line(report.notes.get(uid, ""))
         if status.has_ended and before is not None:
-            note = note or before.note
-        answer = SiteAnswer(state=state, reason=one_line(report.refused.get(uid, "")), note=note)
+            kept = before if before.is_final else answer
+            answer = kept.model_copy(update={"state": state, "note": answer.note or before.note})
         if answer != before:
             status.answers[site] = answer
             # Without the note, because others may be able to read a service's log.
@@ -315,7 +360,7 @@ class HubRunner:
             submitted=request.submitted,
             phase=DELIVERING if site in status.undelivered else status.phase,
             stopped=request.stopped and status.phase == "Failed",
-            restarts=status.continuations + status.lost_ends,
+            restarts=status.restarts,
         )
 
     def _spec(self, job: ServedJob, skipped: Collection[str] = ()) -> Spec:
@@ -352,6 +397,11 @@ class HubRunner:
                     self._advance(job)
             with self._surviving(name):
                 self._publish_status(job)
+        for name, study in self._studies.items():
+            if not study.is_status_written:
+                with self._surviving(f"study {name}"):
+                    study.folder.write_status(study.status)
+                    study.is_status_written = True
         self._publish_state()
         self.polls.notify()
 
@@ -434,6 +484,21 @@ class HubRunner:
                     if current != self._seen.get(folder.path) or folder.id not in self.jobs:
                         self._read_job(folder)
                         self._seen[folder.path] = current
+        with self._surviving(self.directory.studies.name):
+            self._read_studies()
+
+    def _read_studies(self) -> None:
+        studies = {}
+        for folder in list_studies(self.directory):
+            with self._surviving(f"study {folder.name}"):
+                study = self._studies.get(folder.name)
+                current = fingerprint(folder.request_file)
+                if study is None or current != self._seen.get(folder.path):
+                    request = folder.read_request()
+                    study = ServedStudy(folder, request, folder.read_status(request.uid))
+                    self._seen[folder.path] = current
+                studies[folder.name] = study
+        self._studies = studies
 
     def _read_job(self, folder: HubJob) -> None:
         request = folder.read_request()
@@ -505,7 +570,7 @@ class HubRunner:
     def _advance(self, job: ServedJob) -> None:
         """Take a job's next step: start, supervise, conclude, end, and draw the report."""
         if job.is_open:
-            job.failure = self._find_lost_end(job)
+            job.failure = self._find_lost_end(job) or self._find_refusal(job)
         if job.process is not None:
             self._supervise(job, job.process)
         elif job.conclusion is not None:
@@ -536,6 +601,25 @@ class HubRunner:
         )
         return End(Phase.FAILED, EndReason.INTERRUPTED, message)
 
+    def _find_refusal(self, job: ServedJob) -> End | None:
+        """Return a failure if the job needs sites whose refusals will not change."""
+        refusals = job.status.final_refusals
+        if not refusals or self._readiness(job).can_do_without(refusals):
+            job.refused_since = None
+            return None
+
+        # Wait for the other sites, or the organizer would spend a job on finding each refusal.
+        if job.refused_since is None:
+            job.refused_since = self._clock()
+        pending = self._readiness(job).pending
+        if pending and self._clock() < job.refused_since + OTHER_SITES_SECONDS:
+            return None
+
+        sentences = [f"{site} refuses the job: {refusals[site]}" for site in sorted(refusals)]
+        if pending:
+            sentences.append(f"The job was still waiting for {first_names(pending, 8)}")
+        return End(Phase.FAILED, EndReason.SITE_REFUSED, ". ".join(sentences))
+
     def _reopen(self, job: ServedJob) -> None:
         """Queue a resumed job again, once its earlier report is written."""
         if job.drawing is not None and not job.drawing.done():
@@ -549,6 +633,7 @@ class HubRunner:
         job.final_model = None
         job.drawing = None
         job.done_since.clear()
+        job.refused_since = None
         job.status = HubJobStatus(
             continuations=continuations, lost_ends=job.status.lost_ends, since=time.time()
         )

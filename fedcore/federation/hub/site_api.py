@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from aiohttp import ClientSession
 
     from fedcore.federation.hub.scheduler import HubRunner, ServedJob
-    from fedcore.federation.offers import Offer, SiteReport
+    from fedcore.federation.offers import Offer, SiteReport, StudyRequest
 
 
 class SitePort:
@@ -74,7 +74,9 @@ class _MemberEndpoint(SiteEndpoint):
 class _OfferEndpoint(_MemberEndpoint):
     """Exchanges a site's report for its offers."""
 
-    async def offers(self, caller: SiteCaller, report: SiteReport, seen: str) -> list[Offer]:
+    async def offers(
+        self, caller: SiteCaller, report: SiteReport, seen: str
+    ) -> list[Offer | StudyRequest]:
         runner = self._runner
         runner.take_report(caller.name, report)
         return await runner.polls.next_offers(lambda: runner.offers(caller.name), seen)

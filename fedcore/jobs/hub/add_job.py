@@ -16,6 +16,7 @@ from fedcore._util.files.sync import copy_atomically, sync_directory, write_atom
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.spool import SpoolFile
 from fedcore.federation.hub.jobs import HubJob, HubJobRequest
+from fedcore.federation.hub.studies import amend_request
 from fedcore.federation.offers import OfferedProject
 from fedcore.jobs.preparation import (
     announce,
@@ -75,6 +76,7 @@ def add_job(hub: HubDirectory, request: RunRequest, messenger: Messenger) -> Hub
         (job.path / EVENTS).touch()
         job.write_request(hub_request)
         announce(project, messenger)
+        amend_request(hub, definition.spec.study)
         return _publish(hub, job, definition.name)
 
 

@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Final
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.hub.jobs import HubJob, list_jobs
-from fedcore.federation.hub.overview import read_overview
+from fedcore.federation.hub.overview import read_overview, read_study_overview
+from fedcore.federation.hub.studies import HubStudy, amend_request, list_studies
 from fedcore.jobs.directory_job import DirectoryJob
 from fedcore.jobs.errors import JobError, as_job_error
 from fedcore.jobs.hub.add_job import add_job, find_unsupported
-from fedcore.jobs.interface import Holdup, SiteState
+from fedcore.jobs.interface import Blocker, SiteState
 from fedcore.jobs.local.runs import find_hub_job
 from fedcore.jobs.preparation import find_site_objections, raise_problems, refusing_project
 from fedcore.protocol.auth.keys import show_fingerprint
@@ -32,10 +33,11 @@ if TYPE_CHECKING:
     from fedcore.federation.hub.jobs import HubJobRequest
     from fedcore.federation.hub.overview import JobOverview
     from fedcore.federation.invitation import Invitation
+    from fedcore.federation.standing import StudyOverview
     from fedcore.jobs.interface import JobHandle, Messenger, RunRequest
     from fedcore.protocol.events import Event
     from fedcore.runs.summary import RunSummary
-    from fedcore.spec import FederatedJob
+    from fedcore.spec import FederatedJob, StudySpec
 
 _GLANCES = 10
 _GLANCE_SECONDS = 0.025
@@ -75,9 +77,42 @@ class HubBackend:
         return HubJobHandle(run_dir, self._messenger)
 
     @as_job_error()
+    def members(self) -> list[str]:
+        """Return the names of the sites that have joined."""
+        return list(self._hub.read().keys)
+
+    @as_job_error()
+    def request_study(self, study: StudySpec) -> str:
+        """Offer a study to its sites, and return the UID of the request."""
+        assert study.terms is not None
+        return HubStudy(self._hub, study.terms.name).request(study)
+
+    @as_job_error()
+    def read_study(self, name: str) -> StudyOverview:
+        """Return the sites' last answers to a study's request, even if the hub is not running."""
+        hub = self._hub
+        return read_study_overview(HubStudy(hub, name), hub.read(), hub.read_server())
+
+    def _describe_studies(self) -> dict[str, list[str]]:
+        """Return, for each site, a sentence on each of its studies that has not expired."""
+        sentences: dict[str, list[str]] = {}
+        for folder in list_studies(self._hub):
+            try:
+                study = self.read_study(folder.name)
+            except JobError as error:
+                self._messenger.say(f"warning: {error}")
+                continue
+            if time.time() >= study.terms.ends_at:
+                continue
+            for site in study.sites:
+                sentences.setdefault(site.name, []).append(f"study {folder.name}: {site.sentence}")
+        return sentences
+
+    @as_job_error()
     def sites(self) -> list[SiteState]:
         """Return all sites. While the hub runs, say which are connected."""
         server = self._hub.read_server()
+        studies = self._describe_studies()
         sites = []
         for name, site in self._hub.read().sites.items():
             state: str = site.state
@@ -87,7 +122,8 @@ class HubBackend:
                 state = "connected" if name in server.connected else "not connected"
             key = show_fingerprint(site.key) if site.key else ""
             version = server and server.versions.get(name)
-            sites.append(SiteState(name, state, key, f"version {version}" if version else ""))
+            note = f"version {version}" if version else ""
+            sites.append(SiteState(name, state, key, note, tuple(studies.get(name, ()))))
         return sites
 
     @as_job_error()
@@ -169,21 +205,26 @@ class HubJobHandle(DirectoryJob):
             lines += [describe_note(site.name, site.note) for site in overview.sites if site.note]
         return [*super().explain(), *map(Remark, lines)]
 
-    def holdups(self) -> list[Holdup]:
+    def blockers(self) -> list[Blocker]:
         """Return the sites that are not ready, or else whatever the job waits for."""
         overview = self._overview()
-        if overview.is_over:
+        if overview.status.phase == "Succeeded":
             return []
-        holdups = []
-        for site in overview.sites:
+        sites = [site for site in overview.sites if not site.is_ready]
+        # After the end, only the refusals that have caused it still matter.
+        if overview.is_over:
+            sites = [site for site in sites if site.has_final_refusal]
+        blockers = []
+        for site in sites:
             sentence = f"{site.name} {site.standing}"
             if site.note:
                 sentence += f". {describe_note(site.name, site.note)}"
-            if not site.is_ready:
-                holdups.append(Holdup(sentence, site.is_out))
-        if overview.waiting and (not holdups or self._hub.read_server() is None):
-            return [Holdup(overview.waiting)]
-        return holdups
+            blockers.append(Blocker(sentence, site.is_out or site.has_final_refusal))
+        if overview.is_over:
+            return blockers
+        if overview.waiting and (not blockers or self._hub.read_server() is None):
+            return [Blocker(overview.waiting)]
+        return blockers
 
     @as_job_error()
     def stop(self) -> None:
@@ -214,6 +255,10 @@ class HubJobHandle(DirectoryJob):
                 "continuations": request.continuations + 1,
             }
             self._job.write_request(request.model_copy(update=changes))
+        # Resuming an old job as it was must not undo a later amendment.
+        study = self.definition().spec.study
+        if study != request.parse().spec.study:
+            amend_request(self._hub, study)
 
     def _change_job(self, request: HubJobRequest, assignments: Sequence[tuple[str, str]]) -> object:
         """Return the content of the job with the assignments, if that can continue the run."""

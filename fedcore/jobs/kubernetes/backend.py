@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self
 
-from fedcore._util.text import one_line
+from fedcore._util.text import count, one_line
 from fedcore.jobs.errors import JobError
-from fedcore.jobs.interface import Holdup
+from fedcore.jobs.interface import Blocker, Remark
 from fedcore.jobs.kubernetes.explain import explain
 from fedcore.jobs.kubernetes.fetch import find_retained_run
 from fedcore.jobs.kubernetes.kubectl import Kubectl
@@ -20,17 +21,20 @@ from fedcore.jobs.kubernetes.sites import NamespaceSites, admitted_sites, read_s
 from fedcore.jobs.kubernetes.snapshot import spec_in_effect, take_snapshot
 from fedcore.jobs.kubernetes.status_events import events_between
 from fedcore.jobs.kubernetes.status_summary import summarize_status
+from fedcore.jobs.kubernetes.studies import amend_request, read_study, request_study
 from fedcore.jobs.kubernetes.submit import prepare, prepare_change, stored_draft, submit
 from fedcore.jobs.kubernetes.watcher import JobSource, is_at_rest, list_objects
 from fedcore.protocol.run_files import EVENTS
 from fedcore.reporting.write_report import read_summary
 from fedcore.runs.event_reader import read_events
+from fedcore.spec import StudySpec
 from fedcore.spec.loading import InvalidJobError, check_draft
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from fedcore.jobs.interface import LogSelection, Messenger, Remark, RunRequest
+    from fedcore.federation.standing import StudyOverview
+    from fedcore.jobs.interface import LogSelection, Messenger, RunRequest
     from fedcore.jobs.kubernetes.kubectl import Target
     from fedcore.jobs.kubernetes.snapshot import Snapshot
     from fedcore.jobs.kubernetes.submit import Submission
@@ -70,6 +74,7 @@ class KubernetesBackend(NamespaceSites):
         metadata = submission.job["metadata"]
         source = self._source(metadata["name"], metadata.get("namespace"))
         submit(source, submission)
+        _amend_study(source, submission.job)
         return KubernetesJob(source)
 
     def manifests(self, request: RunRequest) -> str:
@@ -94,6 +99,18 @@ class KubernetesBackend(NamespaceSites):
         """Return what the sites have last told the gateway."""
         statuses = read_site_statuses(self.kubectl).items()
         return {site: status.studies[study] for site, status in statuses if study in status.studies}
+
+    def members(self) -> list[str]:
+        """Return the names of the sites that are admitted."""
+        return admitted_sites(self.kubectl)
+
+    def request_study(self, study: StudySpec) -> str:
+        """Create or update a FederatedStudy, and return the UID of its request."""
+        return request_study(self.kubectl, study)
+
+    def read_study(self, name: str) -> StudyOverview:
+        """Return what the sites have last told the gateway about a FederatedStudy."""
+        return read_study(self.kubectl, name)
 
     def find(self, name: str) -> KubernetesJob:
         """Return a job by name, or the newest one for ``latest``.
@@ -185,12 +202,24 @@ class KubernetesJob:
 
     def explain(self) -> list[Remark]:
         """Return the job's state, what blocks it, and whether it can be continued."""
-        return explain(self._source.read(), datetime.now(UTC), self.command)
+        remarks = explain(self._source.read(), datetime.now(UTC), self.command)
+        with suppress(JobError):  # the job may be invalid, or the user may not list sites
+            remarks += map(Remark, self._describe_jobs_left())
+        return remarks
 
-    def holdups(self) -> list[Holdup]:
+    def _describe_jobs_left(self) -> Iterator[str]:
+        study = self.definition().spec.study
+        if study is None or study.terms is None:
+            return
+        name = study.terms.name
+        for site, status in read_site_statuses(self._source.kubectl).items():
+            if name in status.jobs_left:
+                yield f"The study {name} has {count(status.jobs_left[name], 'job')} left at {site}"
+
+    def blockers(self) -> list[Blocker]:
         """Return the sites that have told the gateway why they are not taking part."""
         return [
-            Holdup(f"{site}: {one_line(refusal.reason)}", refusal.final)
+            Blocker(f"{site}: {one_line(refusal.reason)}", refusal.final)
             for site, status in read_site_statuses(self._source.kubectl).items()
             for refusal in status.refused
             if refusal.job == self.name
@@ -242,7 +271,19 @@ class KubernetesJob:
         job = self._source.get()
         changed = prepare_change(job, project, assignments, self._source)
         resume(self._source, job, changed)
+        # Resuming an old job as it was must not undo a later amendment.
+        if changed.job["spec"].get("study") != job["spec"].get("study"):
+            _amend_study(self._source, changed.job)
 
     def command(self, verb: str, *arguments: str) -> str:
         """Return the shell command that applies a verb to this job."""
         return self._source.command(verb, *arguments)
+
+
+def _amend_study(source: JobSource, job: dict[str, Any]) -> None:
+    """Update the request of a job's study. The job runs already, so a failure is only a warning."""
+    study = StudySpec.model_validate(job["spec"].get("study") or {})
+    try:
+        amend_request(source.kubectl, study)
+    except JobError as error:
+        source.messenger.say(f"warning: the FederatedStudy, if any, was not updated: {error}")

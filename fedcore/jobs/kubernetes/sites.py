@@ -14,10 +14,12 @@ from typing import TYPE_CHECKING, Any
 from pydantic import ValidationError
 
 from fedcore._util.files.sync import write_atomically
-from fedcore._util.text import one_line, validation_message
+from fedcore._util.text import count, one_line, validation_message
 from fedcore.federation.invitation import Invitation, Reply
+from fedcore.federation.standing import StudyParticipant, find_standing
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.interface import SiteState
+from fedcore.jobs.kubernetes.studies import is_connected, read_answer
 from fedcore.jobs.kubernetes.watcher import list_objects
 from fedcore.protocol.auth.certificates import CertificateError, only_certificates
 from fedcore.protocol.auth.keys import show_fingerprint
@@ -65,7 +67,8 @@ class NamespaceSites:
             facts = [*_describe_status(status, now), *_describe_workers(name, jobs)]
             note = "; ".join(map(one_line, facts))
             fingerprint = show_fingerprint(spec.public_key)
-            states.append(SiteState(name, _site_state(spec, now), fingerprint, note))
+            studies = tuple(_describe_studies(name, spec, status, now))
+            states.append(SiteState(name, _site_state(spec, now), fingerprint, note, studies))
         return states
 
     def invite(
@@ -227,9 +230,25 @@ def _describe_status(status: SiteStatus, now: datetime) -> Iterator[str]:
     if status.version:
         yield f"version {status.version}"
     for refusal in status.refused:
-        yield f"refuses {refusal.job}: {refusal.reason}"
+        verb = "refuses" if refusal.final else "is not ready for"
+        yield f"{verb} {refusal.job}: {refusal.reason}"
     for note in status.notes:
         yield f"says about {note.job}: {note.note}"
+
+
+def _describe_studies(
+    name: str, spec: SiteSpec, status: SiteStatus, now: datetime
+) -> Iterator[str]:
+    for entry in status.answers:
+        answer = read_answer(entry, status)
+        standing = find_standing(
+            answer, is_member=spec.is_active(now), is_connected=is_connected(status, now)
+        )
+        site = StudyParticipant(name, only_validates=False, standing=standing, answer=answer)
+        yield f"study {entry.study}: {site.sentence}"
+    # A study may have jobs but no request.
+    for study in status.jobs_left.keys() - {entry.study for entry in status.answers}:
+        yield f"study {study}: {name} has {count(status.jobs_left[study], 'job')} left"
 
 
 def _describe_workers(site: str, jobs: list[dict[str, Any]]) -> Iterator[str]:

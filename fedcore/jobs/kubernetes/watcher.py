@@ -37,7 +37,7 @@ _NOT_FOUND = 404
 
 
 def list_objects(kubectl: Kubectl, plural: str) -> list[dict[str, Any]]:
-    """Return the ``federatedjobs`` or the ``federatedsites`` of the namespace."""
+    """Return the namespace's objects of one of FedCore's kinds, such as ``federatedjobs``."""
     try:
         return kubectl.http.items(_fedcore_path(kubectl, plural))
     except ApiError as error:

@@ -32,7 +32,7 @@ from fedcore.tasks.job_disclosure_level import ANALYSES
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from fedcore.jobs.interface import Holdup, JobHandle, Messenger, RunRequest
+    from fedcore.jobs.interface import Blocker, JobHandle, Messenger, RunRequest
     from fedcore.jobs.local.launch import Launch
     from fedcore.protocol.events import Event
     from fedcore.runs.summary import RunSummary
@@ -109,7 +109,7 @@ class LocalJob(DirectoryJob):
             if follow:
                 yield None
 
-    def holdups(self) -> list[Holdup]:
+    def blockers(self) -> list[Blocker]:
         """Return nothing, because there are no sites."""
         return []
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.sync import write_atomically
 from fedcore.federation.site.records import checksum
+from fedcore.federation.standing import OTHER_SITES_SECONDS
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.local.backend import LocalBackend
@@ -27,15 +28,13 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.jobs.interface import Backend, Holdup, JobHandle
+    from fedcore.jobs.interface import Backend, Blocker, JobHandle
     from fedcore.jobs.places import Place
     from fedcore.spec import StudySpec
 
 _LABEL = "study-call"
 _QUIET_SECONDS = 20.0
 """Every job waits briefly for the sites' trials, which is not worth a message."""
-_OTHER_SITES_SECONDS = 60.0
-"""How long a refused job waits for the other sites' answers. A steward may take days."""
 _DECLINED_MIDWAY = (
     "Only its own log says why. In a regression, the usual causes are an outlier, or a category "
     "with hardly any events: transform or merge those, or use pooled thresholds"
@@ -73,9 +72,7 @@ class StudyCall:
         self._spec = spec
         self._sites = tuple(sites)
         self._inputs = inputs
-        # Any amendment needs a new approval.
-        is_trial = spec["task"]["analysis"] == "trial"
-        decisive = study.model_dump_json(include=None if is_trial else _DECISIVE)
+        decisive = study.model_dump_json(include=_DECISIVE)
         contents = {name: hash_file(path) for name, path in inputs.items()}
         question = json.dumps([spec, sites, contents], sort_keys=True)
         protocol = BUILT_IN_ANALYSES[spec["task"]["analysis"]].protocol
@@ -166,15 +163,15 @@ def _wait(job: JobHandle, sites: Sequence[str]) -> None:
             declines[event.worker] = event.reason
         if event is not None:
             continue
-        holdups = job.holdups()
-        if any(holdup.is_refusal for holdup in holdups):
-            answers = _collect_answers(job, events, holdups)
+        blockers = job.blockers()
+        if any(blocker.is_refusal for blocker in blockers):
+            answers = _collect_answers(job, events, blockers)
             job.stop()
-            raise JobError("\n".join(holdup.sentence for holdup in answers))
-        for holdup in holdups:
-            if holdup not in said and time.monotonic() >= quiet_until:
-                TerminalMessenger().say(holdup.sentence)
-                said.add(holdup)
+            raise JobError("\n".join(blocker.sentence for blocker in answers))
+        for blocker in blockers:
+            if blocker not in said and time.monotonic() >= quiet_until:
+                TerminalMessenger().say(blocker.sentence)
+                said.add(blocker)
 
     summary = job.summary()
     if summary.reason == EndReason.INTERRUPTED:
@@ -188,23 +185,23 @@ def _wait(job: JobHandle, sites: Sequence[str]) -> None:
 
 
 def _collect_answers(
-    job: JobHandle, events: Iterator[object], holdups: list[Holdup]
-) -> list[Holdup]:
+    job: JobHandle, events: Iterator[object], blockers: list[Blocker]
+) -> list[Blocker]:
     """After a first refusal, return all sites that refuse, and any that do not answer in time.
 
     Otherwise the organizer would spend a job on finding each of them.
     """
-    deadline = time.monotonic() + _OTHER_SITES_SECONDS
+    deadline = time.monotonic() + OTHER_SITES_SECONDS
     for _ in events:
-        latest = job.holdups()
-        # A job that has ended lists no sites any more.
-        if not any(holdup.is_refusal for holdup in latest):
+        latest = job.blockers()
+        # The job has been stopped, or the sites have changed their answers.
+        if not any(blocker.is_refusal for blocker in latest):
             break
-        holdups = latest
-        have_all_answered = all(holdup.is_refusal for holdup in holdups)
+        blockers = latest
+        have_all_answered = all(blocker.is_refusal for blocker in blockers)
         if have_all_answered or time.monotonic() >= deadline:
             break
-    return holdups
+    return blockers
 
 
 def _describe_declines(reasons: Mapping[str, str], sites: Sequence[str]) -> Iterator[str]:

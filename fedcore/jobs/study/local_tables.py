@@ -4,9 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from fedcore.analyses.cohort.files import mapping_file
+from fedcore.analyses.cohort.loading import read_cohort, read_mapping
+from fedcore.analyses.errors import DataRuleError
 from fedcore.jobs.errors import JobError
+from fedcore.tasks.errors import TableError
+
+if TYPE_CHECKING:
+    from fedcore.spec.sections.codebook import Codebook
 
 
 def find_tables(data: str | Path | Mapping[str, str | Path]) -> dict[str, Path]:
@@ -22,6 +29,20 @@ def find_tables(data: str | Path | Mapping[str, str | Path]) -> dict[str, Path]:
             raise JobError(f"{data} has two tables for {site}; remove one")
         tables[site] = path
     return tables
+
+
+def check_tables(
+    tables: Mapping[str, Path], needed: Sequence[str], codebook: Codebook, person: str | None
+) -> None:
+    """Raise `JobError` with each table that does not fit, and each needed site that has none."""
+    problems = [f"data has no table for {site}" for site in needed if site not in tables]
+    for site, table in tables.items():
+        try:
+            read_cohort(table, codebook, read_mapping(mapping_file(table)), person)
+        except (DataRuleError, TableError, ValueError, OSError) as error:
+            problems.append(f"{site}: {error}")
+    if problems:
+        raise JobError("\n".join(problems))
 
 
 def list_inputs(tables: Mapping[str, Path], sites: Sequence[str]) -> dict[str, Path]:

@@ -16,12 +16,14 @@ from fedcore.analyses.study_report.results import create_analysis, read_result
 from fedcore.analyses.validation.pooling import pool_folds
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.evaluation_project import allows_calibration_plot, validation_task
+from fedcore.jobs.interface import StudyBackend
 from fedcore.jobs.local.runs import RUNS
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.jobs.places import Place
 from fedcore.jobs.python_api.errors import RunError
+from fedcore.jobs.study.approval import wait_for_sites
 from fedcore.jobs.study.calls import StudyCall
-from fedcore.jobs.study.local_tables import find_tables, list_inputs
+from fedcore.jobs.study.local_tables import check_tables, find_tables, list_inputs
 from fedcore.jobs.study.results import StudyFit, StudyResult
 from fedcore.protocol.run_files import JOB, MODEL, RESULTS
 from fedcore.spec import StudySpec
@@ -56,7 +58,7 @@ def _as_run_error() -> Iterator[None]:
 class Study:
     """Analyze the tables of several sites as one (docs/guides/study-session.md).
 
-    Each call is a job. Repeating it returns the stored result, until the data or the codebook
+    Each analysis is a job. Repeating it returns the stored result, until the data or the codebook
     changes. A call raises `RunError` if it does not fit the codebook or the terms, or if a site
     refuses it.
 
@@ -117,11 +119,29 @@ class Study:
     def wait_for_approval(self) -> None:
         """Wait until the study's ``sites`` have approved it, and their tables fit the codebook.
 
-        This counts as one job, in which no number about their rows leaves. Validation sites are
-        first asked by `validate`.
+        This is not a job, and no number about their rows leaves. It prints each site's state as it
+        changes, and then how many jobs remain. Validation sites are asked too, but not waited for.
+        The request stands until the study expires, even if you interrupt the call.
+
+        A local study checks all its tables against the codebook.
+
+        Raises
+        ------
+        RunError
+            One of the ``sites`` declines or refuses, the study has expired, or a local table does
+            not fit. The message names every such site.
         """
-        self._run({"task": {"analysis": "trial", "parameters": {}}})
-        TerminalMessenger().say("All sites are ready, and their tables fit the codebook.")
+        study = self._read()
+        messenger = TerminalMessenger()
+        if self._data:
+            assert study.codebook is not None
+            needed = self._choose_sites(study, (), validates=False)
+            check_tables(find_tables(self._data), needed, study.codebook, self._person)
+            messenger.say("All tables fit the codebook.")
+            return
+        with self._place.connect(messenger) as backend:
+            assert isinstance(backend, StudyBackend)
+            wait_for_sites(backend, study, messenger)
 
     def table_one(
         self,

@@ -123,6 +123,10 @@ ENDS = {
         "its queue uses a feature of Kueue that FedCore does not support",
         "name another queue in the job's label",
     ),
+    "SiteRefused": Explanation(
+        "the study's terms or a site's data do not allow the job",
+        "change the job as the sites' reasons say, or amend the study",
+    ),
     "StartupDeadlineExceeded": Explanation(
         "too few workers were ready within startupDeadlineSeconds",
         "fix what kept the job from starting, or increase startupDeadlineSeconds if nodes start "

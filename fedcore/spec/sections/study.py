@@ -135,6 +135,11 @@ class StudyTerms(Model):
         return self
 
     @property
+    def all_sites(self) -> tuple[str, ...]:
+        """The sites that train, followed by those that only validate."""
+        return tuple(dict.fromkeys(self.sites + self.validation_sites))
+
+    @property
     def ends_at(self) -> float:
         """The end of the last day, in seconds since 1970."""
         last_day = datetime.fromisoformat(self.until).replace(tzinfo=UTC)

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 GROUP, VERSION = API_VERSION.split("/")
 PLURAL = "federatedjobs"
 SITES = "federatedsites"
+STUDIES = "federatedstudies"
 CONTROLLER_NAME = "fedcore.dev/operator"
 """``reportingController`` of the operator's events."""
 FIELD_MANAGER = "fedcore-operator"

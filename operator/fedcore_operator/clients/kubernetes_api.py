@@ -24,8 +24,17 @@ from kubernetes.aio.config.config_exception import ConfigException
 
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.federated_site import SITE_KIND
+from fedcore.spec.federated_study import STUDY_KIND
 from fedcore_operator.api.kueue import KUEUE_API_VERSION
-from fedcore_operator.api.names import FIELD_MANAGER, GROUP, JOB_LABEL, PLURAL, SITES, VERSION
+from fedcore_operator.api.names import (
+    FIELD_MANAGER,
+    GROUP,
+    JOB_LABEL,
+    PLURAL,
+    SITES,
+    STUDIES,
+    VERSION,
+)
 from fedcore_operator.controller.api_responses import ApiStatus
 from fedcore_operator.errors import NoClusterError
 
@@ -54,6 +63,7 @@ _METHODS = {
 RESOURCES = {
     KIND: (f"/apis/{GROUP}/{VERSION}", PLURAL),
     SITE_KIND: (f"/apis/{GROUP}/{VERSION}", SITES),
+    STUDY_KIND: (f"/apis/{GROUP}/{VERSION}", STUDIES),
     "Pod": ("/api/v1", "pods"),
     "Service": ("/api/v1", "services"),
     "Secret": ("/api/v1", "secrets"),

@@ -1,4 +1,4 @@
-"""``python -m fedcore_operator hub``: offer jobs to sites, and record the sites' reports.
+"""``python -m fedcore_operator hub``: offer jobs and studies to sites, and record their reports.
 
 It runs beside HAProxy in the gateway's pod, and never reads Secrets: the operator publishes the
 coordinators' public keys in the status of the jobs. It also makes HAProxy reload renewed
@@ -26,7 +26,13 @@ from pydantic import ValidationError
 from fedcore._util.files.fingerprint import fingerprint
 from fedcore._util.process.log import log_event
 from fedcore._util.process.options import InvalidOptionsError
-from fedcore.federation.offering import MAX_LIST_BYTES, LongPolls, OfferQuota, make_offer
+from fedcore.federation.offering import (
+    MAX_LIST_BYTES,
+    LongPolls,
+    OfferQuota,
+    make_offer,
+    make_study_request,
+)
 from fedcore.federation.offers import (
     DELIVERING,
     MAX_JOBS,
@@ -36,6 +42,7 @@ from fedcore.federation.offers import (
     Offer,
     OfferedProject,
     SiteReport,
+    StudyRequest,
     qualify_study,
 )
 from fedcore.federation.site_endpoint import SiteCaller, SiteEndpoint
@@ -54,8 +61,10 @@ from fedcore.spec.federated_site import (
     SiteNote,
     SiteSpec,
     SiteStatus,
+    StudyAnswer,
     admitted,
 )
+from fedcore.spec.federated_study import STUDY_KIND, StoredStudy, parse_study
 from fedcore_operator.api.conditions import is_finished
 from fedcore_operator.api.job import Job, last_accepted, parse_job, parse_site, with_sites
 from fedcore_operator.api.settings import HubSettings
@@ -77,7 +86,7 @@ _CHECK_SECONDS = 10.0
 """How often to look for renewed certificates."""
 _MAX_CONNECTIONS = 2000
 """Half of HAProxy's, so that polls leave room for workers."""
-_OVER_QUOTA = "not offered yet: earlier jobs fill this namespace's share of the site's offers"
+_OVER_QUOTA = "not offered yet: other offers fill this namespace's share at the site"
 _FRESH = timedelta(seconds=15)
 """After this long without a report, a site may be talking to another replica."""
 _ENDED_FOR = timedelta(days=30)
@@ -117,6 +126,7 @@ async def _run(settings: HubSettings, hub_key: str) -> None:
         async with asyncio.TaskGroup() as group:
             for namespace in namespaces:
                 group.create_task(gateway.jobs.follow(namespace))
+                group.create_task(gateway.studies.follow(namespace))
                 group.create_task(gateway.sites.follow(namespace))
             if settings.proxy_socket:
                 files = [Path(file) for file in settings.proxy_files]
@@ -191,11 +201,28 @@ class _OpenJob:
 
 
 @dataclass(slots=True)
+class _OpenStudy:
+    """A FederatedStudy, kept like an `_OpenJob`."""
+
+    study: StoredStudy
+    offer_errors: dict[str, str] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
 class _NamespaceOffers:
     """What one namespace has for a site."""
 
-    offers: list[Offer]
-    skipped: list[RefusedJob]
+    offers: list[Offer | StudyRequest]
+    skipped_jobs: list[RefusedJob]
+    skipped_studies: list[StudyAnswer]
+
+    @property
+    def jobs(self) -> list[Offer]:
+        return [offer for offer in self.offers if isinstance(offer, Offer)]
+
+    @property
+    def studies(self) -> list[StudyRequest]:
+        return [offer for offer in self.offers if isinstance(offer, StudyRequest)]
 
 
 class GatewayServer(SiteEndpoint):
@@ -215,6 +242,7 @@ class GatewayServer(SiteEndpoint):
         self.http = HttpServer("127.0.0.1", port, routes, limits=limits)
         self._polls = LongPolls()
         self.jobs = Mirror(kube, KIND, _open_job, namespaces, self._polls.notify)
+        self.studies = Mirror(kube, STUDY_KIND, _open_study, namespaces, self._polls.notify)
         self.sites = Mirror(kube, SITE_KIND, parse_site, namespaces, self._on_sites_changed)
         self._written: dict[JobKey, SiteStatus] = {}
         self._ready: dict[str, dict[str, tuple[bool, datetime]]] = {}
@@ -227,24 +255,26 @@ class GatewayServer(SiteEndpoint):
 
         A suspended site may still poll, because that is how it learns that its jobs are gone.
         """
-        if self.jobs.unlisted or self.sites.unlisted:
+        if self.jobs.unlisted or self.studies.unlisted or self.sites.unlisted:
             raise RpcFaultError(FaultCode.BUSY, "the hub is starting")
         return {spec.public_key for key, spec in self.sites.items() if key.name == site}
 
-    async def offers(self, caller: SiteCaller, report: SiteReport, seen: str) -> list[Offer]:
+    async def offers(
+        self, caller: SiteCaller, report: SiteReport, seen: str
+    ) -> list[Offer | StudyRequest]:
         """Record a site's report, and return its offers once they are not those ``seen``."""
         if caller.public_key not in self._active_keys():
             caller.connection.revoke()
 
         for site_key, listing in self._offers_by_namespace(caller, report).items():
-            self._record_readiness(caller.name, listing.offers, report)
+            self._record_readiness(caller.name, listing.jobs, report)
             # The site need not wait for the API server.
             status = _site_status(site_key.namespace, listing, report)
             task = asyncio.create_task(self._write_status(site_key, status))
             self._status_writes.add(task)
             task.add_done_callback(self._status_writes.discard)
 
-        def list_offers() -> list[Offer]:
+        def list_offers() -> list[Offer | StudyRequest]:
             listings = self._offers_by_namespace(caller, report).values()
             return [offer for listing in listings for offer in listing.offers]
 
@@ -286,17 +316,48 @@ class GatewayServer(SiteEndpoint):
         listings = {}
         for key in sorted(site_keys, key=lambda key: key.namespace):
             quota = OfferQuota(max(MAX_OPEN_OFFERS // shares, 1), MAX_LIST_BYTES // shares)
-            listings[key] = self._list_offers(key.namespace, caller.name, report, quota)
+            skipped_jobs = self._add_jobs(key.namespace, caller.name, report, quota)
+            skipped_studies = self._add_studies(key.namespace, caller.name, quota)
+            listings[key] = _NamespaceOffers(quota.offers, skipped_jobs, skipped_studies)
         return listings
 
-    def _list_offers(
-        self, namespace: str, site: str, report: SiteReport, quota: OfferQuota
-    ) -> _NamespaceOffers:
-        """Return the offers of a namespace to a site, the oldest first, as far as they fit."""
+    def _sites_of(self, namespace: str) -> dict[str, SiteSpec]:
+        return {key.name: spec for key, spec in self.sites.items() if key.namespace == namespace}
+
+    def _add_studies(self, namespace: str, site: str, quota: OfferQuota) -> list[StudyAnswer]:
+        """Add a namespace's requests to a site's quota, and return why any are left out."""
         now = datetime.now(UTC)
-        registered = {
-            key.name: spec for key, spec in self.sites.items() if key.namespace == namespace
-        }
+        registered = self._sites_of(namespace)
+        if not registered[site].is_active(now):
+            return []
+        keys = {name: spec.public_key for name, spec in registered.items()}
+        entries = [entry for key, entry in self.studies.items() if key.namespace == namespace]
+        # All replicas must send the same list.
+        entries.sort(key=lambda entry: entry.study.terms.name)
+        skipped = []
+        for entry in entries:
+            uid, spec, terms = entry.study
+            if site not in terms.all_sites or now.timestamp() >= terms.ends_at:
+                continue
+            if not quota.is_exceeded and site not in entry.offer_errors:
+                try:
+                    quota.add(make_study_request(spec, site, keys, uid=uid, namespace=namespace))
+                except Exception as error:  # noqa: BLE001 - one tenant's study must not stop the others
+                    entry.offer_errors[site] = _describe_invalid_offer(error)
+
+            answer = partial(StudyAnswer, study=terms.name, request=uid)
+            if site in entry.offer_errors:
+                skipped.append(answer(state="refused", reason=entry.offer_errors[site]))
+            elif quota.is_exceeded:
+                skipped.append(answer(state="waiting", reason=_OVER_QUOTA))
+        return skipped
+
+    def _add_jobs(
+        self, namespace: str, site: str, report: SiteReport, quota: OfferQuota
+    ) -> list[RefusedJob]:
+        """Add a namespace's jobs to a site's quota, oldest first. Return why any are left out."""
+        now = datetime.now(UTC)
+        registered = self._sites_of(namespace)
         entries = [entry for key, entry in self.jobs.items() if key.namespace == namespace]
         entries.sort(key=lambda entry: entry.job.created_at)
         skipped = []
@@ -318,7 +379,7 @@ class GatewayServer(SiteEndpoint):
                 )
             elif quota.is_exceeded:
                 skipped.append(RefusedJob(job=job.name, reason=_OVER_QUOTA))
-        return _NamespaceOffers(quota.offers, skipped)
+        return skipped
 
     def _make_offer(
         self, job: Job, site: str, registered: Mapping[str, SiteSpec], phase: str, now: datetime
@@ -378,7 +439,7 @@ def _describe_invalid_offer(error: Exception) -> str:
     if isinstance(error, ValidationError):
         first = error.errors()[0]
         problem = " ".join([*map(str, first["loc"]), first["msg"]])
-    return f"the gateway cannot offer this job: {problem}"[:MAX_REASON_CHARS]
+    return f"the gateway cannot offer it: {problem}"[:MAX_REASON_CHARS]
 
 
 def _site_status(namespace: str, listing: _NamespaceOffers, report: SiteReport) -> SiteStatus:
@@ -386,7 +447,7 @@ def _site_status(namespace: str, listing: _NamespaceOffers, report: SiteReport) 
     jobs = []
     refused = []
     notes = []
-    for offer in listing.offers:
+    for offer in listing.jobs:
         if offer.phase in {Phase.SUCCEEDED, Phase.FAILED}:
             continue
         if offer.uid in report.refused:
@@ -397,7 +458,7 @@ def _site_status(namespace: str, listing: _NamespaceOffers, report: SiteReport) 
             jobs.append(offer.name)
         if note := report.notes.get(offer.uid):
             notes.append(SiteNote(job=offer.name, note=note))
-    refused += listing.skipped
+    refused += listing.skipped_jobs
 
     prefix = qualify_study(namespace, "")
     studies = {
@@ -413,7 +474,37 @@ def _site_status(namespace: str, listing: _NamespaceOffers, report: SiteReport) 
         refused=tuple(refused[:MAX_JOBS]),
         notes=tuple(notes[:MAX_NOTES]),
         studies=studies,
+        answers=tuple(_list_study_answers(listing, report)[:MAX_JOBS]),
+        jobs_left=_count_jobs_left(listing, report),
     )
+
+
+def _list_study_answers(listing: _NamespaceOffers, report: SiteReport) -> list[StudyAnswer]:
+    answers = [
+        StudyAnswer(
+            study=request.name,
+            request=request.uid,
+            state=report.states[request.uid],
+            reason=report.refused.get(request.uid, ""),
+            note=report.notes.get(request.uid, ""),
+        )
+        for request in listing.studies
+        if request.uid in report.states
+    ]
+    return answers + listing.skipped_studies
+
+
+def _count_jobs_left(listing: _NamespaceOffers, report: SiteReport) -> dict[str, int]:
+    """Return how many further jobs a site allows, by the name of the study."""
+    # The count that comes with a finished job may be old.
+    finished = {Phase.SUCCEEDED, Phase.FAILED, DELIVERING}
+    offers: list[Offer | StudyRequest] = [job for job in listing.jobs if job.phase not in finished]
+    offers += listing.studies
+    return {
+        offer.study.terms.name: report.jobs_left[offer.uid]
+        for offer in offers
+        if offer.study.terms is not None and offer.uid in report.jobs_left
+    }
 
 
 def _offered_project(spec: Spec) -> OfferedProject | None:
@@ -453,6 +544,16 @@ def _open_job(raw: Mapping[str, Any]) -> _OpenJob | None:
         return None
     has_started = job.status.coordinator.public_key
     return _OpenJob(job) if job.spec.workers.sites and has_started else None
+
+
+def _open_study(raw: Mapping[str, Any]) -> _OpenStudy | None:
+    """Parse a study. The CRD cannot express all rules, so it may be invalid."""
+    study = parse_study(raw)
+    if study is None:
+        key = object_key(raw)
+        log_event("study_invalid", at="warning", namespace=key.namespace, study=key.name)
+        return None
+    return _OpenStudy(study)
 
 
 async def _renew_certificates(socket: str, files: list[Path]) -> None:

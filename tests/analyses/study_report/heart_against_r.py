@@ -21,7 +21,7 @@ import yaml
 import fedcore
 from fedcore.federation.site.steward import Steward
 
-from .heart_study import COLUMNS, FEDCORE, FILES, HeartStudy, eventually, free_port, has_arrived
+from .heart_study import COLUMNS, FEDCORE, FILES, HeartStudy, eventually, free_port
 
 STUDY = """
 title: Exercise tests and heart disease
@@ -93,7 +93,7 @@ class MappedStudy(HeartStudy):
         mapping = copy.deepcopy(MAPPINGS[site])
         del mapping[variable][setting]
         self.write_mapping(site, mapping)
-        command = [FEDCORE, "site", "try", "trial"]
+        command = [FEDCORE, "site", "try", "heart"]
         trial = subprocess.run(
             command, cwd=self.folder / site, capture_output=True, text=True, check=False
         )
@@ -105,7 +105,7 @@ class MappedStudy(HeartStudy):
 
     def try_and_approve(self, site):
         steward = Steward(self.folder / site / "site")
-        eventually(lambda: has_arrived(steward, "trial"))
+        eventually(steward.store.read_requests)
         for variable, settings in MAPPINGS[site].items():
             for setting in settings:
                 self.leave_out(site, variable, setting)

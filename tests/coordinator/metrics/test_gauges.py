@@ -225,9 +225,9 @@ def ended(tmp_path):
 COORDINATORS = [
     reason
     for reason in EndReason
-    if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED}
+    if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED, EndReason.SITE_REFUSED}
 ]
-"""Words of a coordinator; the other two are its supervisor's."""
+"""Words of a coordinator; the others are its supervisor's."""
 
 
 @pytest.mark.parametrize("reason", COORDINATORS)

@@ -56,7 +56,7 @@ def test_the_page_describes_the_study_and_approving_it_uses_no_job(site):
 
 @pytest.mark.parametrize("by_site", [True, False])
 def test_the_page_names_every_measure_that_may_leave(site, by_site):
-    kinds = [*BUILT_IN_ANALYSES.keys() - {"trial"}, "code"]
+    kinds = [*BUILT_IN_ANALYSES, "code"]
     record = request_study(site, kinds=kinds, results_by_site=by_site)
     of_training = set(record.offer.study.metrics)
     of_validation = {name for names in MEASURES.values() for name in names}

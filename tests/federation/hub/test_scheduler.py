@@ -15,11 +15,14 @@ from fedcore.federation.hub.scheduler import (
     HubRunner,
 )
 from fedcore.federation.offers import SiteReport
+from fedcore.federation.standing import OTHER_SITES_SECONDS
+from fedcore.jobs.hub.backend import HubJobHandle
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.summary import End, end_event
 from fedcore.supervision.restart_backoff import STABLE_SECONDS, Record
 from fedcore.supervision.supervisor import Exited
+from support.messenger import Transcript
 from support.waiting import eventually
 
 
@@ -33,9 +36,9 @@ class Hub:
         self.runner = HubRunner(self.federation.hub, lambda: self.now)
         self.runner.step()
 
-    def submit(self, name):
+    def submit(self, name, **spec):
         job = self.federation.add_job(
-            write_project(self.federation.folder / name, {}, {"task.py": "task = None"}),
+            write_project(self.federation.folder / name, spec, {"task.py": "task = None"}),
         )
         self.runner.step()
         return job
@@ -49,6 +52,18 @@ class Hub:
         offers = self.runner.offers(sites[-1])
         self.runner.step()
         return {offer.name: offer for offer in offers}
+
+    def refuse(self, site, job, *, final=True, restarts=0):
+        fields = {"states": "refused", "refused": f"too few at {site}"}
+        fields |= {"final": final, "restarts": restarts}
+        uid = job.read_request().uid
+        report = SiteReport(**{name: {uid: value} for name, value in fields.items()})
+        self.runner.take_report(site, report)
+        self.runner.step()
+
+    def is_open(self, job):
+        self.runner.step()
+        return self.runner.jobs[job.id].is_open
 
     def wait_for(self, job, phase):
         eventually(lambda: self.runner.step() or job.current_status().phase == phase)
@@ -204,6 +219,49 @@ def test_coordinators_restart_with_backoff(hub, exit_code, lifetimes, backoffs):
         hub.runner._take_exit(job, Exited("coordinator", exit_code))
         assert job.not_before == hub.now + backoff * unit_seconds
     assert job.is_open
+
+
+def test_a_refused_job_ends_with_every_reason_and_can_be_resumed(hub, fedcore):
+    """study-refused-job-keeps-waiting."""
+    job = hub.submit("one")
+    hub.refuse("a", job)
+    hub.poll("b", one="ready")
+    assert hub.is_open(job)
+    hub.refuse("c", job)
+    hub.wait_for(job, "Failed")
+    hub.poll(one="done")
+    reasons = [f"{site} refuses the job: too few at {site}" for site in "ac"]
+    output = fedcore("watch", "one", code=1)
+    assert all(text in output for text in ["SiteRefused", *reasons])
+    blockers = HubJobHandle(job.path, Transcript()).blockers()
+    assert [blocker.sentence for blocker in blockers if blocker.is_refusal] == reasons
+
+    # A site that was away repeats its old answer, however late it returns.
+    fedcore("resume", "one", "--detach")
+    eventually(lambda: hub.runner.step() or job.read_status().continuations)
+    for _ in range(2):
+        hub.now += OTHER_SITES_SECONDS
+        hub.poll("bc", one="ready")
+        hub.refuse("a", job)
+        assert hub.is_open(job)
+    hub.refuse("a", job, restarts=1)
+    hub.wait_for(job, "Failed")
+
+
+@pytest.mark.parametrize(
+    ("percent", "final", "ends"),
+    [
+        pytest.param(100, True, True, id="the others never answer"),
+        pytest.param(100, False, False, id="the site may change its policy"),
+        pytest.param(60, True, False, id="the job can do without the site"),
+    ],
+)
+def test_only_a_final_refusal_of_a_needed_site_ends_a_job(hub, percent, final, ends):
+    plain = {"secureAggregation": {"mode": "off"}}
+    job = hub.submit("one", security=plain, quorum={"percent": percent})
+    hub.refuse("a", job, final=final)
+    hub.now += OTHER_SITES_SECONDS
+    assert hub.is_open(job) != ends
 
 
 def make_newer(path):

@@ -179,7 +179,7 @@ def test_code_and_results_are_only_for_the_sites_of_a_job(hub, federation):
 def test_the_organizer_sees_who_has_yet_to_approve(hub, fedcore):
     """study-live-page-hides-the-sites."""
     hub.poll("a", states="ready")
-    hub.poll("b", states="waiting")
+    hub.poll("b", states="waiting", refused="age is missing", jobsLeft=2)
     assert "Waiting for b, c" in fedcore("list")
     hub.poll("c", states="declined", notes="<script>Not\nnow\x9b")
     why, page = fedcore("why", "study"), hub.page()
@@ -187,13 +187,13 @@ def test_the_organizer_sees_who_has_yet_to_approve(hub, fedcore):
         f" {line}." in why
         for line in (
             "a is ready",
-            "b has yet to approve, or is checking its data",
+            "b is not ready: age is missing (2 jobs left)",
             "c has declined",
             r'c says: "<script>Not now\x9b"',
         )
     )
     assert all("cannot run without c: with up to 4 sites" in text for text in (why, page))
-    assert "<b>b</b> has yet to approve" in page
+    assert "<b>b</b> is not ready: age is missing" in page
     assert "&lt;script&gt;Not now" in page
     assert "study" not in hub.page(Host="rebound.example.org")
     assert "Not now" not in hub.page("/"), "other users of the machine lack the secret"

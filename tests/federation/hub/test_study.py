@@ -18,8 +18,6 @@ from bench.resume import BreakingLink
 from fedcore import RunError, Study
 from fedcore.federation.hub.jobs import list_jobs
 from fedcore.jobs.messenger import TerminalMessenger
-from fedcore.protocol.events import WorkerRegistered
-from fedcore.runs.event_reader import read_events
 from fedcore.version import build_version
 from support.federation import WarmFederation
 from support.waiting import eventually
@@ -102,7 +100,7 @@ def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, s
     told = (
         "is queued",
         'b says: "This site will not share loss, accuracy',
-        "c (validation) has yet to approve",
+        "c (validation) is not ready: it is waiting for approval",
         "Waiting for c.",
     )
     eventually(lambda: all(map(fedcore("why", "network").__contains__, told)))
@@ -131,7 +129,7 @@ def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, s
 
 
 @pytest.mark.slow
-def test_a_session_asks_each_site_once_and_everyone_gets_the_results(federation, fedcore):
+def test_a_session_asks_each_site_once_and_everyone_gets_the_results(federation, fedcore, capsys):
     """study-site-gets-no-regression-table, with secure aggregation."""
     file = Path("session/study.yaml")
     file.parent.mkdir()
@@ -144,20 +142,21 @@ def test_a_session_asks_each_site_once_and_everyone_gets_the_results(federation,
 
     # The user interrupts the wait as soon as it says something, and later calls again.
     with (
-        patch.object(TerminalMessenger, "say", side_effect=KeyboardInterrupt) as say,
-        patch("fedcore.jobs.study.calls._QUIET_SECONDS", 0),
+        patch.object(TerminalMessenger, "say", side_effect=KeyboardInterrupt),
         pytest.raises(KeyboardInterrupt),
     ):
         study.wait_for_approval()
-    assert say.call_args.args[0].startswith("a has yet to approve")
-    approve(federation, *jobs())
+    for steward in map(federation.steward, "abc"):
+        eventually(steward.store.read_requests)
+        [request] = steward.store.read_requests()
+        steward.approve(request.id, request.version, STEWARD)
     study.wait_for_approval()
-    (trial,) = jobs()
-    registrations = read_events(trial.path / "events.jsonl", WorkerRegistered)
-    assert max(event.samples for event in registrations) <= 10  # each site has 120 rows
+    assert "9 of 9 jobs left" in capsys.readouterr().err
+    assert not jobs()
 
     fit = study.glm("age ~ ill")
     assert fit.nobs == 360
+    assert "study ages: a is ready (8 jobs left)" in fedcore("sites")
     job = jobs()[-1]
     assert job.read_request().project is None
     assert job.read_request().parse().spec.masking is not None
@@ -179,6 +178,9 @@ def test_a_session_asks_each_site_once_and_everyone_gets_the_results(federation,
         study.glm("ill ~ age", subset="age < 31")
     assert all(f"{site} refuses the job: " in str(raised.value) for site in "abc")
     assert jobs()[-1].current_status().has_ended
+
+    # The sites refuse it again, and the hub ends it by itself.
+    assert "SiteRefused" in fedcore("resume", jobs()[-1].id, code=1)
 
 
 @pytest.mark.long

@@ -200,7 +200,6 @@ _LATER_JOBS = {
         "incidence", "detailed", formula="Surv(days, sick) ~ ward", binWidth="5", maxTime="20"
     ),
     "validation of a fit": replace(_analysis("validation", "aggregate", fit=_FIT), masked=False),
-    "trial": _analysis("trial", "aggregate"),
 }
 JOBS |= _LATER_JOBS
 LATER_HISTORIES = range(10_000, 11_000)

@@ -162,3 +162,14 @@ def test_a_rehearsal_names_every_site_that_would_refuse(rows, tmp_path):
     assert str(raised.value).splitlines() == expected
     pooled = study.glm("days ~ sex", thresholds="pooled")
     np.testing.assert_allclose(pooled.params, unchecked.params)
+
+
+def test_waiting_for_approval_checks_every_table_without_a_job(rows, tmp_path):
+    study = fedcore.Study(data="tables")
+    study.wait_for_approval()
+    (tmp_path / "tables/site-1.mapping.yaml").unlink()
+    rows.drop(columns="days").to_csv("tables/site-2.csv", index=False)
+    (tmp_path / "tables/site-3.csv").touch()
+    with pytest.raises(fedcore.RunError, match=r"^site-1: sex.*\nsite-2: days.*\nsite-3: "):
+        study.wait_for_approval()
+    assert not (tmp_path / "runs").exists()

@@ -36,7 +36,7 @@ class Cluster:
     """An API server that lists objects, and reports changes while it is watched."""
 
     def __init__(self):
-        self.objects = {"FederatedJob": [], "FederatedSite": []}
+        self.objects = {"FederatedJob": [], "FederatedSite": [], "FederatedStudy": []}
         self.changes = {kind: asyncio.Queue() for kind in self.objects}
         self.statuses = []
 
@@ -104,7 +104,8 @@ async def serving(cluster):
     url = f"{hub.http.url}/site"
     clients = []
     thread = ThreadPoolExecutor(1)  # only the thread that has opened a connection can close it
-    following = [asyncio.create_task(mirror.follow(None)) for mirror in (hub.jobs, hub.sites)]
+    mirrors = hub.jobs, hub.sites, hub.studies
+    following = [asyncio.create_task(mirror.follow(None)) for mirror in mirrors]
 
     def ask(name, key, report, seen):
         client = HttpClient(url)
@@ -116,7 +117,7 @@ async def serving(cluster):
         return read_offers(hub.key, token, answer)
 
     async def jobs(name, key, report=None, seen="", **more):
-        await eventually_async(lambda: not hub.jobs.unlisted and not hub.sites.unlisted)
+        await eventually_async(lambda: not any(mirror.unlisted for mirror in mirrors))
         return await asyncio.get_running_loop().run_in_executor(
             thread, ask, name, key, {"version": "1.2", "refused": report or {}, **more}, seen
         )
@@ -189,6 +190,7 @@ def test_a_site_learns_of_the_jobs_that_name_it_and_the_organiser_of_the_site(ke
                 "jobs": ["sepsis"],
                 "refused": [{"job": "stroke", "reason": "not approved", "final": False}],
                 "studies": {},
+                "jobsLeft": {},
             },
         )
         assert later[-1][0] == "elsewhere"
@@ -365,7 +367,7 @@ def test_a_site_learns_how_a_job_that_it_knows_has_ended(keys):
             "lastTransitionTime": "2026-11-25T12:00:00Z",
         }
         failed["status"]["conditions"] = [end]
-        cluster.objects = {
+        cluster.objects |= {
             "FederatedJob": [failed],
             "FederatedSite": [site("study", "hospital", keys[0])],
         }
@@ -403,7 +405,7 @@ def test_a_poll_is_held_until_the_offers_change(keys, monkeypatch):
 # -- tenants (security-tenant-cuts-a-site-off-the-gateway) -----------------------------------------
 
 
-def poll_tenants(key, other_jobs, **report):
+def poll_tenants(key, other_jobs, requests=(), **report):
     """Poll for a site of the namespaces bone and heart, the second of which has one job.
 
     Return the offers as "namespace/name", and the site's status by namespace.
@@ -412,6 +414,7 @@ def poll_tenants(key, other_jobs, **report):
     async def scenario():
         cluster = Cluster()
         cluster.objects["FederatedJob"] = [*other_jobs, job("heart", "fit", "hospital")]
+        cluster.objects["FederatedStudy"] = list(requests)
         cluster.objects["FederatedSite"] = [
             site(name, "hospital", key) for name in ("bone", "heart")
         ]
@@ -464,3 +467,49 @@ def test_a_namespace_cannot_displace_the_offers_of_another(keys, count, paramete
     offers, statuses = poll_tenants(keys[0], jobs)
     assert offers == [*(f"bone/job-{number}" for number in range(offered)), "heart/fit"]
     assert len(statuses["bone"].get("refused", ())) == count - offered
+
+
+# -- studies ---------------------------------------------------------------------------------------
+
+
+def federated_study(namespace, name, **changes):
+    metadata = {"name": name, "namespace": namespace, "uid": f"{namespace}-{name}", "generation": 2}
+    terms = {"name": name, "dataset": "stays", "sites": ["hospital"], "kinds": ["code"]}
+    terms |= {"jobs": 5, "until": "2999-01-01"}
+    return {"metadata": metadata, "spec": {"terms": terms | changes}}
+
+
+def test_a_study_reaches_only_its_sites_in_its_namespace_until_it_expires(keys):
+    studies = [
+        federated_study("bone", "trains"),
+        federated_study("bone", "validates", sites=["bank"], validationSites=["hospital"]),
+        federated_study("bone", "elsewhere", sites=["bank"]),
+        federated_study("bone", "expired", until="2001-01-01"),
+        federated_study("bone", "invalid", until="2999-02-31"),
+        federated_study("other", "uninvited"),
+    ]
+    offers, _ = poll_tenants(keys[0], [], studies)
+    assert offers == ["bone/trains", "bone/validates", "heart/fit"]
+
+
+def test_an_answer_counts_for_one_generation_of_one_study(keys):
+    _, statuses = poll_tenants(
+        keys[0],
+        [],
+        [federated_study(namespace, "risk") for namespace in ("bone", "heart")],
+        states={"bone-risk-1": "ready", "heart-risk-2": "paused"},
+        refused={"heart-risk-2": "the disk is full"},
+        jobsLeft={"bone-risk-1": 1, "heart-risk-2": 4},
+    )
+    assert "risk" not in str(statuses["bone"])
+    [answer] = statuses["heart"]["answers"]
+    assert (answer["state"], answer["reason"]) == ("paused", "the disk is full")
+    assert statuses["heart"]["jobsLeft"] == {"risk": 4}
+
+
+def test_studies_count_against_the_share_of_their_namespace(keys):
+    share = MAX_OPEN_OFFERS // 2
+    studies = [federated_study("bone", f"study-{number}") for number in range(share)]
+    offers, statuses = poll_tenants(keys[0], [job("bone", "fit", "hospital")], studies)
+    assert (offers[0], len(offers), offers[-1]) == ("bone/fit", share + 1, "heart/fit")
+    assert [answer["state"] for answer in statuses["bone"]["answers"]] == ["waiting"]

@@ -130,6 +130,43 @@ spec:
                 additionalProperties:
                   type: string
                   maxLength: 128
+              answers:
+                description: The site's answers to the FederatedStudies of this namespace.
+                type: array
+                maxItems: 1000
+                items:
+                  description: A site's answer to a FederatedStudy.
+                  type: object
+                  properties:
+                    study:
+                      description: Name of the study.
+                      type: string
+                      maxLength: 253
+                    request:
+                      description: UID and generation of the FederatedStudy that the site has seen, joined by a hyphen.
+                      type: string
+                      maxLength: 128
+                    state:
+                      description: '``ready`` if the site has approved the study, and its table fits the codebook.'
+                      type: string
+                      enum: [waiting, ready, paused, declined, refused, done]
+                    reason:
+                      description: Why the site is not ready, or why the gateway does not offer it the study.
+                      type: string
+                      maxLength: 1024
+                    note:
+                      description: What its steward has written.
+                      type: string
+                      maxLength: 2000
+                  required: [study, request, state]
+                x-kubernetes-list-type: atomic
+              jobsLeft:
+                description: How many further jobs the site allows for each approved study that has a FederatedStudy or an unfinished job.
+                type: object
+                maxProperties: 1000
+                additionalProperties:
+                  type: integer
+                  minimum: 0
         x-kubernetes-validations:
         - fieldPath: .metadata
           message: the name must have at most 45 lowercase letters, digits and '-', a letter first, no '-' last

@@ -88,6 +88,8 @@ def make_report(plan: SitePlan, observed: SiteObservation, hub_key: str) -> Site
     requests = [record for record in plan.state.requests if record.hub.key == hub_key]
     for record in [*requests, *_list_offered_jobs(plan, hub_key)][-MAX_JOBS:]:
         _add_to_report(plan, observed, record, report)
+        if isinstance(record, JobRecord) and report.states[record.offer.uid] == "refused":
+            report.restarts[record.offer.uid] = record.offer.restarts
     return report
 
 
