@@ -121,7 +121,7 @@ class SiteApi(SiteEndpoint):
         if not await self._runtime.confirm_end():
             raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
         has_registered = not site.slots.isdisjoint(self._runtime.engine.members.attempts)
-        if site.name not in self._owed and not has_registered:
+        if site.name not in self._owed_results and not has_registered:
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site has not taken part in the job")
         async with self._packing:
             if not self._results:
@@ -134,7 +134,7 @@ class SiteApi(SiteEndpoint):
         site = self._site_of(caller)
         if not await self._runtime.confirm_end():
             raise RpcFaultError(FaultCode.BUSY, "the job has not ended")
-        if not self._lacks_model(site.name):
+        if not self._is_owed_model(site.name):
             raise RpcFaultError(FaultCode.UNAUTHORIZED, "this site is not owed the final model")
         try:
             return self._final_model.sign_part(
@@ -158,17 +158,20 @@ class SiteApi(SiteEndpoint):
         away = set() if include_away else self._find_away()
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                while any(
-                    site.name in (self._owed | self._undelivered) - away for site in self._admitted
-                ):
+                while self._find_unconfirmed() - away:
                     self._polled.clear()
                     await self._polled.wait()
+
+    def _find_unconfirmed(self) -> set[str]:
+        """Return the admitted sites that have yet to confirm the results or the final model."""
+        admitted = {site.name for site in self._admitted}
+        return admitted & (self._owed_results | self._undelivered)
 
     def _find_away(self) -> set[str]:
         if self._runtime.engine.phase is Phase.SUCCEEDED:
             return set(self._undelivered)
         since = self._runtime.now() - _AWAY_SECONDS
-        return {name for name in self._owed if self._heard.get(name, since) <= since}
+        return {name for name in self._owed_results if self._heard.get(name, since) <= since}
 
     def recheck(self) -> None:
         """Make `wait_for_sites` notice a change of the job's sites."""
@@ -179,7 +182,7 @@ class SiteApi(SiteEndpoint):
         return [site for site in self._runtime.engine.spec.workers.sites if not site.suspended]
 
     @cached_property
-    def _owed(self) -> set[str]:
+    def _owed_results(self) -> set[str]:
         """The sites that have yet to confirm the results. Read it only after the end."""
         return find_without_results(self._run_dir)
 
@@ -192,7 +195,7 @@ class SiteApi(SiteEndpoint):
     def _final_model(self) -> FinalModel:
         return FinalModel(self._run_dir)
 
-    def _lacks_model(self, site: str) -> bool:
+    def _is_owed_model(self, site: str) -> bool:
         return self._runtime.engine.phase is Phase.SUCCEEDED and site in self._undelivered
 
     def _site_of(self, caller: SiteCaller) -> Site:
@@ -210,9 +213,10 @@ class SiteApi(SiteEndpoint):
             # The site expects a model until its hub reports the failure, and a gateway does that
             # only after our exit.
             return True
-        return self._state(site) in _SETTLED and not self._lacks_model(site)
+        return self._state(site) in _SETTLED and not self._is_owed_model(site)
 
     def _take_report(self, site: Site, report: SiteReport) -> None:
+        """Record a site's report: as its standing during the job, and as a receipt afterwards."""
         runtime = self._runtime
         before = self._reports.get(site.name)
         self._reports[site.name] = report
@@ -220,19 +224,23 @@ class SiteApi(SiteEndpoint):
         state = self._state(site.name)
         workers = [worker_name(index) for index in sorted(site.slots)]
         if runtime.engine.phase not in {Phase.SUCCEEDED, Phase.FAILED}:
+            # A site's first report entitles it to the results.
             if before is None and self._promises_results:
                 runtime.carry_out([ResultsPromised(site=site.name, workers=workers)])
             if report != before:
                 self._record_statement(site.name, report)
             return
-        if state == "done" and self._lacks_model(site.name):
+
+        # By reporting `done`, a site confirms that it has received what it was owed.
+        if state == "done" and self._is_owed_model(site.name):
             self._undelivered.discard(site.name)
             self._record_delivery(ModelDelivered(site=site.name, workers=workers))
-        if site.name in self._owed and self._is_served(site.name):
-            self._owed.discard(site.name)
+        if site.name in self._owed_results and self._is_served(site.name):
+            self._owed_results.discard(site.name)
             self._record_delivery(ResultsDelivered(site=site.name))
 
     def _record_statement(self, site: str, report: SiteReport) -> None:
+        """Tell the engine whether a site takes part, or why not."""
         state = self._state(site)
         reason = self._entry(report.refused) or _REASONS.get(state, "")
         log_event("site", name=site, version=report.version, refuses=reason or None)

@@ -471,12 +471,14 @@ class Offer(_Request):
         trains = min(slots, default=0) not in evaluators
         first_slots = {member.name: min(member.slots) for member in workers.sites}
 
-        # The job adds a prefix to the metrics of its validation sites.
+        # The main metric comes from the validation sites if it has their prefix, and otherwise from
+        # the sites that train.
         main_metric = spec.evaluation.metric
         is_validation_metric = False
         if main_metric and evaluators:
             is_validation_metric = main_metric.startswith("test_")
             main_metric = main_metric.removeprefix("test_")
+        reports_main_metric = not trains if is_validation_metric else trains
         study = spec.study or StudySpec()
         metrics = [main_metric, *study.metrics]
         if spec.privacy is not None:
@@ -490,7 +492,7 @@ class Offer(_Request):
             ),
             suspended=tuple(member.name for member in workers.sites if member.suspended),
             metrics=tuple(dict.fromkeys(filter(None, metrics))),
-            main_metric=main_metric if trains != is_validation_metric else None,
+            main_metric=main_metric if reports_main_metric else None,
             indexes=tuple(index for index in slots if index < workers.replicas),
             entrypoint=spec.task.worker_entrypoint,
             analysis_protocol=find_protocol(spec.task.worker_entrypoint),

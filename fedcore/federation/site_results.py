@@ -107,29 +107,44 @@ def pack_results(run_dir: Path) -> bytes:
     )
     files: list[Path] = []
     if summary["phase"] == Phase.SUCCEEDED:
-        files, omitted = _select(result_files(run_dir))
-        if omitted:
-            summary["files_omitted"] = omitted[:_MAX_FILES]
-        if events.omitted:
-            summary["metrics_omitted"] = sorted(events.omitted)
-        tested = {
-            event.site
-            for event in events
-            if isinstance(event, SiteEvaluated) and event.evaluator and event.metrics
-        }
-        if silent := [site for site in summary.get("validation_sites", ()) if site not in tested]:
-            summary["validation_sites_left_out"] = silent
+        files, omitted = _select_files(result_files(run_dir))
+        summary |= _list_omissions(events, omitted, summary.get("validation_sites", ()))
         page = _with_results(page, events, summary, files)
     else:
         summary = {key: summary[key] for key in _ENDING}
-    html = render(page).encode()
-    if len(html) > _MAX_PAGE_BYTES:
-        sections = [replace(section, pictures=()) for section in page.sections]
-        html = render(replace(page, sections=sections)).encode()
+    html = _render_within_limit(page)
     text = json.dumps(summary, indent=1, ensure_ascii=False) + "\n"
     return pack_files(
         {**{path.name: path.read_bytes() for path in files}, REPORT: html, SUMMARY: text.encode()}
     )
+
+
+def _list_omissions(
+    events: _SharedEvents, omitted_files: list[str], validation_sites: Sequence[str]
+) -> dict[str, list[str]]:
+    """Return the entries of the summary that say what the results lack."""
+    with_metrics = {
+        event.site
+        for event in events
+        if isinstance(event, SiteEvaluated) and event.evaluator and event.metrics
+    }
+    omissions = {
+        "files_omitted": omitted_files[:_MAX_FILES],
+        "metrics_omitted": sorted(events.omitted),
+        "validation_sites_left_out": [
+            site for site in validation_sites if site not in with_metrics
+        ],
+    }
+    return {key: names for key, names in omissions.items() if names}
+
+
+def _render_within_limit(page: Page) -> bytes:
+    """Return a page as HTML, without its pictures if they make it too large."""
+    html = render(page).encode()
+    if len(html) <= _MAX_PAGE_BYTES:
+        return html
+    sections = [replace(section, pictures=()) for section in page.sections]
+    return render(replace(page, sections=sections)).encode()
 
 
 class _SharedEvents:
@@ -142,49 +157,51 @@ class _SharedEvents:
         self.omitted: set[str] = set()
 
     def __iter__(self) -> Iterator[Event]:
-        sites: dict[str, str] = {}
-        holders: dict[str, set[str]] = {}  # of the open round's unmasked training metrics
+        site_of_worker: dict[str, str] = {}
+        senders: dict[str, set[str]] = {}  # the sites behind each training metric of this round
         unranked: set[int] = set()  # versions whose main metric is left out
         for event in read_events(self._path):
             changes: dict[str, Any] = {}
             match event:
                 case RunStarted() | SpecChanged():
-                    sites = {
-                        worker: site_of_label(label)
-                        for worker, label in (event.sites or {}).items()
-                    }
-                    sites = sites if len(set(sites.values())) > 1 else {}
+                    site_of_worker = _map_workers_to_sites(event)
                 case RoundOpened():
-                    holders = {}
+                    senders = {}
                 case UpdateReceived(result=Result.ACCEPTED):
                     for name in _training_metrics(event):
-                        holders.setdefault(name, set()).add(sites.get(event.worker, ""))
+                        senders.setdefault(name, set()).add(site_of_worker.get(event.worker, ""))
                 case RoundClosed():
-                    names = [
-                        name for name, (site, *others) in holders.items() if site and not others
-                    ]
-                    self.omitted.update(f"training {name}" for name in names)
-                    changes = _without(event, names, "train_metrics")
-                    changes["train_loss"] = None if "loss" in names else event.train_loss
+                    changes = self._redact_round(event, senders)
                 case VersionEvaluated():
-                    names = event.single_site or []
-                    self.omitted.update(names)
-                    changes = _without(
-                        event,
-                        names,
-                        "metrics",
-                        "intervals",
-                        "details",
-                        "resolution",
-                        "metric_samples",
-                    )
-                    if event.main_metric in names:
+                    if event.main_metric in (event.single_site or ()):
                         unranked.add(event.version)
-                    if unranked & {event.version, event.best_version}:
-                        changes |= dict.fromkeys(
-                            ("main_metric", "mode", "best_version", "reached_target")
-                        )
+                    changes = self._redact_evaluation(event, unranked)
             yield event.model_copy(update=changes) if changes else event
+
+    def _redact_round(self, event: RoundClosed, senders: Mapping[str, set[str]]) -> dict[str, Any]:
+        """Return the changes that remove the training metrics that only one site has sent."""
+        # An empty name stands for workers that belong to no site.
+        names = [name for name, sites in senders.items() if len(sites) == 1 and "" not in sites]
+        self.omitted.update(f"training {name}" for name in names)
+        changes = _without(event, names, "train_metrics")
+        changes["train_loss"] = None if "loss" in names else event.train_loss
+        return changes
+
+    def _redact_evaluation(self, event: VersionEvaluated, unranked: set[int]) -> dict[str, Any]:
+        """Return the changes that remove a single site's metrics, and any ranking by them."""
+        names = event.single_site or []
+        self.omitted.update(names)
+        fields = ("metrics", "intervals", "details", "resolution", "metric_samples")
+        changes = _without(event, names, *fields)
+        if event.version in unranked or event.best_version in unranked:
+            changes |= dict.fromkeys(("main_metric", "mode", "best_version", "reached_target"))
+        return changes
+
+
+def _map_workers_to_sites(event: RunStarted | SpecChanged) -> dict[str, str]:
+    """Return each worker's site, or nothing if there is no second site to hide values from."""
+    sites = {worker: site_of_label(label) for worker, label in (event.sites or {}).items()}
+    return sites if len(set(sites.values())) > 1 else {}
 
 
 def _training_metrics(update: UpdateReceived) -> list[str]:
@@ -205,7 +222,7 @@ def _without(event: Event, names: Sequence[str], *fields: str) -> dict[str, Any]
     }
 
 
-def _select(files: Sequence[Path]) -> tuple[list[Path], list[str]]:
+def _select_files(files: Sequence[Path]) -> tuple[list[Path], list[str]]:
     """Return the files that fit, preferring small ones, and the names of the others."""
     taken = {REPORT, SUMMARY}
     room = _MAX_FILE_BYTES
@@ -227,9 +244,11 @@ def _select(files: Sequence[Path]) -> tuple[list[Path], list[str]]:
 def _with_results(
     page: Page, events: _SharedEvents, summary: Mapping[str, Any], files: Sequence[Path]
 ) -> Page:
+    """Return a page with the result files, the model's plots, and notes on what is left out."""
     builder = RunHistoryBuilder()
     for event in events:
         builder.feed(event)
+    # The figures of single sites are only for the organizer.
     history = replace(builder.history(), sites=(), missing_baselines=())
     plots = model_plots(history)
     pictures = {}

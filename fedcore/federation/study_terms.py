@@ -84,19 +84,29 @@ def find_excess(
     if terms is None:
         return
 
-    # After an amendment, a job may still carry earlier terms. Those chose its copy of the table,
-    # which other code can read in full, and the sums that its workers join.
+    # After an amendment, a job may still carry the earlier terms. Its frozen data and its sums
+    # follow those, so they have to fit the present ones too.
     carried = offer.study.terms or terms
     yield from _compare_codebooks(offer.study, study)
     if terms.members == "all" and carried.members != "all":
         yield TermDifference("members", carried.members, terms.members)
 
-    # Whoever may fit a regression may validate it, at the sites that have that role.
-    kinds = {ANALYSIS_NAMES.get(offer.entrypoint, "code")}
-    implied = {"validation"} if "regression" in terms.kinds else set()
+    # A validation may also run at the sites that have only that role.
     sites = terms.sites + terms.validation_sites if disclosure.validates else terms.sites
+    yield from _check_names(study, terms, offer, sites)
+    yield from _check_numbers(terms, offer, sites)
+    yield from _check_disclosure(terms, offer, disclosure)
+    yield from _check_role(terms, offer, disclosure, site)
+    yield from _check_arguments(terms, offer)
 
-    # Names that must be listed.
+
+def _check_names(
+    study: StudySpec, terms: StudyTerms, offer: Offer, sites: Sequence[str]
+) -> Iterator[TermDifference]:
+    """Yield what a job asks for by name, although its study does not list it."""
+    # Whoever may fit a regression may validate it.
+    implied = {"validation"} if "regression" in terms.kinds else set()
+    kinds = {ANALYSIS_NAMES.get(offer.entrypoint, "code")}
     listed: dict[str, tuple[Sequence[object], Sequence[object]]] = {
         "dataset": ([offer.dataset], [terms.dataset]),
         "kinds": (sorted(kinds - implied), terms.kinds),
@@ -109,7 +119,11 @@ def find_excess(
         if unlisted:
             yield TermDifference(term, unlisted, list(allowed))
 
-    # Numbers that have a limit.
+
+def _check_numbers(
+    terms: StudyTerms, offer: Offer, sites: Sequence[str]
+) -> Iterator[TermDifference]:
+    """Yield the numbers of a job that exceed their limits."""
     workers = max(offer.replicas, offer.cohort.workers if offer.cohort else 0)
     limited = {
         "rounds": (offer.rounds, terms.rounds),
@@ -122,6 +136,11 @@ def find_excess(
         if number > limit:
             yield TermDifference(term, number, limit)
 
+
+def _check_disclosure(
+    terms: StudyTerms, offer: Offer, disclosure: Disclosure
+) -> Iterator[TermDifference]:
+    """Yield how a job reveals more than the terms allow."""
     if exceeds(disclosure.level, terms.disclosure):
         yield TermDifference("disclosure", disclosure.level, terms.disclosure)
     if disclosure.pooled_thresholds and not terms.pooled_thresholds:
@@ -129,8 +148,6 @@ def find_excess(
     yield from _check_risk_times(terms, disclosure)
     if offer.has_baselines and not terms.comparison:
         yield TermDifference("comparison", asked=True, agreed=False)
-    yield from _check_role(terms, offer, disclosure, site)
-    yield from _check_arguments(terms, offer)
 
 
 def _compare_codebooks(asked: StudySpec, agreed: StudySpec) -> list[TermDifference]:
@@ -159,7 +176,8 @@ def _check_role(
 ) -> Iterator[TermDifference]:
     """Yield how a job exposes a site more than its role in the study does."""
     if offer.evaluate_only or disclosure.validates:
-        # An evaluation leaves without masks or noise.
+        # An evaluation leaves without masks or noise. So a site that trains may be asked for one
+        # only if the study shows each site's results anyway, and promises no noise.
         evaluators = [name for name in terms.validation_sites if name not in terms.sites]
         if terms.results_by_site and terms.privacy is None:
             evaluators += terms.sites
@@ -181,6 +199,7 @@ def _check_role(
 
 
 def _check_masks(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
+    """Yield how a job's secure aggregation is weaker than the terms promise."""
     cohort = offer.cohort
     if cohort is None:
         if terms.secure_aggregation:
@@ -200,6 +219,7 @@ def _check_masks(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
 
 
 def _check_noise(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
+    """Yield how a job's differential privacy is weaker than the terms promise."""
     budget = terms.privacy
     plan = offer.privacy
     if budget is None:

@@ -64,7 +64,7 @@ class Gate:
     def admit(
         self, order: TaskOrder, model: memoryview | None, request: RequestFile | None
     ) -> tuple[TaskOrder, Contribution | None]:
-        """Book a request before the task runs.
+        """Charge a request before the task runs.
 
         Return the order to carry out, and the answer if there is one already.
         """

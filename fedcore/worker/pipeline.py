@@ -1,7 +1,7 @@
 """The way of one order through a worker: check, download, admit, run, record, protect, send.
 
 `OrderPipeline.carry_out` and `OrderPipeline._answer` show all steps, and the other methods follow
-in the same order. The gate admits an order only after the download, because it books the order
+in the same order. The gate admits an order only after the download, because it charges the order
 under the checksum of the model. It records an answer before the masks are added, because a
 repeated order gets the same update under new masks.
 """

@@ -155,7 +155,7 @@ POLICY_HOLES = {
     "a repeated request is trained again": PolicyHole(
         "strategy without masks",
         "a second update",
-        [(_GATE, "self._record.recall(kind, self._key) if is_repeated else None", "None")],
+        [(_GATE, "self._record.recall(kind, self._answer_key) if is_repeated else None", "None")],
     ),
     "the sample count includes the ineligible rows": PolicyHole(
         "statistics by site",

@@ -33,7 +33,9 @@ def describe_end(end: RecordedEnd | None) -> Tag:
     reason = end.reason
     if reason == EndReason.INTERRUPTED:
         return Tag("Stopped", "plain", "The organizer stopped the job.")
-    if reason in {Phase.SUCCEEDED, DELIVERING} or (reason, 0) in EXIT_CODE.items():
+    # The reason is an `EndReason` if a worker has learned it, and otherwise the hub's phase.
+    successes = {end_reason for end_reason, code in EXIT_CODE.items() if code == 0}
+    if reason in {Phase.SUCCEEDED, DELIVERING, *successes}:
         return Tag("Completed", "good", "The job was completed.")
     if reason in {Phase.FAILED, *EndReason}:
         cause = "" if reason == Phase.FAILED else f" ({reason})"

@@ -61,17 +61,23 @@ class MappingForm:
         source = entry.column or name
         if source not in self.columns or variable.type != "number":
             return entry.codes
+
+        # 1. List the values that are not missing. Without categories, numbers speak for themselves.
         column = self._table[source]
         values = as_categories(column).drop_nulls().unique()
         if not variable.categories:
             values = values.filter(values.cast(pl.Float64, strict=False).is_null())
         missing = {stored_name(code, column.dtype) for code in entry.missing}
         codes = dict.fromkeys(sort_categories(set(values) - missing)[:_MAX_CODES], "")
-        meanings = entry.codes or {category: category for category in variable.categories}
-        for code, meaning in meanings.items():
-            spelling = stored_name(code, column.dtype)
-            if entry.codes or spelling in codes:
-                codes[spelling] = meaning
+
+        # 2. Fill in the saved meanings. Without any, suggest the category that is spelled the same.
+        for code, meaning in entry.codes.items():
+            codes[stored_name(code, column.dtype)] = meaning
+        if not entry.codes:
+            for category in variable.categories:
+                spelling = stored_name(category, column.dtype)
+                if spelling in codes:
+                    codes[spelling] = category
         return codes
 
     def read(self, fields: Mapping[str, str]) -> str:
@@ -89,7 +95,7 @@ class MappingForm:
             for field, meaning in fields.items()
             if meaning and field.startswith(f"{prefix}:code:")
         }
-        # The form has shown the codes of the earlier column.
+        # If another column has been chosen, the submitted codes are still those of the old one.
         if column != (self.mapping[name].column or name):
             codes = {}
         return ColumnMapping(

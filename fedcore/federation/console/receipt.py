@@ -44,19 +44,22 @@ class Receipt:
 
         # The log says which data was used. If it does not, name what was approved or asked for.
         self.used = traffic
-        terms = [offer.spec_sha256 for offer in request.offers]
-        asked = job.verdict.use if job.offer.spec_sha256 in terms else None
+        specs = [offer.spec_sha256 for offer in request.offers]
+        asked = job.verdict.use if job.offer.spec_sha256 in specs else None
         approval = request.decisions.approval
-        use = approval.use if approval and approval.offer.spec_sha256 in terms else asked
+        use = approval.use if approval and approval.offer.spec_sha256 in specs else asked
         if use is not None and not traffic.levels:
             self.used = SiteTraffic({use.name}, {use.level}, [use.columns])
+
+        # Describe each offer in plain words, at the highest disclosure level that was used.
         levels = [level for level in get_args(Level) if level in self.used.levels]
-        is_enforced = None not in self.used.columns
+        is_enforced = None not in self.used.columns  # only built-in analyses list their columns
         leaves = asked.leaves if asked else ""
         self.plain = [
             PlainTerms(offer, levels[-1], is_enforced, leaves) for offer in request.offers if levels
         ]
 
+        # For each offer with secure aggregation, the site in each slot.
         self.rosters = [
             {slot: partner.name for partner in offer.cohort.sites for slot in partner.indexes}
             for offer in request.offers

@@ -264,6 +264,7 @@ class JobRequest(RequestStatus):
         job = self.job
         entries = []
         for entry in super().history:
+            # What is decided about the study after the job's end is left out, except a withdrawal.
             is_after_end = job.has_ended and entry.number > job.ended_after
             if job.id in entry.subjects or entry.action == "withdrew" or not is_after_end:
                 entries.append(entry)

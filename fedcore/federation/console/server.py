@@ -135,6 +135,7 @@ def _guard(access: ConsoleAccess) -> Middleware:
 def _handler(pages: Pages, view: View, access: ConsoleAccess) -> Handler:
     async def handle(request: web.Request) -> web.Response:
         form = await _read_form(request)
+        # A name from the sign-in proxy overrides the one that was typed into the form.
         form["user"] = access.user(request)
         if form["user"]:
             form["by"] = form["user"]

@@ -89,10 +89,14 @@ class SiteTraffic:
             self.sums.setdefault(frozenset(holders), set())
 
     def _add_message(self, line: Mapping[str, Any]) -> None:
+        """Count a ``sent`` line: its answer, if it has one, and the metrics that left unmasked."""
         report = line["report"]
-        if "bytes" in line and "round" in line:
-            self.masked += "sum" in report
-            self.unmasked += "sum" not in report
+        is_answer = "bytes" in line and "round" in line
+        if is_answer:
+            if "sum" in report:  # its part of secure aggregation
+                self.masked += 1
+            else:
+                self.unmasked += 1
             self.answer_bytes += line["bytes"]
         names = [
             name

@@ -104,6 +104,7 @@ class Readiness:
         return not self._find_shortage(present) and needed_validators.issubset(present)
 
     def _find_shortage(self, present: Collection[str]) -> str:
+        """Return why the job cannot run with only these sites, or an empty string."""
         spec = self.spec
         trainers = self.sites.keys() - self.validators
         slots = {
@@ -113,27 +114,19 @@ class Readiness:
             for index in site.slots
             if index < spec.workers.trainers
         }
-        if (
-            spec.masking is not None
-            and len(trainers) <= FEW_SITES
-            and not trainers.issubset(present)
-        ):
+        needs_all_trainers = spec.masking is not None and len(trainers) <= FEW_SITES
+        if needs_all_trainers and not trainers.issubset(present):
             return f"with up to {FEW_SITES} sites, secure aggregation needs all of them"
         needed = required(spec.quorum, spec.workers.trainers)
         if len(slots) < needed:
             return f"a round needs {needed} of {count(spec.workers.trainers, 'worker')}"
-        if (
-            spec.masking is not None
-            and spec.masking.per_round is None
-            and not all(group.members(slots) for group in spec.groups(1))
-        ):
+        # Without sampling, every round sums the same groups, and each needs enough members.
+        has_fixed_groups = spec.masking is not None and spec.masking.per_round is None
+        if has_fixed_groups and not all(group.members(slots) for group in spec.groups(1)):
             return "too few organizations are left for secure aggregation"
         if spec.only_evaluates and not present:
             return "no site is left to evaluate the model"
-        if (
-            self.validators
-            and self.validators.isdisjoint(present)
-            and (spec.evaluation.metric or "").startswith(TEST_PREFIX)
-        ):
+        lacks_validators = bool(self.validators) and self.validators.isdisjoint(present)
+        if lacks_validators and (spec.evaluation.metric or "").startswith(TEST_PREFIX):
             return f"{spec.evaluation.metric} needs a validation site"
         return ""

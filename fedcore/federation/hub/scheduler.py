@@ -428,11 +428,8 @@ class HubRunner:
             for site in job.parsed.spec.workers.sites
             if not site.slots.isdisjoint(progress.sites)
         ]
-        if (
-            job.process is not None
-            and progress.quorum_met
-            and self._readiness(job).are_enough(present)
-        ):
+        has_workers = progress.quorum_met and self._readiness(job).are_enough(present)
+        if job.process is not None and has_workers:
             job.process.working_at = self._clock()
 
     def close(self) -> None:
@@ -501,6 +498,7 @@ class HubRunner:
         self._studies = studies
 
     def _read_job(self, folder: HubJob) -> None:
+        """Load a new job, or take the changed request of a known one and end its backoff."""
         request = folder.read_request()
         parsed = request.parse()
         if folder.id in self.jobs:
@@ -625,6 +623,7 @@ class HubRunner:
         if job.drawing is not None and not job.drawing.done():
             return
         continuations = job.request.continuations
+        # Before a crash, the hub may already have reopened the run.
         if continuations > count_continuations(job.folder.path):
             job.folder.reopen(continuations)
         job.is_over = read_end(job.folder.path) is not None
@@ -685,6 +684,7 @@ class HubRunner:
         }
 
     def _start(self, job: ServedJob) -> None:
+        """Start a job's coordinator, and for a built-in analysis, the process of its strategy."""
         path = job.folder.path
         job_input = self._job_input(job)
         now = self._clock()
@@ -780,8 +780,9 @@ class HubRunner:
         job.restart_record = outcome
         job.not_before = outcome.not_before
 
-        # On a full disk, a coordinator dismisses its workers but cannot record the end. This count
-        # goes into the offers, and makes the sites start their workers again.
+        # A coordinator that fails may have dismissed its workers without recording an end, as on a
+        # full disk. The hub cannot tell, so it counts every failure. The count goes into the
+        # offers, and makes the sites start their workers again.
         if exited.exit_code == EXIT_FAILED:
             job.status.lost_ends += 1
 

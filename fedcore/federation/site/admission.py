@@ -91,31 +91,29 @@ def admit_offer(policy: SitePolicy, hub: HubAddress | None, offer: Offer) -> Gra
 def admit_inspected(
     policy: SitePolicy, hub: HubAddress | None, offer: Offer, disclosure: Disclosure
 ) -> Grant:
-    """Make the quick checks of `admit_offer`, given the result of `find_offer_disclosure`."""
+    """Return what a job may do with the site's data, or raise ValueError with all violations.
+
+    This is the quick part of `admit_offer`, given the result of `find_offer_disclosure`.
+    """
     datasets = policy.offered_to(hub)
     grant = _apply_rules(
         datasets, disclosure, offer, offer.settings, trains=not offer.evaluate_only
     )
+
+    # The steward is shown `offer.steps`, but the worker is held to the settings.
     problems = [*policy.limits.check_work(offer.epochs, offer.rounds)]
     problems += policy.limits.check_steps(offer.steps)
     if offer.settings.get("local_steps", "null") != json.dumps(offer.steps):
         problems.append("its terms contradict each other in the number of steps")
-    if offer.masked != (offer.cohort is not None) or (offer.masked and offer.evaluate_only):
-        problems.append("its terms contradict each other in secure aggregation")
-    elif offer.cohort is not None:
-        problems += _check_cohort(offer, offer.cohort, grant.dataset)
-        problems += policy.limits.check_work(offer.cohort.min_epochs, 0)
-    elif grant.dataset.needs_secure_aggregation:
-        problems.append("it would not use secure aggregation")
-    if offer.masked and grant.disclosure.validates and grant.dataset.needs_secure_aggregation:
-        problems.append("a validation shows the site's own figures despite secure aggregation")
+    problems += _check_secure_aggregation(policy, offer, grant)
 
     if grant.disclosure.pooled_thresholds and offer.study.terms is None:
         problems.append("pooled thresholds need a study with the term pooledThresholds")
     if grant.disclosure.risk_times and offer.study.terms is None:
         problems.append("absolute risk needs a study with the term riskTimes")
     if grant.disclosure.is_built_in:
-        problems += _check_slots(offer)
+        problems += _check_table_counts_once(offer)
+        problems += _check_site_labels(offer)
     refuse(dict.fromkeys(problems))
     return grant
 
@@ -149,19 +147,43 @@ def check_codebook(codebook: Codebook | None) -> None:
         empty_cohort(codebook)
 
 
-def _check_slots(offer: Offer) -> Iterator[str]:
-    """Yield how an analysis would split the site's cohort, repeat it, or misname its results."""
+def _check_secure_aggregation(policy: SitePolicy, offer: Offer, grant: Grant) -> Iterator[str]:
+    """Yield how a job's secure aggregation, or the lack of it, violates the policy."""
+    is_required = grant.dataset.needs_secure_aggregation
+    # Masks need a cohort, and a site that only evaluates is never in one.
+    if offer.masked != (offer.cohort is not None) or (offer.masked and offer.evaluate_only):
+        yield "its terms contradict each other in secure aggregation"
+    elif offer.cohort is not None:
+        yield from _check_cohort(offer, offer.cohort, grant.dataset)
+        yield from policy.limits.check_work(offer.cohort.min_epochs, last_round=0)
+    elif is_required:
+        yield "it would not use secure aggregation"
+    if offer.masked and grant.disclosure.validates and is_required:
+        yield "a validation shows the site's own figures despite secure aggregation"
+
+
+def _check_table_counts_once(offer: Offer) -> Iterator[str]:
+    """Yield how an analysis would use only a part of the site's table, or use it several times."""
     if "table" in offer.parameters:
         yield "it has the parameter table, but all files of a dataset are one cohort"
     if len(offer.indexes) > 1:
         yield "it has several worker slots for the site, whose table would count more than once"
+
+
+def _check_site_labels(offer: Offer) -> Iterator[str]:
+    """Yield a problem if an analysis would show one site's results under another's name.
+
+    It labels them by the parameter ``sites``, which has a name for each worker slot.
+    """
     if offer.evaluate_only or "sites" not in offer.parameters:
         return
-    names = dict(enumerate(offer.parameters["sites"].split()[: offer.replicas]))
-    partners = offer.cohort.sites if offer.cohort else ()
-    has_all = len(names) == offer.replicas and set(offer.partners) <= set(names.values())
-    is_in_order = all(names.get(slot) == site.name for site in partners for slot in site.indexes)
-    if not (has_all and is_in_order):
+    labels = dict(enumerate(offer.parameters["sites"].split()[: offer.replicas]))
+    labels_every_slot = len(labels) == offer.replicas
+    names_every_site = set(offer.partners) <= set(labels.values())
+    # Only an offer with secure aggregation says which site owns which slot.
+    owners = offer.cohort.sites if offer.cohort else ()
+    matches_owners = all(labels.get(slot) == site.name for site in owners for slot in site.indexes)
+    if not (labels_every_slot and names_every_site and matches_owners):
         yield "its parameter sites does not list its sites"
 
 
@@ -182,6 +204,7 @@ def grant_data(
 
 
 def _find_disclosure(entrypoint: str, job: Offer | Welcome, *, trains: bool) -> Disclosure:
+    """Return what a job reveals. A site that only evaluates sends metrics, and adds no noise."""
     plan = job.privacy if trains else None
     methods = job.methods if trains else None
     try:
@@ -201,6 +224,7 @@ def _apply_rules(
     *,
     trains: bool,
 ) -> Grant:
+    """Choose a job's dataset, and raise ValueError if the job breaks any of its rules."""
     name = _choose_dataset(datasets, job.dataset)
     dataset = datasets[name]
     plan = job.privacy if trains else None
@@ -234,11 +258,12 @@ def _choose_dataset(datasets: Mapping[str, SiteDataset], name: str | None) -> st
 
 
 def _check_cohort(offer: Offer, cohort: CohortTerms, dataset: SiteDataset) -> Iterator[str]:
+    """Yield why the partners in secure aggregation would not hide this site's update enough."""
     if not cohort.is_consistent:
         yield "not every partner has its own slots and key"
         return
 
-    # The steward is shown the cohort, and the worker is held to the settings.
+    # The steward is shown these values, but the worker is held to the settings, so they must agree.
     shown = {
         "masking.min_epochs": cohort.min_epochs,
         "masking.max_epochs": offer.epochs,

@@ -122,6 +122,7 @@ class DataVault:
     def _freeze(
         self, study_id: str, dataset: SiteDataset, codebook: Codebook | None, root: Path
     ) -> FrozenCopy | None:
+        """Write the copy into ``root``, and check that its source has not changed meanwhile."""
         source = dataset.path
         if source is None or not (codebook or _find_tables(source)):
             # Without a copy, jobs read the source itself.
@@ -167,12 +168,14 @@ class DataVault:
 
         Raise ValueError if its subset cannot be evaluated, and OSError if the disk fails.
         """
-        # 1. Turn the rows into people. Without a person column, duplicates get consecutive ids.
+        # 1. Turn the rows into people.
         ids = np.fromfile(self._copies / copy.version / "ids", _ID)
         # The parameters of other code mean nothing to the site.
         if entrypoint in ANALYSIS_NAMES and parameters.get("subset"):
             ids = ids[_subset_rows(copy, parameters["subset"])]
         ids.sort()
+        # Without a person column, equal rows have the same id but are different people. Adding
+        # 0, 1, 2, ... to the repeats of an id keeps them apart.
         if copy.person is None:
             earlier_duplicates = np.arange(len(ids)) - np.searchsorted(ids, ids)
             ids += earlier_duplicates.astype(_ID)
@@ -224,11 +227,15 @@ class DataVault:
             raise ValueError(f"the dataset cannot be read: {error}") from error
         columns = {name for table in before for name in table.columns}
         columns &= {name for table in after for name in table.columns}
+
+        # The copy has pseudonyms, so the source needs them too.
         after = [_pseudonymize(table, dataset.person, self._key()) for table in after]
         old = _rows_by_person(before, columns, copy.person)
         new = _rows_by_person(after, columns, dataset.person)
         if dataset.person is None:
-            return DataChanges((new[None] - old[None]).total(), (old[None] - new[None]).total(), 0)
+            added_rows = new[None] - old[None]
+            removed_rows = old[None] - new[None]
+            return DataChanges(added_rows.total(), removed_rows.total(), changed=0)
         common = old.keys() & new.keys()
         changed = sum(old[person] != new[person] for person in common)
         return DataChanges(len(new) - len(common), len(old) - len(common), changed)
@@ -336,39 +343,47 @@ def _with_ids(cohort: StudyCohort) -> pl.DataFrame:
 
 
 def _copy_cohort(source: Path, cohort: StudyCohort, key: bytes, folder: Path) -> list[str]:
-    """Write each row of a cohort to a file named like its source, and return the rows' people."""
-    import polars as pl
+    """Write each row of a cohort to a file named like its source.
 
+    Return who each row is: the person's id, or without ids, the text of the row in the source.
+    """
     person = None if cohort.ids is None else cohort.ids.name
     table = _pseudonymize(_with_ids(cohort), person, key)
-    texts = [column.name for column in table if column.dtype in (pl.String, pl.Enum)]
     write_atomically(folder / ACCOUNT_FILE, cohort.account.model_dump_json())
 
     people: list[str] = []
-    start = 0
+    first_row = 0
     for file in table_files(source):
+        # `source_rows` numbers the rows of all files consecutively.
         cells = read_cells(file)
-        rows = cohort.source_rows - start
-        start += cells.height
-        is_in_file = (rows >= 0) & (rows < cells.height)
+        positions = cohort.source_rows - first_row
+        first_row += cells.height
+        is_in_file = (positions >= 0) & (positions < cells.height)
         if cohort.ids is None:
-            people += _row_texts(cells[rows[is_in_file]])
+            people += _row_texts(cells[positions[is_in_file]])
         else:
             people += cohort.ids.filter(is_in_file).to_list()
-
-        # Only the kind of file follows the source, so that one script reads every site's copy.
-        part = table.filter(is_in_file)
-        target = folder / file.name
-        declared = TableFormat(text=tuple(texts), decimal=".", default_missing=False)
-        _write_parquet(part, typed_file(target))
-        if file.suffix.lower() == ".parquet":
-            _write_parquet(part, target)
-        else:
-            separator = "\t" if file.suffix.lower() == ".tsv" else ","
-            write_atomically(target, part.write_csv(separator=separator))
-            declared = declared.model_copy(update={"separator": separator, "header": True})
-        _write_format(declared, target)
+        _write_cohort_file(table.filter(is_in_file), folder / file.name)
     return people
+
+
+def _write_cohort_file(table: pl.DataFrame, target: Path) -> None:
+    """Write rows of a cohort, their format file, and a Parquet file that keeps their types.
+
+    Only the kind of file follows the source, so that one script reads every site's copy.
+    """
+    import polars as pl
+
+    texts = [column.name for column in table if column.dtype in (pl.String, pl.Enum)]
+    declared = TableFormat(text=tuple(texts), decimal=".", default_missing=False)
+    _write_parquet(table, typed_file(target))
+    if target.suffix.lower() == ".parquet":
+        _write_parquet(table, target)
+    else:
+        separator = "\t" if target.suffix.lower() == ".tsv" else ","
+        write_atomically(target, table.write_csv(separator=separator))
+        declared = declared.model_copy(update={"separator": separator, "header": True})
+    _write_format(declared, target)
 
 
 def _copy_tables(dataset: SiteDataset, key: bytes, folder: Path) -> list[str]:
@@ -390,7 +405,10 @@ def _copy_tables(dataset: SiteDataset, key: bytes, folder: Path) -> list[str]:
 def _copy_columns(
     source: Path, cells: pl.DataFrame, names: list[str], pseudonyms: pl.Series | None, target: Path
 ) -> None:
-    """Write some columns of a file as they are written there, and a format file for them."""
+    """Copy the columns ``names`` in the source's own notation, and write a format file for them.
+
+    ``cells`` is the whole source, and ``pseudonyms`` replaces its person column.
+    """
     from fedcore.analyses.tables.delimited import read_delimited  # needs polars
 
     declared = read_format(source, {})
@@ -450,6 +468,10 @@ def _read_copy(copy: FrozenCopy) -> list[pl.DataFrame]:
 def _rows_by_person(
     tables: list[pl.DataFrame], columns: set[str], person_column: str | None
 ) -> dict[str | None, Counter[str]]:
+    """Count each person's rows by their text in ``columns``.
+
+    Without a person column, all rows are under None. Without any of the columns, a text is empty.
+    """
     rows: dict[str | None, Counter[str]] = defaultdict(Counter)
     for table in tables:
         people = as_text(table[person_column]) if person_column else [None] * table.height

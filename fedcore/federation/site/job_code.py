@@ -36,6 +36,7 @@ class JobCode:
 
     def list_files(self, digests: Iterable[str]) -> dict[str, dict[str, str]]:
         """Return the SHA-256 of each file, for those of these archives that are here and intact."""
+        # Check a file again only if it has changed, and forget those that are no longer asked for.
         earlier = self._verified
         self._verified = {}
         listings = {}

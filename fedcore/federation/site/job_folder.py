@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from fedcore._util.files.guarded_path import GuardedPath
+    from fedcore.federation.site.policy_datasets import SiteDataset
     from fedcore.federation.site.records import JobRecord
     from fedcore.federation.site.settings import SiteSettings
     from fedcore.federation.site.worker_policy import WorkerPolicy
@@ -59,6 +60,28 @@ def write_policy(
     Raises OSError.
     """
     folder.mkdir()
+    [name] = policy.datasets
+    dataset = _provide_files(folder, job, policy, settings)
+    policy = policy.model_copy(update={"datasets": {name: dataset}})
+
+    # Tell a sandbox which of the site's files to hide.
+    if policy.approved.sandbox is not None:
+        try:
+            approved = policy.approved.model_copy(update={"hidden": settings.list_private_paths()})
+        except ValueError as error:  # the site's policy has just been edited, and is invalid
+            raise OSError(errno.EINVAL, str(error)) from None
+        policy = policy.model_copy(update={"approved": approved})
+    text = policy.model_dump_json(by_alias=True, exclude_none=True, include=WORKER_FIELDS)
+    (folder / POLICY).write(text.encode())
+
+
+def _provide_files(
+    folder: GuardedPath, job: JobRecord, policy: WorkerPolicy, settings: SiteSettings
+) -> SiteDataset:
+    """Return the job's dataset with the paths of its partners' keys, its ledger and its data.
+
+    Those that belong in the job's folder are written there.
+    """
     [(name, dataset)] = policy.datasets.items()
     files: dict[str, Any] = {}
     if job.offer.cohort is not None and dataset.roster is None:
@@ -71,25 +94,20 @@ def write_policy(
     frozen = job.data.frozen if job.data else None
     if frozen is not None:
         files["path"] = frozen.path
+        # The rule `columns` names the source's columns, but such a copy has a codebook's variables.
         if frozen.codebook is not None:
-            files["columns"] = None  # those are the source's names
-        # A launcher may hide the site's private folder, and other code may write to its data.
+            files["columns"] = None
+        # Give the job its own copy if a launcher may hide the site's private folder, or if its code
+        # may write to its data.
         if policy.launcher or job.source != "built-in":
             _copy_folder(frozen.folder, folder / DATA, with_account=job.source == "built-in")
             files["path"] = DATA / frozen.path.relative_to(frozen.folder)
 
-    policy = policy.model_copy(update={"datasets": {name: dataset.model_copy(update=files)}})
-    if policy.approved.sandbox is not None:
-        try:
-            approved = policy.approved.model_copy(update={"hidden": settings.list_private_paths()})
-        except ValueError as error:  # it has just been edited
-            raise OSError(errno.EINVAL, str(error)) from None
-        policy = policy.model_copy(update={"approved": approved})
-    text = policy.model_dump_json(by_alias=True, exclude_none=True, include=WORKER_FIELDS)
-    (folder / POLICY).write(text.encode())
+    return dataset.model_copy(update=files)
 
 
 def _copy_folder(source: Path, target: GuardedPath, *, with_account: bool = False) -> None:
+    """Replace ``target`` with a copy of frozen data. Its account counts the excluded rows."""
     target.discard()
     target.mkdir()
     for path in source.iterdir():
@@ -107,6 +125,7 @@ def reopen_folder(folder: GuardedPath) -> None:
 
     If this is interrupted, the next call completes it.
     """
+    # The report is moved last, so it marks both a job that has ended and a complete earlier folder.
     if not (folder / SITE_REPORT).exists():
         return
     candidates = (folder / EARLIER / str(number) for number in count(1))
@@ -173,7 +192,7 @@ def write_report(folder: GuardedPath, job: JobRecord, audit_lines: Iterable[dict
                 updates.append(line)
             case "joined":
                 joined = line
-            case "asked" | "failed":
+            case "asked" | "failed":  # a new request has no problem, and so clears the failure
                 failure = line.get("problem", "")
 
     folder.mkdir()
@@ -199,6 +218,7 @@ def write_report(folder: GuardedPath, job: JobRecord, audit_lines: Iterable[dict
             for line in updates
         ],
     }
+    # A validation site also gets its last evaluation as a table.
     evaluations = [line["report"] for line in updates if line.get("report", {}).get("metrics")]
     if offer.evaluate_only and evaluations:
         with suppress(ValueError):  # workers write the audit log

@@ -85,7 +85,10 @@ def join_federation(
 
 
 def _add_hub(policy: dict[str, Any], hub: dict[str, Any], *, replace: bool) -> None:
-    """Add a hub to a policy, or update its entry, without offering it further datasets."""
+    """Add a hub to a policy, or update its entry, without offering it further datasets.
+
+    ``hub`` is completed in place with its ``datasets`` and its ``siteKey``, if it has any.
+    """
     hubs = policy.setdefault("hubs", [])
     for position, entry in enumerate(hubs):
         # A hub may change its address or its key.
@@ -101,7 +104,8 @@ def _add_hub(policy: dict[str, Any], hub: dict[str, Any], *, replace: bool) -> N
         hubs[position] = hub
         return
 
-    # The site's key and its datasets so far were meant for the first hub.
+    # The site's key and its datasets so far were meant for the first hub. A further one gets a key
+    # of its own and no dataset.
     if hubs:
         hubs[0].setdefault("datasets", list(policy.get("datasets") or [DEFAULT_DATASET]))
         hub["datasets"] = []
@@ -177,7 +181,7 @@ def _set_rules(dataset: dict[str, Any], rules: Mapping[str, Any]) -> None:
 
 
 def _offer_dataset(policy: dict[str, Any], name: str, urls: Sequence[str]) -> None:
-    """Offer a dataset to exactly the hubs at these addresses, or leave it as it is without any."""
+    """Offer a dataset to exactly the hubs at ``urls``, by default those that already have it."""
     hubs = {hub["url"]: hub for hub in policy.get("hubs", ())}
     chosen = {url.rstrip("/") for url in urls}
     if not chosen:
@@ -193,7 +197,7 @@ def _offer_dataset(policy: dict[str, Any], name: str, urls: Sequence[str]) -> No
     for url, hub in hubs.items():
         if "datasets" not in hub:
             continue
-        # This drops the implicit default dataset, which the first named one replaces.
+        # Keep only datasets that exist: the implicit default one is gone once any has a name.
         offered = set(hub["datasets"]) & policy["datasets"].keys()
         if url in chosen:
             offered.add(name)

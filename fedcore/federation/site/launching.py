@@ -53,29 +53,24 @@ class SiteProcesses:
     ) -> None:
         """Start ``fedcore ARGUMENTS`` with its files in ``folder``, or raise OSError.
 
-        Set ``tether`` unless it watches the lifeline.
+        ``launcher`` is the policy's command prefix. ``tether`` makes the process end when the site
+        does; a worker sees to that by itself.
         """
         termination = folder / f"{name}.end"
         variables = {"FEDCORE_JOB_ID": job.id, "FEDCORE_SITE_DIR": str(self._store.folder.parent)}
-        # The file stays at the site, beside the log.
+        # The file with the reason of its exit stays at the site, so it may have details.
         variables["FEDCORE_TERMINATION_DETAIL"] = "1"
         if data := os.environ.get("FEDCORE_DATA"):
             variables["FEDCORE_DATA"] = str(Path(data).absolute())
-        # `fedcore unpack` verifies the digest, and then becomes the process.
         if job.source == "hub":
-            parts = folder / "archive"
-            parts.mkdir()
-            (parts / "part-0").write(self._store.archive(job.offer.code_sha256).read_bytes())
-            arguments = [
-                "unpack",
-                f"--parts={parts}",
-                f"--sha256={job.offer.code_sha256}",
-                f"--into={folder / name}",
-                "--",
-                *arguments,
-            ]
+            arguments = [*self._prepare_unpacking(job, folder, name), *arguments]
+
+        # `site tether` runs a command, and ends it with the site. A warm process is forked without
+        # such a wrapper, so it is told through a variable.
         is_warm = job.source == "built-in" and not launcher
-        if launcher:  # it may drop the environment, and its Python may be another than this one
+        if launcher:
+            # It may drop the environment or have another Python, so pass the variables through
+            # `env`, and look up `fedcore` in the PATH.
             settings = [
                 f"{key}={value}"
                 for key, value in {**variables, "FEDCORE_TERMINATION_FILE": termination}.items()
@@ -97,3 +92,14 @@ class SiteProcesses:
             job=job.id,
             launcher=self._warm_launcher if is_warm else None,
         )
+
+    def _prepare_unpacking(self, job: JobRecord, folder: GuardedPath, name: str) -> list[str]:
+        """Copy a job's archive into ``folder``, and return the arguments that unpack it.
+
+        ``fedcore unpack`` verifies the digest, and then runs the arguments that follow.
+        """
+        sha256 = job.offer.code_sha256
+        parts = folder / "archive"
+        parts.mkdir()
+        (parts / "part-0").write(self._store.archive(sha256).read_bytes())
+        return ["unpack", f"--parts={parts}", f"--sha256={sha256}", f"--into={folder / name}", "--"]

@@ -30,6 +30,7 @@ def prepare_data(vault: DataVault, request: DataRequest) -> DataPrepared | Prepa
             data.frozen = request.frozen
         else:
             data.frozen = vault.freeze(study_id, use.dataset, offer.study.codebook)
+            # The study's copy was gone, and the new one may not have the same rows.
             if request.frozen is not None:
                 has_drifted = vault.has_changed(study_id, use.dataset, request.frozen)
         if data.frozen is not None:
@@ -37,6 +38,7 @@ def prepare_data(vault: DataVault, request: DataRequest) -> DataPrepared | Prepa
                 use.name, use.dataset, data.frozen, offer.entrypoint, offer.parameters
             )
     except Exception as error:  # noqa: BLE001 - it evaluates the hub's subset, and other jobs wait for it
+        # A fault of the site's storage is retried. Anything else is a problem with the data.
         fault = find_storage_error(list_origins(error), vault.folder)
         if fault is not None:
             reason = PauseReason.of_write(fault, vault.folder, PublicCause.STATE)

@@ -75,16 +75,17 @@ def find_warnings(
     if validates and not pooled.partners:
         return lost
 
-    # Once the site has agreed to a study, the warning belongs to those that come later.
+    # Warn only of studies that came before the site agreed to this one. Later ones get the warning
+    # themselves. Moments are numbers in the sequence of the store's writes.
     agreements = [earlier.after for earlier in study.contributions if pooled.is_like(earlier)]
     # A validation contributes no data, so its approval marks that moment.
     if validates and approval is not None:
         agreements.append(approval.number)
-    since = min(agreements, default=math.inf)
+    agreed_after = min(agreements, default=math.inf)
 
     # A study that has ended without starting has revealed nothing.
     others = [other for other in state.studies.values() if _may_have_results(state, other)]
-    return lost + _find_repeats(pooled, record.id, others, since)
+    return lost + _find_repeats(pooled, record.id, others, agreed_after)
 
 
 def _may_have_results(state: SiteRecord, study: StudyRecord) -> bool:
@@ -95,19 +96,20 @@ def _may_have_results(state: SiteRecord, study: StudyRecord) -> bool:
 
 
 def _find_repeats(
-    pooled: PooledData, job_id: str, studies: Iterable[StudyRecord], since: float
+    pooled: PooledData, job_id: str, studies: Iterable[StudyRecord], agreed_after: float
 ) -> tuple[Finding, ...]:
-    """Warn about studies from before the write ``since`` that pool this data with other partners.
+    """Warn about studies that pooled this data with other partners, before ``agreed_after``.
 
     The difference of two sums is the share of those who differ. Names, parameters and code are not
     compared, because changing them slightly would avoid the warning.
     """
+    # One study's name for each pair of (earlier partners, present partners).
     names: dict[tuple[frozenset[str], frozenset[str]], str] = {}
     for other in studies:
         for earlier in other.contributions:
             # A study of one job may take on further sites while it runs.
             has_grown = other.id == job_id and set(earlier.partners) <= set(pooled.partners)
-            if earlier.after < since and not has_grown and _share_columns(earlier, pooled):
+            if earlier.after < agreed_after and not has_grown and _share_columns(earlier, pooled):
                 names.setdefault(_compare_partners(earlier, pooled), other.name)
     return tuple(
         _describe_repeat(name, before, now)
@@ -127,7 +129,7 @@ def _share_columns(earlier: PooledData, later: PooledData) -> bool:
 def _compare_partners(
     earlier: PooledData, later: PooledData
 ) -> tuple[frozenset[str], frozenset[str]]:
-    """Return the partners of both studies.
+    """Return the partners of both studies, without suspended ones if the rest then differ.
 
     A suspension is only the hub's claim, so it can add a difference but not remove one.
     """

@@ -94,12 +94,14 @@ class _SiteTrial:
             state_dir=folder / "state",
         ).with_dataset(self._rules, has_one_row_per_person)
         self._outcome = TrialOutcome(state="passed")
-        self._change = f"fedcore site add-dataset {grant.name}"
+        self._edit_command = f"fedcore site add-dataset {grant.name}"
 
     def run(self) -> TrialOutcome:
+        """Return the trial's outcome. Raise OSError if the site's own storage has failed."""
         try:
             errors = [*self._check_setup()] or [*self._check_task()]
         except (Exception, SystemExit) as error:  # noqa: BLE001 - whatever it is, the steward has to see it
+            # Only built-in code is believed, because such a fault is retried without being counted.
             fault = find_storage_error(list_origins(error), self._site_dir)
             if fault is not None and self._grant.disclosure.is_built_in:
                 raise fault from None
@@ -126,7 +128,7 @@ class _SiteTrial:
                 ),
                 remedy=(
                     "Ask your administrator to restore it, or to correct the path with: "
-                    f"{self._change} PATH"
+                    f"{self._edit_command} PATH"
                 ),
             )
         is_built_in = self._grant.disclosure.is_built_in
@@ -156,10 +158,11 @@ class _SiteTrial:
         )
 
     def _check_task(self) -> Iterator[Finding]:
+        """Run the job's task as a worker would, and yield what keeps the site from taking part."""
         grant = self._grant
         welcome = self._welcome()
 
-        # Before the approval, the study has no copy yet.
+        # If the study has no frozen data yet, the trial is given its mapping to make a copy.
         vault = DataVault(self._folder)
         if vault.mappings.exists():
             copy = vault.freeze(TRIAL, grant.dataset, self._offer.study.codebook)
@@ -231,6 +234,7 @@ class _SiteTrial:
             self._warn(problem, "Tell the organizer.")
 
     def _check_analysis(self, task: Any) -> None:
+        """Record a built-in analysis's counts of rows and its warnings, and run its own checks."""
         # A task that only evaluates may not know its rows before it has the model.
         rows = getattr(task, "rows", None)
         if rows is not None:
@@ -254,6 +258,7 @@ class _SiteTrial:
         self._outcome.warnings += (Finding(problem=problem, remedy=remedy),)
 
     def _explain(self, error: BaseException) -> Finding:
+        """Turn an error into advice for the steward, and note its kind in the outcome."""
         if isinstance(error, WorkerExitError) and error.status.cause in _SANDBOX_REMEDIES:
             self._outcome.is_sandbox_failure = True
             problem = f"The code cannot run: {error.status.message}."
@@ -275,7 +280,7 @@ class _SiteTrial:
         if unreadable is not None:
             remedy = (
                 "Ask your administrator to correct the export, or to declare its format with: "
-                f"{self._change} --format KEY=VALUE"
+                f"{self._edit_command} --format KEY=VALUE"
             )
             return Finding(
                 problem=f"The table cannot be read: {str(unreadable)[:_MAX_PROBLEM_CHARS]}",

@@ -83,6 +83,7 @@ class Trials:
                 # This lets a launcher end what it has started elsewhere.
                 self._processes.monitor.send(TRIAL, signal.SIGTERM, job_id)
 
+        # `maxJobs` is a strict limit. The default one ignores slow trials, which could block all.
         recent = sum(now - trial.started_at < _SLOW_SECONDS for trial in self.running.values())
         room = max_jobs - len(self.running) if max_jobs else _MAX_TRIALS - recent
         waiting = [job_id for job_id in planned if job_id not in self.running]

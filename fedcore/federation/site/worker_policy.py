@@ -59,6 +59,11 @@ class ApprovedJob(Model):
     hidden: tuple[Path, ...] = ()
     """The site's own files and its datasets, in case they are in a folder that code may read."""
 
+    @property
+    def is_from_offer(self) -> bool:
+        """Whether ``fedcore site run`` has written it, rather than a worker's owner."""
+        return self.settings is not None
+
 
 class WorkerPolicy(SitePolicy):
     """The file of ``fedcore worker --policy``."""
@@ -70,7 +75,7 @@ class WorkerPolicy(SitePolicy):
         """Read a policy. Raise ValueError unless a worker can enforce all of it."""
         policy = super().read(path)
         unenforced = policy.model_dump(by_alias=True, exclude_defaults=True, exclude=WORKER_FIELDS)
-        if policy.approved.settings is None:
+        if not policy.approved.is_from_offer:
             unenforced |= policy.approved.model_dump(
                 by_alias=True, exclude_defaults=True, exclude={"parameters", "methods", "slots"}
             )
@@ -97,14 +102,19 @@ class WorkerPolicy(SitePolicy):
     def pin(self, entrypoint: str, welcome: Welcome) -> Welcome:
         """Return a welcome with the approved values of the terms that may change while a job runs.
 
-        With a schedule of its choice, a coordinator could shrink all updates but one, and with a
-        number of workers, a task's share of rows.
+        A welcome holds the terms that a coordinator announces to a worker.
         """
-        if self.approved.settings is None:
+        if not self.approved.is_from_offer:
             return welcome
+
+        # A script schedules its learning rate over the planned epochs. By choosing them, a
+        # coordinator could shrink all updates but one, which the sum would then reveal.
         pinned: dict[str, Any] = {"planned_epochs": None}
         if is_script(entrypoint):
             pinned["planned_epochs"] = self.limits.rounds * self.limits.epochs
+
+        # A task may divide its rows by the number of workers, so a large one could single out a
+        # few. With masks, `admit` checks that number instead. For an evaluator, the gate does.
         if welcome.masking is None and welcome.evaluator is None:
             pinned["replicas"] = self.approved.replicas
         return welcome.model_copy(update=pinned)
@@ -131,7 +141,7 @@ class WorkerPolicy(SitePolicy):
         if grant.disclosure.pooled_thresholds and (welcome.masking is None or not trains):
             problems.append("pooled thresholds need secure aggregation")
         # The steps of an offer have been checked, and are among its settings.
-        if self.approved.settings is None:
+        if not self.approved.is_from_offer:
             problems += self.limits.check_steps(welcome.local_steps)
         if welcome.privacy is not None and welcome.privacy.steps != welcome.local_steps:
             problems.append("its terms contradict each other in the number of steps")
@@ -139,6 +149,7 @@ class WorkerPolicy(SitePolicy):
         return grant
 
     def _compare_with_offer(self, welcome: Welcome, grant: Grant) -> Iterator[str]:
+        """Yield how a coordinator's terms differ from the approved offer, if there was one."""
         approved = self.approved
         if approved.settings is None:
             return
@@ -167,13 +178,9 @@ class WorkerPolicy(SitePolicy):
         if order.round < first_round or (trains and order.work is None):
             yield f"a malformed request to {order.kind}"
             return
-        epochs = order.work.epochs if trains and order.work else limits.epochs
-        yield from limits.check_work(epochs, order.round)
-        if trains and order.work and order.work.min_fraction is not None:
-            yield from limits.check_work(order.work.min_epochs, last_round=0)
-        if order.baseline is not None:
-            yield from limits.check_work(order.baseline.epochs, order.baseline.rounds)
+        yield from self._check_amount_of_work(order)
 
+        # Only a strategy sends a request file. Otherwise an update is as large as the model.
         if request is None:
             if trains:
                 yield from limits.check_reply("train", model_bytes)
@@ -185,6 +192,18 @@ class WorkerPolicy(SitePolicy):
             for name in request.call.reductions - allowed:
                 yield f"replies that are reduced with {name} need the level detailed"
         yield from limits.check_reply(request.call.method, request.reply_layout.data_bytes)
+
+    def _check_amount_of_work(self, order: TaskOrder) -> Iterator[str]:
+        """Yield how the epochs or the rounds of a request violate the limits."""
+        limits = self.limits
+        work = order.work if order.kind is TaskKind.TRAIN else None
+        # A request without training has only its round to check.
+        yield from limits.check_work(work.epochs if work else limits.epochs, order.round)
+        # A training that may stop early must still reach the minimum.
+        if work and work.min_fraction is not None:
+            yield from limits.check_work(work.min_epochs, last_round=0)
+        if order.baseline is not None:
+            yield from limits.check_work(order.baseline.epochs, order.baseline.rounds)
 
     def apply(self, grant: Grant, options: WorkerOptions) -> WorkerOptions:
         """Return a worker's options with the safeguards of its dataset.
@@ -201,6 +220,7 @@ class WorkerPolicy(SitePolicy):
             "clip_norm": dataset.clip_norm,
             "privacy_slots": self.approved.slots,
         }
+        # Pooled thresholds protect only the total of all sites, so no smaller sum may be revealed.
         if grant.disclosure.pooled_thresholds:
             safeguards |= {"secure_aggregation": True, "members": "all"}
         budget = dataset.privacy

@@ -85,7 +85,7 @@ class JobWorkers:
         # Workers that are stopping are left alone, because a second request would kill them.
         if not self._supervisor.interrupted:
             self._follow(planned)
-        # An exit must not lead to a restart before the agent has seen it.
+        # Allow no start until the next call, so that the agent sees an exit before any restart.
         self._supervise(StartsPaused())
 
         has_stopped = self._supervisor.interrupted and not self.is_running

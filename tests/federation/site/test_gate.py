@@ -291,7 +291,7 @@ def test_an_answer_is_not_sent_again_under_other_terms(lead):
     assert (lead.ask(lead.order("train", 1)), lead.status.cause) == ([], PublicCause.ROLLBACK)
 
 
-def test_a_full_disk_costs_nothing_but_the_request_stays_booked(lead):
+def test_a_full_disk_costs_nothing_but_the_request_stays_charged(lead):
     for _ in range(5):
         lead.ask(lead.order("train", 1, FILLS_DISK))
     assert (len(lead.calls), lead.status.cause) == (5, PublicCause.DISK_FULL)

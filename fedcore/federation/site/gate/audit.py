@@ -94,8 +94,10 @@ def write_audit(
     with os.fdopen(descriptor, "ab") as file:
         _lock(descriptor)
         status = os.fstat(descriptor)
+        # Close the file to other users, if it is ours to change.
         if status.st_mode & stat.S_IRWXO and status.st_uid == os.geteuid():
             os.fchmod(descriptor, status.st_mode & ~stat.S_IRWXO)
+        # Chain the entry to the last intact line.
         head = _find_head(descriptor, status.st_size)
         entry |= {"line": head.line + 1, "previous": head.sha256}
         # End a line that a full disk has cut short.

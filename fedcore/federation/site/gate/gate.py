@@ -1,4 +1,9 @@
-"""The gate of a worker with a policy: it adds everything that a site has approved to `Gate`."""
+"""The gate of a worker with a policy: it adds everything that a site has approved to `Gate`.
+
+Each request is *charged* to the approval before the task runs. A `Ticket` identifies it, and
+`RequestCounts.latest` has the last ticket that was charged for each kind of request. The order to
+finish may ask for a *baseline*: a model that the site trains alone, to compare with the global one.
+"""
 
 from __future__ import annotations
 
@@ -103,7 +108,8 @@ class PolicyGate(Gate):
         except ValueError as error:
             raise self._refusal(str(error)) from None
 
-        # The index selects the task's share of the data.
+        # The index selects the task's share of the data, so it must be that of this worker's slot.
+        # An evaluator's number, which counts on from the workers that train, must agree too.
         indexes = [welcome.index]
         if welcome.evaluator is not None:
             indexes.append(welcome.replicas + welcome.evaluator)
@@ -136,11 +142,12 @@ class PolicyGate(Gate):
             self._grant.name,
             {name: value for name, value in self._welcome.terms.items() if name != "run_id"},
         ]
-        # An earlier answer may lack a protection that applies now.
+        # An answer under other terms may lack a protection that applies now.
         if counts.shown.get("terms") != _digest(terms):
-            counts.latest = {kind: Ticket(ticket.number) for kind, ticket in counts.latest.items()}
-        self._count_change("terms", terms, "the job's terms have changed")
-        self._count_change(
+            for kind in counts.latest:
+                counts.forbid_repeat(kind)
+        self._count_failure_if_changed("terms", terms, "the job's terms have changed")
+        self._count_failure_if_changed(
             "replicas", self._welcome.replicas, "the job's number of workers has changed"
         )
 
@@ -160,7 +167,7 @@ class PolicyGate(Gate):
             samples=self.rounded(abilities.samples),
             eval_samples=self.rounded(abilities.eval_samples),
         )
-        self._count_change(
+        self._count_failure_if_changed(
             "samples",
             [self._registered.samples, self._registered.eval_samples],
             "the sample counts have changed",
@@ -177,34 +184,28 @@ class PolicyGate(Gate):
     def admit(
         self, order: TaskOrder, model: memoryview | None, request: RequestFile | None
     ) -> tuple[TaskOrder, Contribution | None]:
-        """Refuse a request that exceeds the approval, and book any other durably.
+        """Refuse a request that exceeds the approval, and charge any other durably.
 
         A repeated request gets the stored answer.
         """
         kind = order.kind
-        asked = describe_bytes(model)
+        model_facts = describe_bytes(model)
         self._method = ""
         if kind is TaskKind.TRAIN:
             self._method = "train" if request is None else request.call.method
-        self._refuse(self._policy.check_request(self._grant, order, request, asked.get("bytes", 0)))
+        model_bytes = model_facts.get("bytes", 0)
+        self._refuse(self._policy.check_request(self._grant, order, request, model_bytes))
 
-        # Identify the request. The start and the end come once, whatever round they name.
-        fixed_numbers = {TaskKind.INIT: 0, TaskKind.FINISH: self._policy.limits.rounds}
-        digest = asked.get("sha256") or f"{order.seed} {order.layout_only}"
-        self._ticket = Ticket(fixed_numbers.get(kind, order.round), digest)
+        # Charge the request, unless its answer is stored. An order to finish always reaches the
+        # task, so that the site gets the model.
+        self._ticket = self._make_ticket(order, model_facts.get("sha256"))
         is_repeated = self._ticket == self._counts.latest.get(kind) and kind is not TaskKind.FINISH
-        stored = self._record.recall(kind, self._key) if is_repeated else None
+        stored = self._record.recall(kind, self._answer_key) if is_repeated else None
         if stored is None:
-            order = self._book(order)
+            order = self._charge(order)
 
         # Record it in the audit log.
-        asked |= order.model_dump(
-            mode="json", exclude_defaults=True, exclude={"kind", "round", "base", "sum"}
-        )
-        if self._method:
-            asked["method"] = self._method
-            if request is not None and len(json.dumps(request.call.config)) <= SMALL_BYTES:
-                asked["config"] = request.call.config
+        asked = model_facts | self._describe_request(order, request)
         asked |= {"repeated": True} if is_repeated else describe_arrays(model)
         self._log("asked", sync=False, kind=kind, round=order.round, **asked)
 
@@ -214,39 +215,56 @@ class PolicyGate(Gate):
         self._has_run_task = True
         return order, None
 
-    def _book(self, order: TaskOrder) -> TaskOrder:
-        """Count a request durably, and return it without the extras that have been used up."""
+    def _make_ticket(self, order: TaskOrder, model_sha256: str | None) -> Ticket:
+        # The start and the end come once, whatever round they name.
+        fixed_numbers = {TaskKind.INIT: 0, TaskKind.FINISH: self._policy.limits.rounds}
+        # A request for initial weights has no model.
+        digest = model_sha256 or f"{order.seed} {order.layout_only}"
+        return Ticket(fixed_numbers.get(order.kind, order.round), digest)
+
+    def _describe_request(self, order: TaskOrder, request: RequestFile | None) -> dict[str, Any]:
+        """Return the settings of a request, for the audit log."""
+        fields = order.model_dump(
+            mode="json", exclude_defaults=True, exclude={"kind", "round", "base", "sum"}
+        )
+        if self._method:
+            fields["method"] = self._method
+            if request is not None and len(json.dumps(request.call.config)) <= SMALL_BYTES:
+                fields["config"] = request.call.config
+        return fields
+
+    def _charge(self, order: TaskOrder) -> TaskOrder:
+        """Charge a request durably. Return it without an evaluation or baseline that is used up."""
         kind = order.kind
         ticket = self._ticket
         counts = self._counts
+
+        # 1. Stop the worker if the request is not allowed. It may always take the final model.
         if kind is not TaskKind.FINISH:
             self._check_failures()
-        # The task could return the model that it has trained.
-        if kind is TaskKind.INIT and counts.latest not in ({}, {kind: ticket}):
+        # As its initial weights, the task could return the model that it has trained.
+        has_had_other_request = counts.latest not in ({}, {kind: ticket})
+        if kind is TaskKind.INIT and has_had_other_request:
             raise self._refusal("a request for initial weights after another request")
         if kind is not TaskKind.FINISH and not counts.allows(kind, ticket):
-            self._roll_back(order)
+            self._roll_back_or_stop(order)
+
+        # 2. Charge it, and any further work that it includes.
         if counts.is_new(kind, ticket):
             counts.latest[kind] = ticket
-
-        # A training may include the one evaluation of the version from which it starts.
         if kind is TaskKind.TRAIN and order.evaluate:
-            evaluation = ticket._replace(number=order.round - 1)
-            if counts.allows(TaskKind.EVALUATE, evaluation):
-                counts.latest[TaskKind.EVALUATE] = evaluation
-            else:
-                order = order.model_copy(update={"evaluate": False})
+            order = self._charge_evaluation(order)
         if kind is TaskKind.FINISH and order.baseline is not None:
-            order = self._book_baseline(order)
+            order = self._charge_baseline(order)
 
-        # Any other request may discard the client state of the stored update, which therefore
-        # cannot be repeated.
-        if kind is not TaskKind.TRAIN and TaskKind.TRAIN in counts.latest:
-            counts.latest[TaskKind.TRAIN] = Ticket(counts.latest[TaskKind.TRAIN].number)
+        # 3. Any other request may discard the client state of the stored update, which therefore
+        #    cannot be sent again.
+        if kind is not TaskKind.TRAIN:
+            counts.forbid_repeat(TaskKind.TRAIN)
         self._record.save()
         return order
 
-    def _roll_back(self, order: TaskOrder) -> None:
+    def _roll_back_or_stop(self, order: TaskOrder) -> None:
         """Allow earlier rounds once more if a person has approved that, or else stop the worker."""
         first_round = order.round + 1 if order.kind is TaskKind.EVALUATE else order.round
         rollbacks = max(order.rollbacks or 0, self._counts.rollbacks + 1)
@@ -255,12 +273,34 @@ class PolicyGate(Gate):
             raise WorkerExitError(needs_rollback(rollbacks, first_round))
         self._counts.roll_back(first_round, rollbacks)
 
-    def _book_baseline(self, order: TaskOrder) -> TaskOrder:
-        """Count an attempt to train the baseline, or return the order without it."""
-        is_first_model = self._ticket == self._counts.latest[order.kind]
-        # The duration of a canceled attempt can show whether the task fails on a chosen model.
-        has_attempts = self._counts.baselines.count(self._ticket.number) < MAX_FAILURES
-        if is_first_model and has_attempts and not self._record.recall(order.kind, self._key):
+    def _charge_evaluation(self, order: TaskOrder) -> TaskOrder:
+        """Charge the evaluation of the model that a training starts from, or else leave it out."""
+        evaluation = self._ticket._replace(number=order.round - 1)
+        if not self._counts.allows(TaskKind.EVALUATE, evaluation):
+            return order.model_copy(update={"evaluate": False})
+        self._counts.latest[TaskKind.EVALUATE] = evaluation
+        return order
+
+    def _is_first_final_model(self) -> bool:
+        # All orders to finish have the same number, so none replaces the ticket of the first.
+        return self._ticket == self._counts.latest[TaskKind.FINISH]
+
+    def _has_answered(self, kind: TaskKind) -> bool:
+        return self._record.recall(kind, self._answer_key) is not None
+
+    def _charge_baseline(self, order: TaskOrder) -> TaskOrder:
+        """Charge an attempt to train the baseline, or return the order without it.
+
+        An approval covers one comparison, with the first final model that the site is given.
+        """
+        # Attempts are limited, because even a canceled one can show by its duration whether the
+        # task fails on a chosen model.
+        has_attempts_left = self._counts.baselines.count(self._ticket.number) < MAX_FAILURES
+        if (
+            self._is_first_final_model()
+            and has_attempts_left
+            and not self._has_answered(order.kind)
+        ):
             self._counts.baselines.append(self._ticket.number)
             return order
         why = "the policy allows one comparison for its number of rounds"
@@ -268,7 +308,7 @@ class PolicyGate(Gate):
         return order.model_copy(update={"baseline": None})
 
     @property
-    def _key(self) -> str:
+    def _answer_key(self) -> str:
         """Identifies an answer.
 
         One from before an approved rollback, or before the site changed its code or its counts, is
@@ -317,35 +357,43 @@ class PolicyGate(Gate):
 
         # The site keeps each model that it is handed, but reports only on the first.
         if kind is TaskKind.FINISH:
-            if self._ticket != self._counts.latest[kind]:
+            if not self._is_first_final_model():
                 return Contribution(
                     UpdateReport(base=report.base, samples=self._registered.samples)
                 )
-            stored = self._record.recall(kind, self._key)
+            stored = self._record.recall(kind, self._answer_key)
             if stored is not None:
                 return stored
 
-        # The task may have failed, or its reply may break a rule.
-        declined = report.declined
-        failure = report.rejection or (declined if is_permanently_declined(report) else "")
-        if self._method and not declined:
-            self._refuse(self._policy.limits.check_reply(self._method, _data_bytes(answer.weights)))
-            problem = self._check_samples(report.samples)
-            if problem:
-                log_event("declined", at="warning", round=order.round, reason=problem)
-                declined = REFUSED
-                failure = problem
-        if failure:
-            self._count_failure(failure)
-        # This answer is not stored, so that the site can correct its data.
+        # A decline is not stored, so that the site can correct its data.
+        declined = self._check_answer(order, answer)
         if declined and kind is not TaskKind.FINISH:
             return Contribution(UpdateReport(base=report.base, declined=declined))
 
         answer = replace(answer, report=self._apply_thresholds(report))
         self._record.save()
         if not report.rejection:  # only the failure leaves, and a second training may succeed
-            self._record.store(kind, self._key, answer)
+            self._record.store(kind, self._answer_key, answer)
         return answer
+
+    def _check_answer(self, order: TaskOrder, answer: Contribution) -> str:
+        """Count a failure if the task has failed, or if its reply breaks a rule.
+
+        Return the reason for declining that the coordinator gets, or an empty string.
+        """
+        report = answer.report
+        has_trained = bool(self._method) and not report.declined
+        if has_trained:
+            self._refuse(self._policy.limits.check_reply(self._method, _data_bytes(answer.weights)))
+            problem = self._check_samples(report.samples)
+            if problem:
+                log_event("declined", at="warning", round=order.round, reason=problem)
+                self._count_failure(problem)
+                return REFUSED
+        failure = report.rejection or (report.declined if is_permanently_declined(report) else "")
+        if failure:
+            self._count_failure(failure)
+        return report.declined
 
     def _describe_shortage(self, method: str, samples: int) -> str:
         needed = self._grant.min_samples(method)
@@ -358,6 +406,7 @@ class PolicyGate(Gate):
         shortage = self._describe_shortage(self._method, samples)
         if shortage:
             return shortage
+        # A fixed count leaves in place of the task's. Only plain training tolerates a difference.
         weight = self.weight(samples)
         if weight != self.rounded(samples):
             if self._method != "train":  # the strategy relies on this weight
@@ -392,6 +441,7 @@ class PolicyGate(Gate):
         return report.model_copy(update=changes)
 
     def _check_failures(self) -> None:
+        """Stop the worker after `MAX_FAILURES` failures that no person has looked at."""
         failures = self._counts.failures
         if failures - self._counts.approved_failures >= MAX_FAILURES:
             message = (
@@ -404,7 +454,7 @@ class PolicyGate(Gate):
                 )
             )
 
-    def _count_change(self, subject: str, value: object, problem: str) -> None:
+    def _count_failure_if_changed(self, subject: str, value: object, problem: str) -> None:
         """Count it as a failure if something that no mask hides differs from last time."""
         digest = _digest(value)
         if self._counts.shown.setdefault(subject, digest) != digest:
@@ -440,18 +490,13 @@ class PolicyGate(Gate):
         report = allowlist.only(super().clear_report(order, answer), allowlist.PLAIN_REPORT)
         if report.fraction < 1:
             report = report.model_copy(update={"fraction": self.clear_progress(report.fraction)})
-        if order.kind is TaskKind.SUM and answer.body is None:
+        is_protocol_step = order.kind is TaskKind.SUM and answer.body is None
+        if is_protocol_step:
             self._log_sum(order, report)
             return report
+        self._check_masked_metrics(report)
 
-        # Masks hide the values of the metrics, but not which of them there are.
-        if report.sum is not None and report.sum.offer is not None and not self._registered.private:
-            subject = f"{self._method} {bool(report.eval_samples)}"
-            visible = [*report.sum.metric_weights, report.has_state]
-            self._count_change(
-                subject, visible, "different metrics than before are missing or not finite"
-            )
-
+        # Receipts count the lines with `round` as updates, so other messages use other keys.
         sent = describe_bytes(answer.body)
         if report.declined and order.kind is TaskKind.TRAIN:
             sent["declined_round"] = order.round
@@ -462,6 +507,19 @@ class PolicyGate(Gate):
         self._log("sent", **sent, report=_dump(report))
         return report
 
+    def _check_masked_metrics(self, report: UpdateReport) -> None:
+        """Count a failure if a masked reply has other metrics than the last one of its kind.
+
+        Masks hide the values of the metrics, but not which of them there are.
+        """
+        if report.sum is None or report.sum.offer is None or self._registered.private:
+            return
+        kind_of_reply = f"{self._method} {bool(report.eval_samples)}"
+        visible = [*report.sum.metric_weights, report.has_state]
+        self._count_failure_if_changed(
+            kind_of_reply, visible, "different metrics than before are missing or not finite"
+        )
+
     def _log_sum(self, order: TaskOrder, report: UpdateReport) -> None:
         """Record the members of the sums that a step of secure aggregation lets the coordinator
         unmask.
@@ -470,12 +528,13 @@ class PolicyGate(Gate):
         answer = report.sum
         if step is None or answer is None:
             return
+        # Each metric is summed over its holders: the slots that have reported it.
         names = [*answer.metrics, *answer.statistics]
         if names:
             holders = {name: sorted(set(step.holders.get(name, ()))) for name in names}
             self._log("summed", round=order.round, metrics=holders)
 
-        # Two steps help to unmask the same updates. Record only the first.
+        # Both a signature and shares of keys help to unmask the updates. Record their sum once.
         this_sum = (order.round, order.base, step.counted)
         if (answer.signature or answer.shares) and this_sum != self._last_sum:
             members = self._protection.summed_with(step.counted)

@@ -45,7 +45,7 @@ _BURST_SECONDS = 10.0
 _URGENT_SECONDS = 1.0
 _PATIENCE_SECONDS = 2.0
 """How long the next poll waits for the calls to coordinators, which then go on beside it."""
-_REFUSALS = 3
+_MAX_REFUSALS = 3
 """A download is given up after this many refusals in a row. A single one may come from a server
 that has just restarted."""
 _ERRORS = (TransientError, HttpStatusError, RpcFaultError, CaFileError, ValueError)
@@ -80,7 +80,7 @@ class HubWatcher(threading.Thread):
         self._refusals: Counter[tuple[str, str]] = Counter()
         self._contested: dict[str, int] = {}
         """`Offer.contested` by the UID of each job whose coordinator has had a report."""
-        self._seen = ""
+        self._offers_digest = ""
         """The digest of the last offers; empty after a failed poll."""
         self._news = threading.Event()
         self._stopped = threading.Event()
@@ -128,20 +128,24 @@ class HubWatcher(threading.Thread):
     def run(self) -> None:
         """Poll from the first `update` until `stop`."""
         self._news.wait()
-        due = 0.0
-        while not self._stopped.wait(due - time.monotonic()):
+        next_allowed = 0.0
+        while not self._stopped.wait(next_allowed - time.monotonic()):
+            # Limit the rate of polls. Idle time earns a short burst.
             began = time.monotonic()
-            due = max(due, began - _BURST_SECONDS) + 1 / _POLLS_PER_SECOND
+            next_allowed = max(next_allowed, began - _BURST_SECONDS) + 1 / _POLLS_PER_SECOND
+
+            # Let the hub hold the poll, unless that would delay a new report or a download.
             has_news = self._take_news()
             is_urgent = any(file.urgent for file in self.wanted)
-            seen_before = self._seen
-            # A long poll would delay the downloads, and the reports to the coordinators.
+            digest_before = self._offers_digest
             self.poll(is_long=not (has_news or is_urgent), patience_seconds=_PATIENCE_SECONDS)
-            has_changed = has_news or self._seen != seen_before
+
+            # After a change, poll again at once. Otherwise wait for the rest of the interval.
+            has_failed = not self._offers_digest
+            has_changed = has_news or self._offers_digest != digest_before
             if is_urgent:
                 self._news.wait(_URGENT_SECONDS)
-            elif not (self._seen and has_changed):
-                # The hub may have failed, or not have held the poll.
+            elif has_failed or not has_changed:
                 self._news.wait(began + POLL_SECONDS - time.monotonic())
         self._client.close()
 
@@ -167,7 +171,7 @@ class HubWatcher(threading.Thread):
             is_interrupted = is_long and self._news.is_set()
             if is_interrupted or self._stopped.is_set():
                 return
-            self._seen = ""
+            self._offers_digest = ""
             self._publish(None, str(error))
         else:
             self._publish(offers)
@@ -214,12 +218,12 @@ class HubWatcher(threading.Thread):
 
     def _fetch_offers(self, *, is_long: bool) -> tuple[ReceivedOffer, ...]:
         token = prove_identity(self._client, self._key, self._site, 0, 0, self.hub.key)
-        params = (token, self._dump(), self._seen if is_long else "")
+        params = (token, self._dump(), self._offers_digest if is_long else "")
         answer = self._client.call(
             "fedcore.jobs", params, interruptible=is_long, max_bytes=MAX_RESULTS_BYTES
         )
         offers = read_offers(self.hub.key, token, answer if isinstance(answer, dict) else {})
-        self._seen = digest_offers(str(answer["jobs"]))
+        self._offers_digest = digest_offers(str(answer["jobs"]))
         return offers
 
     def _publish(self, offers: tuple[ReceivedOffer, ...] | None, error: str = "") -> None:
@@ -248,6 +252,7 @@ class HubWatcher(threading.Thread):
             self._wake()
 
     def _download(self, download: WantedFile) -> None:
+        """Try once to add a file to `downloaded`. After repeated refusals, add None instead."""
         key = download.job_id, download.kind
         refusals = self._refusals.pop(key, 0)
         try:
@@ -256,9 +261,10 @@ class HubWatcher(threading.Thread):
                 data = read_results(download.offer.coordinator_key, token, data)
             self.downloaded.append((download, data if isinstance(data, bytes) else None))
         except _ERRORS as error:
-            if isinstance(error, RpcFaultError) and error.code != FaultCode.BUSY:
+            is_refused = isinstance(error, RpcFaultError) and error.code != FaultCode.BUSY
+            if is_refused:
                 self._refusals[key] = refusals + 1
-                if refusals + 1 >= _REFUSALS:
+                if refusals + 1 >= _MAX_REFUSALS:
                     self.downloaded.append((download, None))
             if not download.urgent:
                 log_repeated(

@@ -61,10 +61,17 @@ class RequestCounts(BaseModel):
         """Return whether a request is new, or repeats the latest one."""
         return self.is_new(kind, ticket) or ticket == self.latest[kind]
 
+    def forbid_repeat(self, kind: TaskKind) -> None:
+        """Keep the latest request of a kind charged, but do not allow it to be repeated."""
+        if kind in self.latest:
+            self.latest[kind] = Ticket(self.latest[kind].number)
+
     def roll_back(self, first_round: int, rollbacks: int) -> None:
         """Allow the rounds from ``first_round`` on once more, with their evaluations and the
         comparison at the end.
         """
+        # `last` is the highest number that stays charged. Round r starts from version r - 1, so
+        # that version may be evaluated again too.
         for kind, last in (
             (TaskKind.TRAIN, first_round - 1),
             (TaskKind.EVALUATE, first_round - 2),
@@ -135,7 +142,7 @@ class RequestRecord:
     def recall(self, kind: TaskKind, key: str) -> Contribution | None:
         """Return the answer that was stored with this key.
 
-        One that was sealed has only ``weights``.
+        One that was sealed for secure aggregation has only ``weights``, and needs new masks.
         """
         path = self._folder / kind
         if not path.exists():
