@@ -257,6 +257,9 @@ class _Request(_Message):
         terms = self.model_dump(mode="json", exclude=_NOT_TERMS, exclude_defaults=True)
         return hashlib.sha256(json.dumps(terms, sort_keys=True).encode()).hexdigest()
 
+    def __hash__(self) -> int:
+        return hash(self.spec_sha256)
+
     def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
         """Return a copy without the cached digest, which the update may make wrong."""
         copy = super().model_copy(update=update, deep=deep)

@@ -7,10 +7,10 @@ without terms is a study of its own, whose approval covers exactly its offer.
 from __future__ import annotations
 
 from collections import defaultdict
-from functools import cached_property
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from fedcore.federation.offers import Offer
+from fedcore.federation.offers import MAX_OPEN_OFFERS, Offer, StudyRequest
 from fedcore.federation.site.causes import CauseKind, VerdictCause
 from fedcore.federation.site.decisions import Approval
 from fedcore.federation.site.verdicts import Verdict
@@ -70,18 +70,12 @@ class StudyConsent:
         offered = self._record.offer.partner_keys
         return any(accepted.get(partner) != key for partner, key in offered.items())
 
-    @cached_property
+    @property
     def amendments(self) -> tuple[TermDifference, ...]:
         """How the offered terms differ from those that were approved."""
         if self.approval is None:
             return ()
-        offered = self._record.offer
-        approved = self.approval.offer
-        if offered.study.terms is None:
-            return tuple(find_amendments(offered.terms, approved.terms))
-        if offered.study == approved.study:
-            return ()
-        return tuple(find_amendments(list_terms(offered.study), list_terms(approved.study)))
+        return _compare_terms(self._record.offer, self.approval.offer)
 
     @property
     def _outlasts_amendment(self) -> bool:
@@ -232,6 +226,18 @@ class JobConsent(StudyConsent):
             yield VerdictCause(CauseKind.NOT_REVIEWED)
         elif needs_two_people and self.approval and reviewers == {self.approval.by.casefold()}:
             yield VerdictCause(CauseKind.SAME_REVIEWER)
+
+
+@lru_cache(4 * MAX_OPEN_OFFERS)
+def _compare_terms(
+    offered: Offer | StudyRequest, approved: Offer | StudyRequest
+) -> tuple[TermDifference, ...]:
+    """Return the differences. Without the cache, large codebooks would slow down every pass."""
+    if offered.study.terms is None:
+        return tuple(find_amendments(offered.terms, approved.terms))
+    if offered.study == approved.study:
+        return ()
+    return tuple(find_amendments(list_terms(offered.study), list_terms(approved.study)))
 
 
 def runs_same_code(reviewed: Offer, offer: Offer) -> bool:
