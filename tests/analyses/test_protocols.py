@@ -10,7 +10,7 @@ from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from tests.analyses.golden.files import FOLDER, ProtocolChangedError, check, record
 
 
-@pytest.mark.parametrize("analysis", sorted(BUILT_IN_ANALYSES.keys() - {"trial"}))
+@pytest.mark.parametrize("analysis", sorted(BUILT_IN_ANALYSES))
 def test_matches_its_golden_file(analysis):
     check(analysis)
 

@@ -105,6 +105,7 @@ class MappedStudy(HeartStudy):
 
     def try_and_approve(self, site):
         steward = Steward(self.folder / site / "site")
+        eventually(steward.store.database.exists)
         eventually(steward.store.read_requests)
         for variable, settings in MAPPINGS[site].items():
             for setting in settings:

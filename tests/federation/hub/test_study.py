@@ -147,6 +147,7 @@ def test_a_session_asks_each_site_once_and_everyone_gets_the_results(federation,
     ):
         study.wait_for_approval()
     for steward in map(federation.steward, "abc"):
+        eventually(steward.store.database.exists)
         eventually(steward.store.read_requests)
         [request] = steward.store.read_requests()
         steward.approve(request.id, request.version, STEWARD)
