@@ -331,6 +331,12 @@ def parser() -> argparse.ArgumentParser:
         "--heart", type=Path, help="folder with the four files of the UCI heart disease data"
     )
 
+    quartiles = benches.add_parser(
+        "quartiles", help="the quartiles that Table 1 prints, compared with those of the rows"
+    )
+    quartiles.add_argument("--tables", type=int, default=300, help="number of random tables (300)")
+    quartiles.add_argument("--seed", type=int, default=0, help="seed of the first table (0)")
+
     boosting = benches.add_parser(
         "boosting",
         help="trees of three sites, with and without secure aggregation, beside XGBoost's",
@@ -606,6 +612,10 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
             from bench.leverage import measure_leverage  # needs polars
 
             return measure_leverage(given.fits, given.heart, given.seed)
+        case "quartiles":
+            from bench.quartiles import measure_quartiles  # needs polars
+
+            return measure_quartiles(given.tables, given.seed)
         case "boosting":
             from bench.boosting import measure_boosting  # needs XGBoost
 

@@ -4,7 +4,8 @@
 - `summary`: the cells of the table, and what a site contributes to them
 - `suppression`: which counts and means are withheld
 - `pooled`: applies the same rules to exact totals, for pooled thresholds
-- `quantiles`: approximates quantiles without anyone's own value
+- `clusters`: what a site tells about a distribution, without anyone's own value
+- `quartiles`: estimates them from the clusters, and withholds the uncertain ones
 - `printing`: the tables of the result
 - `differences`: standardized mean differences
 - `local`: describes tables on this machine, for ``fedcore stats``

@@ -18,11 +18,18 @@ from fedcore.analyses.errors import DataRule, DataRuleError, DisclosureRiskError
 from fedcore.analyses.expressions.evaluation import categories_of
 from fedcore.analyses.regression.weight_checks import check_weights, require_positive
 from fedcore.analyses.regression.weighting import RowWeighting
-from fedcore.analyses.statistics import quantiles
 from fedcore.analyses.statistics.balance import sum_balance, tabulate_balance
+from fedcore.analyses.statistics.clusters import (
+    FIRST_EDGES,
+    from_histogram,
+    refine_edges,
+    split_at_quantiles,
+    to_histogram,
+)
 from fedcore.analyses.statistics.differences import FAR, is_far
 from fedcore.analyses.statistics.pooled import suppress_totals
 from fedcore.analyses.statistics.printing import Printer
+from fedcore.analyses.statistics.quartiles import QUARTILES, estimate_quartiles
 from fedcore.analyses.statistics.summary import Cells, Summary, Variable, summarize
 from fedcore.tasks.errors import DeclinedError, InvalidParameterError
 
@@ -159,13 +166,13 @@ class TableOne(Analysis):
         grids: dict[str, Any] = {}
         for name in self._numbers:
             grids[f"center/{name}"] = np.zeros(1)
-            grids[f"edges/{name}"] = quantiles.FIRST_EDGES
+            grids[f"edges/{name}"] = FIRST_EDGES
         totals = yield self.describe(**grids)
         refinements = _REFINEMENTS if self._numbers else 0  # categories need only one round
         for _ in range(refinements):
             for name in self._numbers:
                 variable = _read_variable(name, totals, grids)
-                edges = quantiles.refine_edges(totals[f"histogram/{name}"], grids[f"edges/{name}"])
+                edges = _next_edges(totals[f"histogram/{name}"], grids[f"edges/{name}"])
                 # These resolve values that are large and close together.
                 distances = np.nan_to_num(variable.deviation(0)) * np.linspace(-4, 4, 65)
                 grids[f"edges/{name}"] = np.union1d(edges, variable.means[0] + distances)
@@ -173,6 +180,10 @@ class TableOne(Analysis):
             totals = yield self.describe(**grids)
 
         variables = {name: _read_variable(name, totals, grids) for name in self._described}
+        for name in self._numbers:
+            variable = variables[name]
+            columns = range(len(self._headings))
+            variable.quartiles = [self._find_quartiles(variable, column) for column in columns]
         summary = Summary(_read_cells(totals["size"]), _read_cells(totals["people"]), variables)
         if self.is_pooled:
             suppress_totals(summary, self._group_columns, self._site_columns, self.pooled_rules)
@@ -183,6 +194,16 @@ class TableOne(Analysis):
             result.tables = {"balance": balance, **result.tables}
             result.methods += f" For balance, rows were weighted by {self._weighting.description}."
         return result
+
+    def _find_quartiles(self, variable: Variable, column: int) -> dict[str, float]:
+        # Each site clusters each of its groups by itself.
+        sites = 1 if column in self._site_columns else self.account.sites
+        groups = 1 if column in self._group_columns else max(1, len(self._group_columns))
+        size = int(variable.values.counts[column, 0])
+        deviation = variable.deviation(column) if size > 1 else 0.0
+        return estimate_quartiles(
+            variable.clusters[column], size, variable.means[column], deviation, sites * groups
+        )
 
     def _report(self, summary: Summary) -> AnalysisResult:
         title = "Characteristics of the cohort"
@@ -248,10 +269,17 @@ def _sum_number(name: str, variable: Variable, grids: Weights) -> Weights:
     counts = variable.values.counts[:, 0]
     squares = variable.squares + counts * (variable.means - center) ** 2
     moments = np.column_stack([counts * variable.means, squares])
-    histograms = np.array([quantiles.to_histogram(some, edges) for some in variable.clusters])
+    histograms = np.array([to_histogram(some, edges) for some in variable.clusters])
     moments[counts == 0] = 0
     histograms[counts == 0] = 0
     return {f"moments/{name}": moments, f"histogram/{name}": histograms}
+
+
+def _next_edges(histograms: Array, edges: Array) -> Array:
+    """Return finer bins wherever there are values, and the finest at the quartiles."""
+    everywhere = refine_edges(histograms, edges)
+    at_quartiles = split_at_quantiles(histograms, edges, QUARTILES.values())
+    return np.union1d(everywhere, at_quartiles)
 
 
 def _read_cells(total: Array) -> Cells:
@@ -268,5 +296,5 @@ def _read_variable(name: str, totals: Weights, grids: Weights) -> Variable:
     means = sums / counts.clip(1)
     squares = squares - counts * (means - grids[f"center/{name}"]) ** 2
     edges = grids[f"edges/{name}"]
-    clusters = [quantiles.from_histogram(bins, edges) for bins in totals[f"histogram/{name}"]]
+    clusters = [from_histogram(bins, edges) for bins in totals[f"histogram/{name}"]]
     return Variable(values, missing, means, squares.clip(0), clusters)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore.analyses.statistics.quantiles import form_clusters
+from fedcore.analyses.statistics.quartiles import QUARTILES
 from fedcore.analyses.statistics.summary import Cells, Summary, Variable, hide_means
 from fedcore.analyses.statistics.suppression import (
     choose_hidden_cells,
@@ -48,8 +48,12 @@ def _suppress_number(variable: Variable, columns: int, min_count: int) -> None:
             is_small(variable.values.people[column, 0], min_count)
             or mean_reveals_someone(of_people, np.arange(len(of_people)), min_count)
         )
-        of_rows = means.repeat([cluster.rows for cluster in clusters])
-        variable.clusters[column] = form_clusters(of_rows, np.arange(len(of_rows)), min_count)
+
+        # A quartile may be somebody's value, so it needs enough people on either side.
+        for name, share in QUARTILES.items():
+            people_beyond = min(share, 1 - share) * variable.values.people[column, 0]
+            if people_beyond < min_count and min_count > 1:
+                variable.quartiles[column].pop(name, None)
     hide_means(variable.values, is_unsafe)
 
 

@@ -11,7 +11,7 @@ from fedcore._util.text import count
 from fedcore.analyses.base.result import ResultTable
 from fedcore.analyses.expressions.evaluation import categories_of
 from fedcore.analyses.statistics.differences import standardized_difference
-from fedcore.analyses.statistics.quantiles import QUARTILES, estimate_quartiles
+from fedcore.analyses.statistics.quartiles import QUARTILES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -25,7 +25,9 @@ WITHHELD = "withheld"
 _INCOMPLETE = "incomplete"
 _UNDEFINED = "-"
 _REVEALING = "Withheld: could reveal a few people, directly or by subtraction."
-_TOO_COARSE = "Median withheld below a mean: the quartiles are not known closely enough."
+_TOO_COARSE = "Median or quartile withheld below a mean: too few people to give it closely enough."
+_MAX_ROUNDING = 0.004
+"""The share by which printing may change a quartile."""
 _LONG_HEAD = ["variable", "category", "column", "statistic", "value", "status"]
 
 
@@ -33,6 +35,14 @@ def _status(cells: Cells, column: int, category: int = 0) -> str:
     if not cells.withholding[column, category]:
         return "exact"
     return _INCOMPLETE if cells.bases[column, category] else WITHHELD
+
+
+def _count_decimals(value: float) -> int:
+    """Return the fewest decimals that keep a value within `_MAX_ROUNDING`."""
+    decimals = 0
+    while abs(round(value, decimals) - value) > _MAX_ROUNDING * abs(value):
+        decimals += 1
+    return decimals
 
 
 class Printer:
@@ -174,22 +184,33 @@ class Printer:
         if mark := self._mark(variable.values, column):
             mean_text += f", n = {values}{mark}"
 
-        quartiles = estimate_quartiles(variable.clusters[column], values, mean, deviation)
-        if not quartiles:
-            unknown = dict.fromkeys(QUARTILES, math.nan)
-            self._record(name, "", column, WITHHELD, _TOO_COARSE, **unknown)
+        quartile_status = "approximate" if status == "exact" else status
+        median, low, high = self._quartiles(name, column, quartile_status)
+        if not variable.quartiles[column]:
             return mean_text, WITHHELD
-        self._record(name, "", column, "approximate" if status == "exact" else status, **quartiles)
-        median, low, high = (self._show(name, value) for value in quartiles.values())
         return mean_text, f"{median} [{low}, {high}]{mark}"
 
-    def _show(self, name: str, value: float) -> str:
+    def _quartiles(self, name: str, column: int, status: str) -> Iterator[str]:
+        """Record each of `QUARTILES`, and yield its text."""
+        known = self._summary.variables[name].quartiles[column]
+        is_positive = min(known.values(), default=0) >= 0
+        for statistic in QUARTILES:
+            if statistic not in known:
+                self._record(name, "", column, WITHHELD, _TOO_COARSE, **{statistic: math.nan})
+                yield WITHHELD
+                continue
+            value = known[statistic]
+            self._record(name, "", column, status, **{statistic: value})
+            # A quartile of skewed values can be far smaller than their standard deviation.
+            yield self._show(name, value, _count_decimals(value) if is_positive else 0)
+
+    def _show(self, name: str, value: float, min_decimals: int = 0) -> str:
         """Round to the decimals at which the overall standard deviation has about three digits."""
         if self._schema[name].dtype.is_temporal():
             return str(date(1970, 1, 1) + timedelta(round(value)))
         deviation = self._summary.variables[name].deviation(0)
         if deviation > 1e-12 * abs(value):
-            decimals = max(0, 2 - round(math.log10(deviation) - 0.3))
+            decimals = max(min_decimals, 2 - round(math.log10(deviation) - 0.3))
             return f"{value:z.{decimals}f}"
         return f"{value:g}"
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from fedcore.analyses.expressions.evaluation import categories_of
-from fedcore.analyses.statistics.quantiles import Cluster, form_clusters
+from fedcore.analyses.statistics.clusters import Cluster, form_clusters
 from fedcore.analyses.statistics.suppression import (
     Array,
     choose_hidden_cells,
@@ -67,6 +67,8 @@ class Variable:
     squares: Array = field(default_factory=lambda: np.zeros(0))
     """The sums of squared distances from the means."""
     clusters: list[list[Cluster]] = field(default_factory=list)
+    quartiles: list[dict[str, float]] = field(default_factory=list)
+    """Those that the result shows, by name. Only the organizer computes them."""
 
     @property
     def is_number(self) -> bool:

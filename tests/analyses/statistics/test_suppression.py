@@ -6,7 +6,7 @@ import pytest
 from scipy.optimize import linprog
 
 from fedcore.analyses.statistics.analysis import TableOne
-from fedcore.analyses.statistics.quantiles import FIRST_EDGES, form_clusters, from_histogram
+from fedcore.analyses.statistics.clusters import FIRST_EDGES, form_clusters, from_histogram
 from fedcore.tasks import DatasetRules
 from fedcore.tasks.errors import DeclinedError, TaskSetupError
 from tests.analyses.statistics.test_table_one import RULES, numbers, printed

@@ -1,4 +1,4 @@
-"""Approximate quantiles from clusters of adjacent values, a method known as microaggregation.
+"""Summarize values by clusters of adjacent ones, a method known as microaggregation.
 
 A site's histogram counts the clusters at their means, and not the rows at their values. So an
 organizer who chooses the edges learns no more than those means. See Domingo-Ferrer and Mateo-Sanz,
@@ -9,20 +9,21 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
 from fedcore.analyses.statistics.suppression import Array, count_distinct, count_holders
 
-QUARTILES = {"median": 0.5, "q1": 0.25, "q3": 0.75}
-_SHARES = np.array(list(QUARTILES.values()))
-_UNBOUNDED = 1e200
-"""Stands in for infinity, which cannot be interpolated."""
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
 _POWERS = np.append(2.0 ** np.arange(-64, 64), 1e101)
 FIRST_EDGES = np.concatenate([-_POWERS[::-1], [0], _POWERS])
 """These locate the values whatever their unit and their outliers are."""
 _NEW_BINS = 200
+_QUANTILE_BINS = 16
+"""Two such splits narrow a bin between two powers of two to 0.4% of its values."""
 _STEPS = 2**30
 """Resolution of a position within a bin."""
 _CLUSTERS = 100
@@ -36,17 +37,6 @@ _TAIL = 0.15
 _STRETCH = 3
 """How far outliers may pull a cluster's mean from its innermost value, relative to that value's
 distance from the median plus the interquartile range."""
-_UNCOVERED_SHARE = 0.02
-_UNCOVERED_ROWS = 20
-"""If the clusters miss more values than both of these, the bounds must leave no doubt."""
-_SKEWED = 1.6
-"""Values are skewed if one quartile is this many times as far from the median as the other."""
-_MARGIN = 1.5
-"""How far a quartile's bounds may be from it, in interquartile ranges."""
-_RELATIVE_MARGINS = (0.4, 1.0)
-"""How far below and above it they may be, as shares of the quartile, if no cluster is negative."""
-_NEGLIGIBLE_MARGIN = 0.35
-"""A margin in interquartile ranges that is close enough even for a quartile near 0."""
 
 
 class Cluster(NamedTuple):
@@ -59,7 +49,7 @@ class Cluster(NamedTuple):
     people: int = 0
     """Counted only where no thresholds apply."""
     rows_below: int = 0
-    """The averaged rows of the same site's previous cluster, which this mean bounds from above."""
+    """The rows of the same site's previous averaged cluster, which this mean bounds from above."""
     rows_above: int = 0
     """Those of its next cluster, which this mean bounds from below."""
 
@@ -91,16 +81,17 @@ def form_clusters(values: Array, people: Array, min_count: int) -> list[Cluster]
     parts = np.split(values[is_rare], starts[1:])
     if _would_mislead(parts, values, min_count * len(values) / count_distinct(people)):
         return []  # all of them, or the total would give the mean of the one that is left out
-    clusters += [Cluster(math.fsum(part) / len(part), len(part)) for part in parts]
-    return _link_neighbors(sorted(clusters))
+    averaged = [Cluster(math.fsum(part) / len(part), len(part)) for part in parts]
+    # A cluster may have values on both sides of a common one, which is therefore no neighbor.
+    return sorted(clusters + _link_neighbors(averaged))
 
 
 def _link_neighbors(clusters: list[Cluster]) -> list[Cluster]:
     """Give each cluster the sizes of its neighbors, since a sum over sites loses their order."""
-    averaged = [0, *(cluster.rows - cluster.tied for cluster in clusters), 0]
+    sizes = [0, *(cluster.rows for cluster in clusters), 0]
     return [
         cluster._replace(rows_below=below, rows_above=above)
-        for cluster, below, above in zip(clusters, averaged[:-2], averaged[2:], strict=True)
+        for cluster, below, above in zip(clusters, sizes[:-2], sizes[2:], strict=True)
     ]
 
 
@@ -185,60 +176,18 @@ def refine_edges(histograms: Array, edges: Array) -> Array:
     return np.unique(np.concatenate(parts))
 
 
-def estimate_quartiles(
-    clusters: list[Cluster], values: int, mean: float, deviation: float
-) -> dict[str, float]:
-    """Return `QUARTILES` from sorted clusters, or nothing if they are not known closely enough.
+def split_at_quantiles(histograms: Array, edges: Array, shares: Collection[float]) -> Array:
+    """Return further edges, as float64 of shape (count,), in the bins that decide these quantiles.
 
-    The other arguments are the number, mean and standard deviation of all values.
+    The histograms are those of `refine_edges`. Averaged clusters are too coarse to gain from this.
     """
-    if not clusters:
-        return {}
-    means, rows, tied, _, rows_below, rows_above = np.array(clusters).T
-    estimates = _interpolate(means, rows, tied)
-
-    # 1. Bound the quartiles by moving each averaged row to the neighboring cluster of its site.
-    lowest = _bound(means, tied + rows_above, values, -_UNBOUNDED)
-    highest = _bound(means, tied + rows_below, values, _UNBOUNDED)
-
-    # 2. Cantelli's inequality also bounds a quartile that lies in an outermost cluster. With
-    # skewed values, it stays unbounded, since the tail pulls that cluster's mean far away from it.
-    narrow_half, wide_half = sorted(np.diff(np.sort(estimates)))
-    if wide_half <= _SKEWED * narrow_half:
-        odds = _SHARES / (1 - _SHARES)
-        lowest = np.fmax(lowest, mean - deviation / np.sqrt(odds))
-        highest = np.fmin(highest, mean + deviation * np.sqrt(odds))
-
-    # 3. The bounds are the worst case, so the margins are several times the usual error.
-    iqr = np.ptp(estimates)
-    margins = np.array([estimates - lowest, highest - estimates])
-    allowed = np.full(margins.shape, _MARGIN * iqr)
-    if means[0] >= 0:
-        relative = np.outer(_RELATIVE_MARGINS, estimates)
-        allowed = np.clip(relative, _NEGLIGIBLE_MARGIN * iqr, allowed)
-    if (margins > allowed).any():
-        return {}
-
-    # 4. Values that no cluster covers may well be that worst case.
-    uncovered = values - rows.sum()
-    if margins.any() and uncovered > max(_UNCOVERED_SHARE * values, _UNCOVERED_ROWS):
-        return {}
-    return dict(zip(QUARTILES, estimates.tolist(), strict=True))
-
-
-def _interpolate(means: Array, rows: Array, tied: Array) -> Array:
-    """Return the quartiles of clusters."""
-    # The quantile function is flat over rows that share a value, and interpolated elsewhere.
-    ends = np.cumsum(rows)
-    slope = np.maximum(rows - tied, 1) / 2
-    ranks = np.column_stack([ends - rows + slope, ends - slope]).ravel() / ends[-1]
-    return np.asarray(np.interp(_SHARES, ranks, np.repeat(means, 2)))
-
-
-def _bound(means: Array, rows: Array, values: int, extreme: float) -> Array:
-    """Return the quartiles if ``rows`` lie at the means, and all other values at ``extreme``."""
-    position = np.searchsorted(means, extreme)
-    levels = np.insert(means, position, extreme)
-    counts = np.insert(rows, position, values - rows.sum())
-    has_rows = counts > 0
-    return _interpolate(levels[has_rows], counts[has_rows], tied=counts[has_rows])
+    parts = [np.zeros(0)]
+    for histogram in histograms:
+        _, rows, tied, *_ = histogram[:-1].T
+        if not rows.any() or (tied < rows).any():
+            continue
+        positions = np.array(list(shares)) * (rows.sum() - 1)
+        ranks = np.append(np.floor(positions), np.ceil(positions))
+        bins = np.searchsorted(np.cumsum(rows), ranks, side="right")
+        parts.extend(np.linspace(edges[bins], edges[bins + 1], _QUANTILE_BINS + 1))
+    return np.unique(np.concatenate(parts))
