@@ -100,6 +100,10 @@ def submit_locally(
     if project.folder is not None:
         search_path.insert(0, str(project.folder))
     options = [f"--run-dir={directory.path}", "--report" if report else "--no-report"]
+    # As with ``fedcore run``, a project's task finds its tables beside the job file.
+    if project.folder is not None and not project.files:
+        options.append(f"--job-dir={project.folder}")
+        search_path.insert(0, str(directory.path.absolute()))  # for `resume_with_code`
     file = directory.path / JOB
     try:
         return LocalBackend(TerminalMessenger()).submit(
