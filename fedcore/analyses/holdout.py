@@ -59,12 +59,12 @@ def hold_out(cohort: StudyCohort, context: Context, fraction: float) -> NDArray[
 
     Each person is held out with the probability ``fraction``, with all their rows. A hash of their
     identifier and the job's seed decides, so nobody changes sides when the table is sorted or
-    grows. Without identifiers, each row is a person, identified by its position in the table.
+    grows. Without identifiers, each row is a person, identified by its position in the cohort.
+    A site's copy lacks the positions in its table, which would show which rows are not eligible.
     """
     if cohort.ids is None or fraction == 0:
         generator = np.random.RandomState([context.seed % 2**32, context.index])
-        draws = generator.random_sample(cohort.source_rows.max(initial=0) + 1)
-        return np.asarray(draws[cohort.source_rows] < fraction)
+        return np.asarray(generator.random_sample(len(cohort.source_rows)) < fraction)
 
     by_person = _draw_people(cohort.ids.unique().to_list(), context)
     held_out = [person for person, draw in by_person.items() if draw < fraction]

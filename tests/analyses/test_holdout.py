@@ -8,8 +8,11 @@ import pytest
 
 from fedcore.analyses.boosting.analysis import Boosting
 from fedcore.analyses.cohort.building import build_cohort
+from fedcore.analyses.cohort.loading import read_frozen_cohort
 from fedcore.analyses.holdout import hold_out
 from fedcore.analyses.network import TableNetwork
+from fedcore.federation.site.frozen_data import DataVault
+from fedcore.federation.site.policy_datasets import SiteDataset
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.strategy import run_in_process
 from fedcore.tasks import Context, DatasetRules, TaskSetupError
@@ -96,12 +99,20 @@ def test_nobody_changes_sides_in_another_export_of_the_table():
     assert held_out_people(table, replace(CONTEXT, seed=1)) != people
 
 
-def test_without_a_person_column_neither_appended_nor_excluded_rows_move_others():
+def test_without_a_person_column_appended_rows_move_no_others():
     table = draw_stays(200)
     is_held_out = split(table, person=None)
     np.testing.assert_array_equal(split(table[:100], person=None), is_held_out[:100])
-    of_the_ill = split(table, person=None, include=['ill == "1"'])
-    np.testing.assert_array_equal(of_the_ill, is_held_out[table["ill"].to_numpy() == 1])
+
+
+def test_without_a_person_column_a_site_splits_its_copy_like_the_table(tmp_path):
+    table = draw_stays(200)
+    table.write_csv(tmp_path / "stays.csv")
+    codebook = Codebook(variables=VARIABLES, include=["height > 165"])
+    dataset = SiteDataset(path=tmp_path / "stays.csv")
+    copy = DataVault(tmp_path / "private").freeze("study", dataset, codebook)
+    at_site = hold_out(read_frozen_cohort(copy.path, codebook, None), CONTEXT, 0.25)
+    np.testing.assert_array_equal(at_site, split(table, person=None, include=codebook.include))
 
 
 def test_the_split_of_a_site_depends_on_a_secret_that_it_keeps(tmp_path):
