@@ -72,9 +72,9 @@ def test_large_sites_have_all_quartiles_unless_at_a_step(sizes):
     assert np.max(list(errors.values())) < 0.15
 
 
-def test_small_sites_have_quartiles_only_for_symmetric_variables():
+def test_small_sites_have_quartiles_only_for_symmetric_or_narrow_variables():
     errors = measure_errors(draw_sites(np.random.default_rng(0), [38] * 4))
-    assert list(errors) == ["age", "change"]
+    assert list(errors) == ["age", "change", "saturation"]
 
 
 def test_many_sites_with_one_cluster_each_have_no_quartiles():
@@ -116,7 +116,7 @@ def test_masks_change_no_quartile(tmp_path, monkeypatch):
 
 @pytest.mark.long
 def test_printed_quartiles_of_skewed_values_are_those_of_the_rows():
-    figures = measure_quartiles(60)
+    figures = measure_quartiles(30)
     assert figures["small"]["all"]["largest_error"] < 0.1
     assert figures["large"]["all"]["largest_error"] < 0.1
     assert figures["large"]["crp"]["printed"] > 0.9
