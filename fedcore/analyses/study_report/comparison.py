@@ -43,7 +43,7 @@ def compare_models(results: Mapping[str, AnalysisResult]) -> Iterator[Table]:
 
 def _tabulate(title: str, models: Mapping[str, AnalysisResult]) -> Table:
     estimates = [_show_estimates(result) for result in models.values()]
-    labels = {}
+    labels: dict[str, str] = {}
     for result in models.values():
         table = result.tables["coefficients"]
         labels |= dict(zip(table.column("term"), table.column("label"), strict=True))

@@ -89,6 +89,7 @@ CASES = {
     },
     "validation": {
         "logistic": {"fit": _LOGISTIC},
+        "calibration plot": {"fit": _LOGISTIC, "calibration": "true"},
         "linear": {"fit": _fit("linear", "level ~ age", 2, 0.01)},
         "poisson": {"fit": _fit("poisson", "days ~ age", 2, 0.01)},
         "cox": {"fit": _fit("cox", "Surv(days, ill) ~ age", 0.02)},
