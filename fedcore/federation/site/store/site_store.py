@@ -7,7 +7,6 @@ import os
 import time
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
-from urllib.parse import quote, unquote
 
 from pydantic import BaseModel
 
@@ -37,7 +36,7 @@ _KINDS: dict[type[BaseModel], str] = {
     PeopleSet: "people",
 }
 _MAX_SEQUENCE = 2**53
-_MAX_QUOTED_NAME = 120
+_MAX_NAME_BYTES = 80
 """Keeps the name of a pending decision's file within 255 bytes."""
 
 
@@ -164,7 +163,7 @@ class SiteStore:
     def leave_pending(self, decision: SiteDecision) -> None:
         """Keep a withdrawal or a pause that cannot be stored. `catch_up` fails until it is."""
         [subject] = decision.subjects
-        person = quote(decision.by, safe="")[:_MAX_QUOTED_NAME]
+        person = decision.by.encode()[:_MAX_NAME_BYTES].hex()
         with self.database.translating_errors():
             (self._pending / f"{decision.action},{subject},{person}").touch()
             sync_directory(self._pending)
@@ -299,7 +298,8 @@ def _add_decision(connection: Connection, decision: SiteDecision) -> None:
 
 def _read_pending(file: Path) -> SiteDecision:
     action, subject, person = file.name.split(",", 2)
-    fields = {"action": action, "subjects": [subject], "by": unquote(person), "at": time.time()}
+    name = bytes.fromhex(person).decode(errors="ignore")
+    fields = {"action": action, "subjects": [subject], "by": name, "at": time.time()}
     return SiteDecision.model_validate(fields)
 
 
