@@ -86,24 +86,26 @@ class FinalModel:
         with self._file.open("rb") as file:
             file.seek(part * PART_BYTES)
             data = file.read(PART_BYTES)
-        terms = self._describe(spec, index).model_dump_json()
+        terms = self._make_finish_terms(spec, index).model_dump_json()
         return {
             "terms": terms,
             "data": data,
             "signature": coordinator.sign(_statement(token, index, part, terms, data)),
         }
 
-    def _describe(self, spec: Spec, index: int) -> FinishTerms:
+    def _make_finish_terms(self, spec: Spec, index: int) -> FinishTerms:
         saved = self._saved
         evaluator = index - spec.workers.trainers if index >= spec.workers.trainers else None
         welcome = make_welcome(spec, self._run_id, evaluator=evaluator).model_copy(
             update={"index": index}
         )
         base = GlobalModel(saved.version, saved.base, saved.size_bytes).to_wire()
+        # Without an entry, the worker is to assume that all of its updates were included.
+        last_counted_round = saved.counted.get(index, saved.version)
         return FinishTerms(
             welcome=welcome,
             base=base,
-            counted=saved.counted.get(index, saved.version),
+            counted=last_counted_round,
             reason=self._reason,
         )
 

@@ -219,4 +219,6 @@ def _find_next_means(means: Array, rows: Array, rows_below: Array, rows_above: A
         next_means[has_next] = means[np.searchsorted(followed, centers)]
 
     # A bin may hold several clusters of one site, but must not follow itself.
-    return np.maximum(next_means, np.append(means, _UNBOUNDED)[1:])
+    later_means = np.append(means, _UNBOUNDED)[1:]
+    np.maximum(next_means, later_means, out=next_means)
+    return next_means

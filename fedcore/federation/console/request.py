@@ -208,7 +208,7 @@ class RequestStatus:
     @property
     def should_request_trial(self) -> bool:
         """Whether opening the page starts a trial."""
-        if self.record.trial or self.decisions.trial_request or self.is_declined:
+        if self.record.trial or self.decisions.trial_decision or self.is_declined:
             return False
         runs_no_other_code = self.job is None or self.job.source == "built-in"
         return runs_no_other_code and self.needs_consent
@@ -219,7 +219,7 @@ class RequestStatus:
         record = self.record
         if "trial" in record.needs or (record.trial and record.trial.state == "running"):
             return True
-        is_requested = self.decisions.trial_request > self.study.site.last_decision
+        is_requested = self.decisions.trial_decision > self.study.site.last_decision
         return is_requested or self.should_request_trial
 
     @property

@@ -87,13 +87,13 @@ class Decisions:
     paused: bool = False
     note: str = ""
     """What the organizer is told."""
-    trial_request: int = 0
-    """Number of the latest request for a trial, or 0."""
+    trial_decision: int = 0
+    """Number of the latest decision that asks for a trial, or 0."""
 
     def after(self, decision: SiteDecision) -> Decisions:
         """Return the outcome after one more decision."""
         if decision.action == "tried":
-            return replace(self, trial_request=decision.number)
+            return replace(self, trial_decision=decision.number)
         outcome = replace(self, history=(*self.history, decision))
         match decision:
             case Approval():

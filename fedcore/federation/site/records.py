@@ -317,7 +317,7 @@ class StudyRecord(StoredModel):
     # Its table.
     table_check: TrialOutcome | None = None
     """The latest trial of its approved request."""
-    table_check_request: int = 0
+    table_check_decision: int = 0
     """Number of the latest decision that has asked for such a trial."""
     frozen: FrozenCopy | None = None
     """The copy of the table that new jobs read."""

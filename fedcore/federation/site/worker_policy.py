@@ -133,7 +133,9 @@ class WorkerPolicy(SitePolicy):
         ]
         if trains and not grant.disclosure.is_built_in:
             unlisted = set(welcome.methods or ()) - {"train", *self.approved.methods}
-            problems += [f"it may call {name}(), which is not approved" for name in unlisted]
+            problems += [
+                f"it may call {name}(), which is not approved" for name in sorted(unlisted)
+            ]
         if grant.disclosure.needs_masks and welcome.replicas >= 3 and welcome.masking is None:
             problems.append(
                 "statistics of three or more sites need security.secureAggregation.mode: required"

@@ -168,7 +168,7 @@ class _AdmittedJob:
         if causes:
             if causes[0].state != "refused":
                 verdict.differences = consent.amendments
-            if job.source == "built-in" and consent.on_record.trial_request:
+            if job.source == "built-in" and consent.on_record.trial_decision:
                 self._ensure_trial()
             return causes
         self._charge()
@@ -270,7 +270,7 @@ class _AdmittedJob:
 
     @property
     def _trial_subject(self) -> str:
-        request = self._consent.on_record.trial_request
+        request = self._consent.on_record.trial_decision
         surroundings = [self._policy.launcher, self.worker_policy.approved.sandbox]
         data = [self._job.data, self._job.mapping_stamp]
         return checksum(self._data_subject, data, surroundings, request)
@@ -280,7 +280,7 @@ class _AdmittedJob:
         job = self._job
         consent = self._consent
         if job.data is not None:
-            last_request = max(consent.on_study.last("refreshed"), consent.on_record.trial_request)
+            last_request = max(consent.on_study.last("refreshed"), consent.on_record.trial_decision)
             steward_wants_newer = job.data.after < last_request
             is_for_other_use = job.data.subject != self._data_subject
             if is_for_other_use or (steward_wants_newer and _may_replace_data(job)):
@@ -323,7 +323,7 @@ class _AdmittedJob:
             trial_causes = self._await_trial()
             if trial_causes:
                 return trial_causes
-        elif self._consent.on_record.trial_request:
+        elif self._consent.on_record.trial_decision:
             self._ensure_trial()
         self._record_trial(data)
         return self._check_people()
@@ -377,7 +377,7 @@ class _AdmittedJob:
 
         # Until the first job starts, the copy also follows the corrections that a trial calls for.
         has_same_mapping = study.frozen_mapping_stamp == self._job.mapping_stamp
-        is_new_trial_due = study.frozen_after < self._consent.on_record.trial_request
+        is_new_trial_due = study.frozen_after < self._consent.on_record.trial_decision
         return copied.dataset == wanted.dataset and has_same_mapping and not is_new_trial_due
 
     def _ensure_trial(self) -> TrialOutcome:

@@ -57,8 +57,8 @@ class _OpenRequest:
         obstacles = consent.find_decline() or consent.find_pause() or consent.find_questions()
         if obstacles:
             record.verdict.differences = consent.amendments
-            if consent.on_record.trial_request:
-                self._check_table(record.offer.study.codebook, consent.on_record.trial_request)
+            if consent.on_record.trial_decision:
+                self._check_table(record.offer.study.codebook, consent.on_record.trial_decision)
             return obstacles
 
         # 3. The table. Once jobs read a copy, the organizer learns nothing about its source.
@@ -109,28 +109,30 @@ class _OpenRequest:
         return None
 
     def _check_approved_table(self) -> TrialOutcome:
-        """Return the check whose outcome the hub learns.
+        """Check the table against the approved codebook, and keep the outcome with the study.
 
-        It belongs to the study and uses the approved codebook. Otherwise a hub could watch the
-        source by asking again, or by listing the same variables in another order.
+        The hub learns the outcome, so only a steward's decision may repeat the check. Otherwise a
+        hub could detect changes of the table by asking again, or by reordering the variables.
         """
         consent = self._consent
         study = consent.study
         assert consent.approval is not None
-        study.table_check_request = max(study.table_check_request, consent.on_record.trial_request)
-        check = self._check_table(consent.approval.offer.study.codebook, study.table_check_request)
+        study.table_check_decision = max(
+            study.table_check_decision, consent.on_record.trial_decision
+        )
+        check = self._check_table(consent.approval.offer.study.codebook, study.table_check_decision)
         if check.state != "running":
             study.table_check = check
         return check
 
-    def _check_table(self, codebook: Codebook | None, trial_request: int) -> TrialOutcome:
+    def _check_table(self, codebook: Codebook | None, trial_decision: int) -> TrialOutcome:
         """Return the check of the table, and plan it if it has no outcome yet."""
         record = self._record
         use = record.verdict.use
         assert use is not None
         mapping = self._observed.stamp_mapping(record.study_id, use.name)
         # An outcome is valid until one of these changes.
-        subject = checksum(codebook, use, mapping, trial_request)
+        subject = checksum(codebook, use, mapping, trial_decision)
 
         earlier = [self._consent.study.table_check, record.trial]
         current = [check for check in earlier if check and check.subject == subject]
