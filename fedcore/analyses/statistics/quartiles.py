@@ -29,7 +29,7 @@ _UNBOUNDED = 1e150
 _INDEPENDENT_SHARE = 0.55
 """The share of its worst error that a cluster is assumed to reach. With evenly scattered values,
 that is about three standard deviations. ``python -m bench quartiles`` measures the outcome."""
-_INDEPENDENT_SHARE_IN_STEPS = 0.8
+_INDEPENDENT_SHARE_IN_STEPS = 0.95
 """Likewise if the values come in steps, such as whole days, which makes clusters lumpy."""
 _COMMON_SHARE = 0.3
 """The share of their worst errors that all clusters may have in the same direction."""
@@ -98,6 +98,7 @@ class _ClusteredValues:
             self._is_biased = (below == 0) | (above == 0)
         else:
             self._is_biased = (below == 0) & (above == 0)
+        self._is_highest = above == 0
 
         # 2. A sample without an averaged cluster may have rounded its counts. The totals show it.
         mean_error = abs(np.average(means, weights=rows) - mean)
@@ -159,7 +160,9 @@ class _ClusteredValues:
         """Return the highest plausible number of rows up to a point."""
         most = self._count_beyond(self._means - point, self._next - self._means)
         most[point < self._previous] = 0
-        margin = self._combine(most - self._count_by_cluster(point))
+        # One outlier is enough to leave all other rows of a highest cluster below its mean.
+        is_biased = self._is_biased | self._is_highest
+        margin = self._combine(most - self._count_by_cluster(point), is_biased)
         uncovered = max(0, self._size - self._covered)
         return float(self._count(point) + margin + self._rounding_error(point) + uncovered)
 
@@ -168,7 +171,7 @@ class _ClusteredValues:
         most_above = self._count_beyond(point - self._means, self._means - self._previous)
         most_above[point >= self._next] = 0
         fewest = self._rows - most_above
-        margin = self._combine(self._count_by_cluster(point) - fewest)
+        margin = self._combine(self._count_by_cluster(point) - fewest, self._is_biased)
         return self._count(point) - margin - self._rounding_error(point)
 
     def _count_beyond(self, distances: Array, room: Array) -> Array:
@@ -183,12 +186,12 @@ class _ClusteredValues:
             by_variance = self._variance / (self._variance + distances**2)
         return np.asarray(np.floor(self._rows * np.fmin(by_room, by_variance)))
 
-    def _combine(self, worst_errors: Array) -> float:
+    def _combine(self, worst_errors: Array, is_biased: Array) -> float:
         """Return the plausible error of a count, given the worst error for each cluster."""
         errors = worst_errors.clip(0)
         # Biases add up in full, while other errors partly cancel.
-        bias = errors[self._is_biased].sum()
-        others = errors[~self._is_biased]
+        bias = errors[is_biased].sum()
+        others = errors[~is_biased]
         has_steps = len(self._levels) > 1
         share = _INDEPENDENT_SHARE_IN_STEPS if has_steps else _INDEPENDENT_SHARE
         independent = share * math.hypot(*others)

@@ -72,9 +72,13 @@ def test_large_sites_have_all_quartiles_unless_at_a_step(sizes):
     assert np.max(list(errors.values())) < 0.15
 
 
-def test_small_sites_have_quartiles_only_for_symmetric_or_narrow_variables():
-    errors = measure_errors(draw_sites(np.random.default_rng(0), [38] * 4))
-    assert list(errors) == ["age", "change", "saturation"]
+def test_small_sites_have_all_quartiles_for_few_variables():
+    tables = draw_sites(np.random.default_rng(0), [38] * 4)
+    assert list(measure_errors(tables)) == ["change", "saturation"]
+
+    # A quartile in the outermost cluster of each site does not take the median with it.
+    median = numbers(analyze(TableOne, tables, rules=RULES))["age", "", "Overall", "median"]
+    assert median == pytest.approx(pl.concat(tables)["age"].median(), rel=0.05)
 
 
 def test_many_sites_with_one_cluster_each_have_no_quartiles():
