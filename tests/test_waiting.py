@@ -35,7 +35,7 @@ EXEMPT = {
     "it sets the pace of a simulated party or a measurement": [
         "e2e/kubelet.py:wait",
         "e2e/scale.py:_until",
-        "federation/site/conftest.py:look",
+        "federation/site/conftest.py:settle",
         "jobs/contract/test_contract.py",
     ],
     "a pause would miss the moment": ["support/runs.py:wait_for_file"],

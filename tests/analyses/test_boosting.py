@@ -510,7 +510,10 @@ def test_the_organizer_learns_that_a_site_lacks_a_feature():
     assert "at 1 of 2 sites, x has no values" in small([table, {"x": [1], "y": [3]}]).message
     with pytest.raises(TaskRefusedError) as caught:
         Site(Context(0, 0, 0, {"target": "y", "codebook": codebook()}), table)
-    assert caught.value.message == "the table has no values of x"
+    assert (
+        caught.value.message
+        == "the table has no values of x; leave out that variable, or this site"
+    )
 
 
 def test_a_site_declines_a_model_of_other_variables():

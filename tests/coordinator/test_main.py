@@ -790,6 +790,7 @@ def test_change_while_the_coordinator_starts_is_not_missed(tmp_path):
     handled = []
     coordinator._runtime = SimpleNamespace(generation=0, handle=handled.append)
     coordinator._sites = SimpleNamespace(recheck=lambda: None)
+    coordinator._server = SimpleNamespace(revoke=lambda _: None)
     coordinator._check_job_file()
     assert [event.spec.rounds for event in handled] == [30]
 

@@ -336,6 +336,7 @@ def test_pooled_thresholds_withhold_a_small_number_of_events(events, shown):
     pooled = {"rules": DatasetRules(pooled_thresholds=True), "thresholds": "pooled"}
     model = fit(table, model="logistic", formula="sick ~ x", **pooled)
     assert dict(model.tables["fit"].rows)["events"] == (shown or "withheld")
+    pooled["rules"] = DatasetRules(disclosure="detailed", pooled_thresholds=True)
     curves = fit(table, formula="Surv(days, sick) ~ 1", binWidth=9, maxTime=90, **pooled)
     assert curves.tables["groups"].column("events") == [events], "its steps show them anyway"
 

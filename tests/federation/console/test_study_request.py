@@ -4,8 +4,10 @@ import json
 import re
 
 import pytest
+from typer.testing import CliRunner
 
 from fedcore.analyses.validation.measures import MEASURES
+from fedcore.cli.site import app
 from fedcore.federation.offers import StudyRequest, UnreadableOffer
 from fedcore.protocol.auth.keys import coordinator_key, public_text, read_site_key
 from fedcore.spec import StudySpec
@@ -148,3 +150,13 @@ def test_the_order_of_the_variables_does_not_repeat_the_check(site):
     (site.folder / "stays.csv").write_text(ROWS.replace("age", "years"))
     reordered = CODEBOOK.model_copy(update={"variables": dict(reversed(CODEBOOK.entries.items()))})
     assert request_study(site, reordered).state == "approved"
+
+
+def test_the_page_says_that_pooled_thresholds_need_the_datasets_permission(site):
+    record = request_study(site, pooled_thresholds=True, disclosure="detailed")
+    page = f"requests/{record.id}"
+    assert "does not permit pooled" in site.read_request(page).text
+    policy = f"--policy={site.folder / 'site.yaml'}"
+    done = CliRunner().invoke(app, ["add-dataset", "stays", "--pooled-thresholds", policy])
+    assert done.exit_code == 0, done.output
+    assert "does not permit pooled" not in site.read_request(page).text

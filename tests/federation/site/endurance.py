@@ -2,6 +2,7 @@
 
 ``python -m tests.federation.site.endurance jobs`` compares the CPU time of job 1,000 with that of
 job 10. ``withdrawal`` measures how soon workers are told to stop while 100 costly offers arrive.
+Both need ``PYTHONPATH=tests``.
 
 The runner, store, audit log, inspections, copies, trials and receipts are real. This process plays
 the hub and the workers, whose time does not depend on the site's history and would hide a slowdown.
@@ -25,6 +26,7 @@ from fedcore.federation.site.inspection import InspectionProcess, inspect_offer
 from fedcore.shipping.archive import pack_files
 from fedcore.spec import StudySpec
 from fedcore.spec.sections.codebook import Codebook
+from support.waiting import eventually
 from tests.federation.console.test_study import terms
 from tests.federation.site.conftest import SteppedSite
 from tests.federation.site.test_consent import ENDED, regression
@@ -124,8 +126,8 @@ def time_withdrawal(site, texts, arrived):
 
     loop = threading.Thread(target=run_site)
     loop.start()
-    while len(site.runner._plan.state.jobs) <= arrived:
-        time.sleep(0.1)
+    for count in range(arrived + 1):
+        eventually(lambda count=count: len(site.runner._plan.state.jobs) > count)
     started = time.monotonic()
     site.steward.decline(study_id, "Data Steward")
     signaled.wait()

@@ -72,7 +72,7 @@ def test_denied_namespaces_are_found_by_the_site_or_inside_its_launcher(site):
 def test_a_review_does_not_outlast_the_sandbox(site):
     site.set_policy(**site.rules, sandbox={}, launcher=["env"])
     shown = offer_code(site)
-    assert "only in a sandbox" in dict(shown.terms)["sandbox"]
+    assert "only in a sandbox" in dict(shown.verdict.terms)["sandbox"]
     assert "review" not in review(site).needs
 
     site.set_policy(**site.rules, sandbox={"enabled": False}, launcher=["env"])
@@ -150,7 +150,7 @@ def test_a_study_names_the_cached_models_that_its_code_sees(site, tmp_path, monk
     offer = offer_code(site, f"{check}\n").offer
     study = StudySpec(pretrained_models=("public/bert", "public/absent"))
     shown = site.offer(offer.model_copy(update={"study": study}))
-    assert dict(shown.terms)["pretrained"] == "public/bert, public/absent"
+    assert dict(shown.verdict.terms)["pretrained"] == "public/bert, public/absent"
 
     review(site)
     trial = site.approve().trial
