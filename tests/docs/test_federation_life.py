@@ -188,8 +188,8 @@ def upgrade_a_site(federation):
     older = shutil.copytree(REPOSITORY / "fedcore", federation.folder / "older/fedcore")
     version = older / "version.py"
     version.write_text(version.read_text().replace(json.dumps(RELEASE), '"0.0.9"'))
-    with (older / "analyses/regression/__init__.py").open("a") as source:
-        source.write("IS_OLDER = True\n")
+    analyses = older / "spec/analyses.py"
+    analyses.write_text(re.sub(r"protocol=\d+", "protocol=0", analyses.read_text()))
     site = SITES[1]
     federation.stop(site)
     program = ("env", f"PYTHONPATH={older.parent}", sys.executable, "-m", "fedcore.cli.main")
@@ -197,7 +197,7 @@ def upgrade_a_site(federation):
 
     job = federation.submit("upgraded")
     eventually(lambda: site in job.current_status().answers)
-    assert "install the same FedCore" in federation.why(job)
+    assert "the site needs FedCore" in federation.why(job)
     eventually(lambda: re.search(f"{site}: .*0[.]0[.]9", federation.type(list_sites)))
     assert federation.record(site, job).started_at is None
     federation.stop(site)
