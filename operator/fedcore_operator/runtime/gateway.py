@@ -316,8 +316,11 @@ class GatewayServer(SiteEndpoint):
         listings = {}
         for key in sorted(site_keys, key=lambda key: key.namespace):
             quota = OfferQuota(max(MAX_OPEN_OFFERS // shares, 1), MAX_LIST_BYTES // shares)
-            skipped_jobs = self._add_jobs(key.namespace, caller.name, report, quota)
+            add_jobs = partial(self._add_jobs, key.namespace, caller.name, report, quota)
+            skipped_jobs = add_jobs(suspended=False)
             skipped_studies = self._add_studies(key.namespace, caller.name, quota)
+            # These come last, because each refused analysis of a study leaves one behind.
+            skipped_jobs += add_jobs(suspended=True)
             listings[key] = _NamespaceOffers(quota.offers, skipped_jobs, skipped_studies)
         return listings
 
@@ -353,12 +356,16 @@ class GatewayServer(SiteEndpoint):
         return skipped
 
     def _add_jobs(
-        self, namespace: str, site: str, report: SiteReport, quota: OfferQuota
+        self, namespace: str, site: str, report: SiteReport, quota: OfferQuota, *, suspended: bool
     ) -> list[RefusedJob]:
-        """Add a namespace's jobs to a site's quota, oldest first. Return why any are left out."""
+        """Add a namespace's suspended jobs, or its others, to a site's quota, oldest first.
+
+        Return why any are left out.
+        """
         now = datetime.now(UTC)
         registered = self._sites_of(namespace)
         entries = [entry for key, entry in self.jobs.items() if key.namespace == namespace]
+        entries = [entry for entry in entries if bool(entry.job.spec.suspend) == suspended]
         entries.sort(key=lambda entry: entry.job.created_at)
         skipped = []
         for entry in entries:

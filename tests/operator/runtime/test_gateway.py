@@ -507,6 +507,15 @@ def test_an_answer_counts_for_one_generation_of_one_study(keys):
     assert statuses["heart"]["jobsLeft"] == {"risk": 4}
 
 
+def test_suspended_jobs_do_not_displace_newer_jobs_or_studies(keys):
+    jobs = [job("bone", f"old-{number}", "hospital") for number in range(MAX_OPEN_OFFERS // 2)]
+    for old in jobs:
+        old["spec"]["suspend"] = True
+    jobs.append(job("bone", "recent", "hospital"))
+    offers, _ = poll_tenants(keys[0], jobs, [federated_study("bone", "risk")])
+    assert offers[:2] == ["bone/recent", "bone/risk"]
+
+
 def test_studies_count_against_the_share_of_their_namespace(keys):
     share = MAX_OPEN_OFFERS // 2
     studies = [federated_study("bone", f"study-{number}") for number in range(share)]
