@@ -180,11 +180,15 @@ def test_markup_in_every_field_of_an_offer_and_in_file_names_is_shown_as_text(si
     with site.editing() as job:
         job.offer = offer
         job.verdict.terms = ((MARKUP, MARKUP),)
-        job.state = state
-        job.started_at = job.ended_at = 1.0
+        job.started_at = 1.0
+        job.ended_at = 1.0 if state == "ended" else None
         job.end = RecordedEnd(message=MARKUP)
         job.used_data = (("stays", ""),)
-        job.verdict.causes += (VerdictCause(CauseKind.SIMILAR_PEOPLE, MARKUP),)
+        causes = [VerdictCause(kind, MARKUP, MARKUP) for kind in CauseKind]
+        first = [cause for cause in causes if cause.state == state and cause.need is None]
+        risk = VerdictCause(CauseKind.SIMILAR_PEOPLE, MARKUP)
+        job.verdict.causes = (*first, *job.verdict.causes, risk)
+        assert job.state == state
         job.error = MARKUP
         job.verdict.warnings, job.trial, job.verdict.use.columns = (
             findings,

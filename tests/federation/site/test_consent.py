@@ -174,7 +174,12 @@ def test_a_mistake_is_shown_with_its_remedy_and_reaches_the_hub_only_through_the
     # After the approval, the hub learns at most a cause in fixed wording.
     job = site.approve()
     assert (job.why, site.started) == (job.trial.cause or "its trial has failed", [])
-    refusal = {"states": {"u": "refused"}, "refused": {"u": job.trial.cause}, "final": {"u": True}}
+    refusal = {
+        "states": {"u": "refused"},
+        "refused": {"u": job.trial.cause},
+        "final": {"u": True},
+        "restarts": {"u": 0},
+    }
     assert all(report in (site.reports[0], site.reports[0] | refusal) for report in site.reports)
 
     (error,) = job.trial.errors
