@@ -52,7 +52,10 @@ HOLES = {
     "seeds",
     [
         range(4),
-        pytest.param(range(4, 60), marks=pytest.mark.slow),
+        *(
+            pytest.param(range(first, first + 14), marks=pytest.mark.slow)
+            for first in range(4, 60, 14)
+        ),
         *(
             pytest.param(range(first, 10_000, 10), marks=pytest.mark.seeds)
             for first in range(60, 70)
