@@ -104,24 +104,23 @@ class SimulatedRounds(Feature):
             self._counts.update(content.model_dump(include=_CLIENT_COUNTS))
 
     def check_open(self, current: Round) -> EndRequest | None:
-        """Stop training if no client contributes to the round, and some have spent their budget."""
+        """Stop training if too few clients contribute, and some have spent their budget."""
         spent = self._counts["clients_spent"]
         have_all_answered = current.accepted >= self.state.spec.workers.trainers
-        if not spent or current.samples or not have_all_answered:
+        if not spent or self._has_enough_clients(current) or not have_all_answered:
             return None
+        others = "too few others contribute" if current.samples else "no other contributes"
         message = (
             f"round {current.number} would exceed the privacy budget of "
-            f"{count(spent, 'simulated client')}, and no other contributes"
+            f"{count(spent, 'simulated client')}, and {others}"
         )
         return out_of_budget(self.state, message)
 
     def check_close(self, current: Round) -> EndRequest | None:
         """Fail a round to which too few clients have contributed."""
-        aggregation = self.state.spec.aggregation
-        needed = aggregation.rule.min_updates(aggregation.parameters)
-        # Client-level privacy hides the number of clients, and needs only one.
-        if current.samples and max(self._counts["clients"], 1) >= needed:
+        if self._has_enough_clients(current):
             return None
+        needed = self._needed_clients
         who = "no simulated client" if needed == 1 else f"fewer than {needed} simulated clients"
         clients = (
             f"{self._counts['clients_rejected']} were rejected and "
@@ -131,6 +130,16 @@ class SimulatedRounds(Feature):
             EndReason.UPDATES_REJECTED,
             f"{who} contributed to round {current.number}: {clients}",
         )
+
+    @property
+    def _needed_clients(self) -> int:
+        aggregation = self.state.spec.aggregation
+        return aggregation.rule.min_updates(aggregation.parameters)
+
+    def _has_enough_clients(self, current: Round) -> bool:
+        # Client-level privacy hides the number of clients, and needs only one.
+        clients = max(self._counts["clients"], 1)
+        return current.samples > 0 and clients >= self._needed_clients
 
     def summary(self) -> dict[str, Any]:
         """Return the client counts that are not zero."""

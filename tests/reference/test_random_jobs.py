@@ -91,6 +91,14 @@ def test_widened_words_equal_the_reference():
     check(Scenario(0, spec, Faults(worker_crashes={80}, coordinator_crashes={130})))
 
 
+@pytest.mark.slow
+def test_spent_budgets_end_a_simulation_whose_trimmed_mean_lacks_clients():
+    scenario = draw(675)
+    assert scenario.spec["aggregation.algorithm"] == "trimmedmean"
+    assert {"privacy.epsilon", "simulation.clients"} <= scenario.spec.keys()
+    check(scenario)
+
+
 @pytest.mark.seeds
 @pytest.mark.parametrize("first", LONG_RUN[::_BATCH])
 def test_many_jobs_equal_the_reference(first):
