@@ -22,14 +22,14 @@ UNFILTERED = (
 _TASK = """
 import os, socket
 
-def look():
-    files = {"data": "/data/stays.csv", "other": "/data/other.csv", "key": "/etc/fedcore/key"}
+def look(data):
+    files = {"data": data, "other": data.with_name("other.csv"), "key": "/etc/fedcore/key"}
     found = [name for name, path in files.items() if os.access(path, os.R_OK)]
     return found + [name for _, name in socket.if_nameindex() if name == "eth0"]
 
 class Task:
     def __init__(self, context):
-        (context.job_dir / "seen").write_text(" ".join(look()))
+        (context.job_dir / "seen").write_text(" ".join(look(context.data_dir)))
 
     def samples(self):
         return 1
@@ -45,12 +45,12 @@ from fedcore.sandbox.task import start_task
 from fedcore.tasks import Context
 
 policy = SitePolicy.read(pathlib.Path(os.environ["FEDCORE_POLICY"]))
-report = dict(pod=look(), problem=find_sandbox_problem(policy.sandbox))
+data = policy.datasets["stays"].path
+report = dict(pod=look(data), problem=find_sandbox_problem(policy.sandbox))
 report["status"] = open("/proc/self/status").read()
 if not report["problem"]:
     project, state = (pathlib.Path(tempfile.mkdtemp(dir="/var/lib/fedcore")) for _ in range(2))
     (project / "task.py").write_text({_TASK!r})
-    data = policy.datasets["stays"].path
     context = Context(0, 1, 0, data_dir=data, job_dir=project, state_dir=state)
     start_task("task:Task", policy.sandbox, [], context)
     report["code"] = (project / "seen").read_text().split()
