@@ -125,6 +125,7 @@ def test_a_cross_validation_is_pooled_and_reported(rows):
     assert sizes["all sites"] == sizes["site-0"] + sizes["site-1"] == len(rows)
     report = study.report().read_text()
     assert "Performance at the site left out" in report
+    assert "Pooled thresholds were used" not in report
     assert report.index("performance by center") < report.index("only the authors can fill in")
 
 
