@@ -163,7 +163,7 @@ class Backend(Protocol):
 
 @runtime_checkable
 class StudyBackend(Protocol):
-    """A place with sites, which can be asked to approve a study."""
+    """A backend that can ask its sites to approve a study: a hub or a cluster."""
 
     def members(self) -> Sequence[str]:
         """Return the names of the sites that are admitted."""

@@ -73,7 +73,8 @@ def admit_study(
         raise ValueError("its terms do not name this site")
     keys = request.partner_keys
     has_partners = terms.secure_aggregation and site in terms.sites
-    if set(keys) != set(terms.sites if has_partners else ()):
+    expected_partners = terms.sites if has_partners else ()
+    if set(keys) != set(expected_partners):
         raise ValueError("its partners are not the sites of its terms")
     # All sites could have been given the same false key for this one, and so the same fingerprint.
     if has_partners and keys[site] != public_key:

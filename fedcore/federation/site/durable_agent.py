@@ -57,8 +57,7 @@ class DurableAgent:
 
         with suppress(OSError):  # the first write will report that
             store.expect(find_last_sequence(self.audit))
-        if not store.database.exists():
-            store.database.create()
+        store.database.create_if_missing()
         store.database.check()
         store.set_stale(is_stale=False)
         self._load()

@@ -225,14 +225,13 @@ class Steward:
         _is_same_study, _number, sha256 = max(candidates)
         return sha256
 
-    def request_trial(self, name: str) -> int:
-        """Ask for a trial of a `record`, or for another one, and return the number of that request.
+    def request_trial(self, name: str) -> None:
+        """Ask for a trial of a `record`, or for another one.
 
         Code that is not built in is tried only after its approval.
         """
         request = SiteDecision(action="tried", subjects=(self._open(name).id,), at=self._clock())
         self._add(request)
-        return request.number
 
     def review(self, name: str, version: str, by: str) -> None:
         """Approve a job's code for its whole study. It runs only if the study is approved too."""

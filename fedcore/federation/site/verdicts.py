@@ -68,7 +68,10 @@ class Sharing(StoredModel):
 
 
 class Verdict(StoredModel):
-    """It is computed anew in each pass, and stored only for the console and the commands."""
+    """Whether a request may go ahead, and why not.
+
+    Each pass recomputes it. The console and the commands show the stored one.
+    """
 
     causes: tuple[VerdictCause, ...] = ()
     """Empty if nothing is in the way. The first decides the state, and what the hub is told."""

@@ -143,7 +143,7 @@ def _plan_workers(
         if policy is None or not has_coordinator or not (is_connected or job.id in active):
             continue
 
-        # 2. Wait for a place, and for the job that has lost that place to stop.
+        # 2. Stay within the limit, which includes preempted jobs that are still stopping.
         place_in_line += 1
         has_room = job.id in active or len(active) < limit
         if place_in_line > limit or not has_room:

@@ -82,8 +82,10 @@ class SiteDatabase:
             with self._connect() as connection:
                 return _read_format(connection) != 0
 
-    def create(self) -> None:
-        """Create the file and its tables."""
+    def create_if_missing(self) -> None:
+        """Create the file and its tables, unless they exist."""
+        if self.exists():
+            return
         with self.translating_errors():
             self.path.touch(0o600)
             with self._connect() as connection, connection:

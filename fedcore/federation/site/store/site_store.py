@@ -73,8 +73,7 @@ class SiteStore:
 
         Before that, create a missing store, and record any loss and any pending withdrawals.
         """
-        if not self.database.exists():
-            self.database.create()
+        self.database.create_if_missing()
         if os.path.lexists(self.database.damage_mark):
             self._confirm_repair()
         # Writers update the counter last, so reading it first cannot make the store look older.
