@@ -100,9 +100,10 @@ spec:
                       description: The reason given by the site, or why the gateway does not offer it the job.
                       type: string
                       maxLength: 1024
-                    final:
-                      description: Whether the site has said no. Otherwise it has yet to decide, or has paused.
-                      type: boolean
+                    state:
+                      description: '``waiting`` if the site has yet to decide, or has paused; ``refused`` if it has said no; ``final`` if only a change of the job can help. A job that needs the site then fails.'
+                      type: string
+                      enum: [waiting, refused, final]
                   required: [job, reason]
                 x-kubernetes-list-type: atomic
               notes:

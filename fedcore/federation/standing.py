@@ -17,9 +17,6 @@ if TYPE_CHECKING:
     from fedcore.federation.offers import SiteReport
     from fedcore.spec.sections.study import StudyTerms
 
-OTHER_SITES_SECONDS = 60.0
-"""After a refusal, how long to wait for the other sites' answers. A steward may take days."""
-
 
 class SiteAnswer(Model):
     """What a site has last said about a job or a study.

@@ -29,7 +29,7 @@ class EndReason(StrEnum):
     """Why a job ended.
 
     ``COORDINATOR_FAILED``, ``UNSUPPORTED_ADMISSION`` and ``INTERRUPTED`` are set by the supervisor,
-    ``SITE_REFUSED`` by a hub, and the others by the coordinator.
+    ``SITE_REFUSED`` by a hub or the operator, and the others by the coordinator.
     """
 
     COMPLETED = "Completed"

@@ -57,8 +57,9 @@ class RefusedJob(StatusModel):
     """Name of the job."""
     reason: Annotated[str, Field(max_length=MESSAGE_CHARS)]
     """The reason given by the site, or why the gateway does not offer it the job."""
-    final: bool = False
-    """Whether the site has said no. Otherwise it has yet to decide, or has paused."""
+    state: Literal["waiting", "refused", "final"] = "waiting"
+    """``waiting`` if the site has yet to decide, or has paused; ``refused`` if it has said no;
+    ``final`` if only a change of the job can help. A job that needs the site then fails."""
 
 
 class SiteNote(StatusModel):

@@ -406,7 +406,7 @@ def test_sites_are_listed_with_their_workers_and_what_they_refuse(job, fedjob):
         cluster.apply({**kind, "metadata": {"name": name}, "spec": spec}, namespace=namespace)
     said = {
         "version": "1.2",
-        "refused": [{"job": "other", "reason": "not\napproved", "final": True}],
+        "refused": [{"job": "other", "reason": "not\napproved", "state": "refused"}],
     }
     subresource = (
         "--subresource=status",

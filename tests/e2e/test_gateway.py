@@ -22,6 +22,7 @@ from fedcore import Study, __version__
 from fedcore._util.process.addresses import host_port
 from fedcore.analyses.prediction import load_model
 from fedcore.analyses.tables import read_table
+from fedcore.federation.site.policy import DEFAULT_DATASET
 from fedcore.federation.site.steward import Steward
 from fedcore.shipping.archive import pack
 from support.console import approve
@@ -299,6 +300,18 @@ def test_two_organisations_and_the_cluster_train_one_model(cluster, outside):
         "sepsis-worker-2-1",
     }
     assert job.status().result.rounds == 4
+
+
+@pytest.mark.long
+def test_a_job_that_exceeds_the_terms_of_its_study_ends(cluster, outside):
+    site = outside.site("hospital", "strict")
+    terms = {"name": "short", "dataset": DEFAULT_DATASET, "sites": list(SITES), "kinds": ["code"]}
+    terms |= {"jobs": 5, "until": "2001-01-01", "secureAggregation": False}
+    job = apply_study(cluster, "late", 4, percent=100, study={"terms": terms}, **outside.ship())
+    assert job.wait_end(seconds=600) == "SiteRefused"
+    assert "hospital refuses the job" in job.status().ending.message
+    assert job.status().result.reason == "SiteRefused", "the coordinator has ended its run"
+    site.terminate()
 
 
 def test_a_site_that_is_suspended_is_out_and_the_others_go_on(cluster, outside):

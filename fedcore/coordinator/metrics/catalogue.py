@@ -21,7 +21,7 @@ from fedcore.protocol.reasons import EndReason, Outcome, Phase, Rejection, Resul
 _ENDS = tuple(
     str(reason)
     for reason in EndReason
-    if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED, EndReason.SITE_REFUSED}
+    if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED}
 )
 """The end reasons that a coordinator can report. Those that are left out come only from its
 supervisor."""

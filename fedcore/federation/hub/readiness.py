@@ -8,11 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
-from fedcore._util.text import count
+from fedcore.federation.needed_sites import find_shortage
 from fedcore.federation.standing import OUT, Standing, find_standing
-from fedcore.protocol.groups import FEW_SITES
-from fedcore.spec.main_metric import TEST_PREFIX
-from fedcore.spec.quorum import required
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -72,7 +69,7 @@ class Readiness:
     @property
     def obstacle(self) -> str:
         """Why the job cannot run without the sites that are out; empty if it can."""
-        return self._find_shortage(self.sites.keys() - self.out)
+        return find_shortage(self.spec, self.sites.keys() - self.out)
 
     @property
     def skipped(self) -> set[str]:
@@ -96,37 +93,9 @@ class Readiness:
 
     def can_do_without(self, sites: Collection[str]) -> bool:
         """Return whether the job could run if all but these sites were ready."""
-        return not self._find_shortage(self.sites.keys() - sites)
+        return not find_shortage(self.spec, self.sites.keys() - sites)
 
     def are_enough(self, present: Collection[str]) -> bool:
         """Return whether these sites can complete a round."""
         needed_validators = self.validators - self.skipped
-        return not self._find_shortage(present) and needed_validators.issubset(present)
-
-    def _find_shortage(self, present: Collection[str]) -> str:
-        """Return why the job cannot run with only these sites, or an empty string."""
-        spec = self.spec
-        trainers = self.sites.keys() - self.validators
-        slots = {
-            index
-            for site in spec.workers.sites
-            if site.name in present
-            for index in site.slots
-            if index < spec.workers.trainers
-        }
-        needs_all_trainers = spec.masking is not None and len(trainers) <= FEW_SITES
-        if needs_all_trainers and not trainers.issubset(present):
-            return f"with up to {FEW_SITES} sites, secure aggregation needs all of them"
-        needed = required(spec.quorum, spec.workers.trainers)
-        if len(slots) < needed:
-            return f"a round needs {needed} of {count(spec.workers.trainers, 'worker')}"
-        # Without sampling, every round sums the same groups, and each needs enough members.
-        has_fixed_groups = spec.masking is not None and spec.masking.per_round is None
-        if has_fixed_groups and not all(group.members(slots) for group in spec.groups(1)):
-            return "too few organizations are left for secure aggregation"
-        if spec.only_evaluates and not present:
-            return "no site is left to evaluate the model"
-        lacks_validators = bool(self.validators) and self.validators.isdisjoint(present)
-        if lacks_validators and (spec.evaluation.metric or "").startswith(TEST_PREFIX):
-            return f"{spec.evaluation.metric} needs a validation site"
-        return ""
+        return not find_shortage(self.spec, present) and needed_validators.issubset(present)

@@ -26,9 +26,10 @@ from fedcore.federation.hub.directory import HubDirectory, HubSite, ServerState
 from fedcore.federation.hub.jobs import HubJobStatus, list_jobs
 from fedcore.federation.hub.readiness import Readiness
 from fedcore.federation.hub.studies import list_studies
+from fedcore.federation.needed_sites import OTHER_SITES_SECONDS, describe_refusals
 from fedcore.federation.offering import LongPolls, OfferQuota, make_offer, make_study_request
 from fedcore.federation.offers import DELIVERING, MAX_JOBS, Offer
-from fedcore.federation.standing import OTHER_SITES_SECONDS, SiteAnswer, Standing
+from fedcore.federation.standing import SiteAnswer, Standing
 from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.auth.tokens import read_or_create_key
 from fedcore.protocol.errors import RpcFaultError
@@ -613,10 +614,10 @@ class HubRunner:
         if pending and self._clock() < job.refused_since + OTHER_SITES_SECONDS:
             return None
 
-        sentences = [f"{site} refuses the job: {refusals[site]}" for site in sorted(refusals)]
+        message = describe_refusals(refusals)
         if pending:
-            sentences.append(f"The job was still waiting for {first_names(pending, 8)}")
-        return End(Phase.FAILED, EndReason.SITE_REFUSED, ". ".join(sentences))
+            message += f". The job was still waiting for {first_names(pending, 8)}"
+        return End(Phase.FAILED, EndReason.SITE_REFUSED, message)
 
     def _reopen(self, job: ServedJob) -> None:
         """Queue a resumed job again, once its earlier report is written."""

@@ -219,7 +219,7 @@ class KubernetesJob:
     def blockers(self) -> list[Blocker]:
         """Return the sites that have told the gateway why they are not taking part."""
         return [
-            Blocker(f"{site}: {one_line(refusal.reason)}", refusal.final)
+            Blocker(f"{site}: {one_line(refusal.reason)}", is_refusal=refusal.state != "waiting")
             for site, status in read_site_statuses(self._source.kubectl).items()
             for refusal in status.refused
             if refusal.job == self.name

@@ -230,7 +230,7 @@ def _describe_status(status: SiteStatus, now: datetime) -> Iterator[str]:
     if status.version:
         yield f"version {status.version}"
     for refusal in status.refused:
-        verb = "refuses" if refusal.final else "is not ready for"
+        verb = "is not ready for" if refusal.state == "waiting" else "refuses"
         yield f"{verb} {refusal.job}: {refusal.reason}"
     for note in status.notes:
         yield f"says about {note.job}: {note.note}"

@@ -26,9 +26,13 @@ _CONNECTED_FOR = timedelta(minutes=3)
 def request_study(kubectl: Kubectl, study: StudySpec) -> str:
     """Create or update a FederatedStudy, and return the UID of its request."""
     assert study.terms is not None
+    return _store(kubectl, study, _find_object(kubectl, study.terms.name))
+
+
+def _store(kubectl: Kubectl, study: StudySpec, existing: dict[str, Any] | None) -> str:
+    assert study.terms is not None
     name = study.terms.name
     spec = study.model_dump(mode="json", by_alias=True, exclude_none=True)
-    existing = _find_object(kubectl, name)
     if existing is None:
         manifest = {"apiVersion": API_VERSION, "kind": STUDY_KIND, "metadata": {"name": name}}
         return _write(kubectl, "create", {**manifest, "spec": spec})
@@ -40,8 +44,9 @@ def request_study(kubectl: Kubectl, study: StudySpec) -> str:
 
 def amend_request(kubectl: Kubectl, study: StudySpec) -> None:
     """If a job's study has a request, update it, so that no steward approves outdated terms."""
-    if study.terms is not None and _find_object(kubectl, study.terms.name) is not None:
-        request_study(kubectl, study)
+    existing = None if study.terms is None else _find_object(kubectl, study.terms.name)
+    if existing is not None:
+        _store(kubectl, study, existing)
 
 
 def read_study(kubectl: Kubectl, name: str) -> StudyOverview:

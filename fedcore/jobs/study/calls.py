@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.sync import write_atomically
+from fedcore.federation.needed_sites import OTHER_SITES_SECONDS
 from fedcore.federation.site.records import checksum
-from fedcore.federation.standing import OTHER_SITES_SECONDS
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.local.backend import LocalBackend

@@ -1,4 +1,4 @@
-"""When the operator ends a job: a deadline has passed, or too few workers are left.
+"""When the operator ends a job: a deadline has passed, or too few workers or sites are left.
 
 The coordinator writes the report of a run, so the operator sets ``ending`` in the status and asks
 the coordinator, through its job input, to end the job. It fails the job itself only if no
@@ -11,6 +11,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names
+from fedcore.federation.needed_sites import OTHER_SITES_SECONDS, describe_refusals, find_shortage
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.status import MESSAGE_CHARS, Deadline, Ending
 from fedcore.supervision.restart_backoff import NON_RETRYABLE_EXIT_CODE
@@ -32,12 +33,16 @@ _GRACE = timedelta(seconds=60)
 deadline."""
 
 
-def request_end(status: Status, job: Job, _observed: Observation, now: datetime) -> Status:
+def request_end(status: Status, job: Job, observed: Observation, now: datetime) -> Status:
     """Return the status with ``ending`` set if the coordinator has to end the job."""
     # The first reason is kept.
     if status.ending is not None:
         return status
-    cause = _quorum_unreachable(status, job) or _passed_deadline(status, job, now)
+    cause = (
+        _quorum_unreachable(status, job)
+        or _refused_by_sites(status, job, observed)
+        or _passed_deadline(status, job, now)
+    )
     if cause is None:
         return status
     reason, message = cause
@@ -114,6 +119,25 @@ def _quorum_unreachable(status: Status, job: Job) -> tuple[EndReason, str] | Non
     if exits[last].exit_code == NON_RETRYABLE_EXIT_CODE:
         return EndReason.NON_RETRYABLE_EXIT, message
     return EndReason.QUORUM_UNREACHABLE, message
+
+
+def _refused_by_sites(
+    status: Status, job: Job, observed: Observation
+) -> tuple[EndReason, str] | None:
+    """Return the reason and the message of the end if sites that the job needs have refused it."""
+    if status.start_time is None:
+        return None
+    sites = {site.name for site in job.spec.workers.sites}
+    refusals = [refusal for refusal in observed.site_refusals if refusal.site in sites]
+
+    # A refusal counts once it is repeated some time after the job has started or resumed. By then
+    # it is not about an earlier spec or job, and the other sites have had time to answer.
+    counts_from = status.start_time + timedelta(seconds=OTHER_SITES_SECONDS)
+    refusing = {refusal.site for refusal in refusals if refusal.repeated_at >= counts_from}
+    if not refusing or not find_shortage(job.spec, sites - refusing):
+        return None
+    reasons = {refusal.site: refusal.reason for refusal in refusals}
+    return EndReason.SITE_REFUSED, describe_refusals(reasons)
 
 
 def _passed_deadline(status: Status, job: Job, now: datetime) -> tuple[EndReason, str] | None:

@@ -68,6 +68,7 @@ class Observation:
     succeeds."""
     absent_sites: frozenset[str] = frozenset()
     """Names of the namespace's FederatedSites that the hub has not seen in the last minutes."""
+    site_refusals: tuple[FinalRefusal, ...] = ()
     objects: tuple[Manifest, ...] = ()
     """The job's Service, network policies, disruption budget, PodGroups and Workloads."""
     pods_with_secret: frozenset[str] = frozenset()
@@ -212,6 +213,16 @@ class ContainerExit:
     result: CoordinatorResult | None = None
     summary: SummaryStatus | None = None
     """The account of a coordinator that was interrupted."""
+
+
+@dataclass(frozen=True, slots=True)
+class FinalRefusal:
+    """A site's refusal of a job with this name, which waiting will not change."""
+
+    site: str
+    reason: str
+    repeated_at: datetime
+    """When the site last reported it, rounded down to the minute."""
 
 
 @dataclass(frozen=True, slots=True)

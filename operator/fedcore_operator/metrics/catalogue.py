@@ -22,11 +22,7 @@ PHASES = (
 POD_PHASES = ("Pending", "Running", "Succeeded", "Failed", "Unknown")
 _VERBS = ("get", "list", "create", "update", "patch", "delete")
 _JOB = (Label("namespace"), Label("federatedjob"))
-REASONS = tuple(
-    str(reason)
-    for reason in EndReason
-    if reason not in {EndReason.INTERRUPTED, EndReason.SITE_REFUSED}
-)
+REASONS = tuple(str(reason) for reason in EndReason if reason is not EndReason.INTERRUPTED)
 """Reasons for which a job can end. An interrupted run is not an end on a cluster: the coordinator
 is restarted."""
 _RESULT = Label("result", ("succeeded", "failed"))

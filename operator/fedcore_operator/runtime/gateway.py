@@ -72,6 +72,7 @@ from fedcore_operator.clients.kubernetes_api import connect
 from fedcore_operator.errors import NoClusterError
 from fedcore_operator.runtime.cache import JobKey, object_key
 from fedcore_operator.runtime.logging import configure_logging
+from fedcore_operator.runtime.site_status_writer import SiteStatusWriter
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -235,7 +236,6 @@ class GatewayServer(SiteEndpoint):
         namespaces: Iterable[str | None],
         port: int,
     ) -> None:
-        self._kube = kube
         self.key = challenger.public
         routes = [web.post(HUB_PATH + RPC_PATH, partial(self.serve, challenger))]
         limits = HttpLimits(max_connections=min(HttpLimits().connections, _MAX_CONNECTIONS))
@@ -244,11 +244,10 @@ class GatewayServer(SiteEndpoint):
         self.jobs = Mirror(kube, KIND, _open_job, namespaces, self._polls.notify)
         self.studies = Mirror(kube, STUDY_KIND, _open_study, namespaces, self._polls.notify)
         self.sites = Mirror(kube, SITE_KIND, parse_site, namespaces, self._on_sites_changed)
-        self._written: dict[JobKey, SiteStatus] = {}
+        self._statuses = SiteStatusWriter(kube)
         self._ready: dict[str, dict[str, tuple[bool, datetime]]] = {}
         """Whether a site is ready and when it said so, by the UID of the job and the name of the
         site."""
-        self._status_writes: set[asyncio.Task[None]] = set()
 
     def keys_of(self, site: str) -> set[str]:
         """Return the keys of all FederatedSites with this name.
@@ -268,11 +267,7 @@ class GatewayServer(SiteEndpoint):
 
         for site_key, listing in self._offers_by_namespace(caller, report).items():
             self._record_readiness(caller.name, listing.jobs, report)
-            # The site need not wait for the API server.
-            status = _site_status(site_key.namespace, listing, report)
-            task = asyncio.create_task(self._write_status(site_key, status))
-            self._status_writes.add(task)
-            task.add_done_callback(self._status_writes.discard)
+            self._statuses.submit(site_key, _site_status(site_key.namespace, listing, report))
 
         def list_offers() -> list[Offer | StudyRequest]:
             listings = self._offers_by_namespace(caller, report).values()
@@ -382,7 +377,7 @@ class GatewayServer(SiteEndpoint):
             # Tell the namespace why the site does not hear of a job.
             if site in entry.offer_errors:
                 skipped.append(
-                    RefusedJob(job=job.name, reason=entry.offer_errors[site], final=True)
+                    RefusedJob(job=job.name, reason=entry.offer_errors[site], state="final")
                 )
             elif quota.is_exceeded:
                 skipped.append(RefusedJob(job=job.name, reason=_OVER_QUOTA))
@@ -421,17 +416,6 @@ class GatewayServer(SiteEndpoint):
                 ready[name] = is_ready
         return [name for name, is_ready in ready.items() if is_ready]
 
-    async def _write_status(self, key: JobKey, status: SiteStatus) -> None:
-        """Write the status of a FederatedSite, unless that would change nothing."""
-        if self._written.get(key) == status:
-            return
-        response = await self._kube.write_site_status(key.namespace, key.name, status)
-        if response.ok:
-            self._written[key] = status
-        else:
-            error = response.status.message[:256]
-            log_event("site_status_unwritten", at="warning", site=key.name, error=error)
-
 
 def _admits(job: Job, site: str, registered: Mapping[str, SiteSpec], now: datetime) -> bool:
     """Return whether a job names a site, and neither it nor its namespace has suspended it."""
@@ -458,9 +442,7 @@ def _site_status(namespace: str, listing: _NamespaceOffers, report: SiteReport) 
         if offer.phase in {Phase.SUCCEEDED, Phase.FAILED}:
             continue
         if offer.uid in report.refused:
-            is_final = report.states.get(offer.uid) in {"refused", "declined"}
-            reason = report.refused[offer.uid]
-            refused.append(RefusedJob(job=offer.name, reason=reason, final=is_final))
+            refused.append(_read_refusal(offer, report))
         else:
             jobs.append(offer.name)
         if note := report.notes.get(offer.uid):
@@ -484,6 +466,20 @@ def _site_status(namespace: str, listing: _NamespaceOffers, report: SiteReport) 
         answers=tuple(_list_study_answers(listing, report)[:MAX_JOBS]),
         jobs_left=_count_jobs_left(listing, report),
     )
+
+
+def _read_refusal(offer: Offer, report: SiteReport) -> RefusedJob:
+    """Return why a site does not take part in a job."""
+    uid = offer.uid
+    refusal = partial(RefusedJob, job=offer.name, reason=report.refused[uid])
+    state = report.states.get(uid)
+    if state == "declined":
+        return refusal(state="refused")
+    # The site may have answered before it learned that the job was resumed.
+    is_current = report.restarts.get(uid, 0) >= offer.restarts
+    if state == "refused" and is_current:
+        return refusal(state="final" if report.final.get(uid) else "refused")
+    return refusal(state="waiting")
 
 
 def _list_study_answers(listing: _NamespaceOffers, report: SiteReport) -> list[StudyAnswer]:

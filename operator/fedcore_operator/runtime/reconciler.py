@@ -314,6 +314,7 @@ class Reconciler:
             dry_run=dry_run,
             create_failures=tuple(state.create_failures.values()),
             absent_sites=self.sites.absent(key.namespace, now),
+            site_refusals=self.sites.refusals(key.namespace, key.name),
             objects=tuple(objects),
             pods_with_secret=frozenset(state.pods_with_secret),
             last_accepted=accepted,

@@ -9,9 +9,11 @@ from collections import Counter
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.text import one_line
 from fedcore.spec.federated_site import SITE_KIND
 from fedcore.spec.times import parse_time
 from fedcore_operator.api.job import parse_site
+from fedcore_operator.controller.observation import FinalRefusal
 from fedcore_operator.errors import ApiRequestError
 
 if TYPE_CHECKING:
@@ -34,6 +36,8 @@ class SiteCache:
         self._sites: dict[str, Mapping[str, SiteSpec]] = {}
         self._last_seen: dict[str, dict[str, datetime]] = {}
         """When the hub last saw each site, by namespace and name."""
+        self._refusals: dict[str, dict[str, dict[str, str]]] = {}
+        """The reasons of final refusals, by namespace, site and job."""
         self._changes: Counter[str] = Counter()
         """Number of changes by namespace, so that a response that predates the last change is
         discarded."""
@@ -56,9 +60,11 @@ class SiteCache:
             )
         sites = {}
         self._last_seen[namespace] = {}
+        self._refusals[namespace] = {}
         for raw in response.body.get("items") or ():
             name = raw["metadata"]["name"]
             self._last_seen[namespace][name] = _last_seen(raw)
+            self._refusals[namespace][name] = _final_refusals(raw)
             if site := parse_site(raw):
                 sites[name] = site
         # After a change during the request, the response may already be out of date.
@@ -74,6 +80,14 @@ class SiteCache:
             if now - seen > _ABSENT_AFTER
         )
 
+    def refusals(self, namespace: str, job: str) -> tuple[FinalRefusal, ...]:
+        """Return the refusals of a job that waiting will not change. Call `read` first."""
+        return tuple(
+            FinalRefusal(site, reasons[job], self._last_seen[namespace][site])
+            for site, reasons in self._refusals.get(namespace, {}).items()
+            if job in reasons
+        )
+
     def handle_event(self, kind: str | None, raw: Mapping[str, Any]) -> bool:
         """Handle a watch event, and return whether it affects the namespace's jobs."""
         namespace = raw["metadata"]["namespace"]
@@ -83,7 +97,8 @@ class SiteCache:
             self.forget(namespace)
             return True
 
-        # Only the status has changed. That matters if the site is back after missing a report.
+        # Only the status has changed. That is urgent if the site is back after missing a report.
+        self._refusals[namespace][name] = _final_refusals(raw)
         seen = self._last_seen[namespace]
         previously_seen = seen[name]
         seen[name] = max(previously_seen, _last_seen(raw))
@@ -93,6 +108,12 @@ class SiteCache:
         """Read the sites of a namespace again when they are next needed."""
         self._changes[namespace] += 1
         self._sites.pop(namespace, None)
+
+
+def _final_refusals(raw: Mapping[str, Any]) -> dict[str, str]:
+    entries = (raw.get("status") or {}).get("refused") or ()
+    final = [entry for entry in entries if entry.get("state") == "final"]
+    return {entry["job"]: one_line(entry["reason"]) for entry in final}
 
 
 def _last_seen(raw: Mapping[str, Any]) -> datetime:

@@ -83,7 +83,6 @@ def test_exposition_is_the_catalogue_from_the_first_moment_on(start):
     assert set(seen.by("fedcore_finished", "reason")) == set(EndReason) - {
         EndReason.COORDINATOR_FAILED,
         EndReason.INTERRUPTED,
-        EndReason.SITE_REFUSED,
     }
     assert seen.one("fedcore_phase", "phase") == "Starting"
     assert seen.value("fedcore_build_info", component="coordinator", federatedjob="demo") == 1

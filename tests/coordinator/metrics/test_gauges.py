@@ -225,7 +225,7 @@ def ended(tmp_path):
 COORDINATORS = [
     reason
     for reason in EndReason
-    if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED, EndReason.SITE_REFUSED}
+    if reason not in {EndReason.COORDINATOR_FAILED, EndReason.INTERRUPTED}
 ]
 """Words of a coordinator; the others are its supervisor's."""
 

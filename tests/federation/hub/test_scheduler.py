@@ -14,8 +14,8 @@ from fedcore.federation.hub.scheduler import (
     CoordinatorProcess,
     HubRunner,
 )
+from fedcore.federation.needed_sites import OTHER_SITES_SECONDS
 from fedcore.federation.offers import SiteReport
-from fedcore.federation.standing import OTHER_SITES_SECONDS
 from fedcore.jobs.hub.backend import HubJobHandle
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.event_tail import EventTail

@@ -4,6 +4,7 @@ import pytest
 
 from fedcore_operator.api.conditions import condition
 from fedcore_operator.controller.deadlines import deadlines, fail_overdue_job, request_end
+from fedcore_operator.controller.observation import FinalRefusal
 from support.operator_objects import (
     NOW,
     ago,
@@ -19,6 +20,35 @@ from support.operator_objects import (
 
 def given_up(*indexes):
     return {"workerIndexes": [{"index": index, "gaveUp": True} for index in indexes]}
+
+
+@pytest.mark.parametrize(
+    ("percent", "masks", "seconds_ago", "named"),
+    [
+        pytest.param(100, "off", {"a": 0}, "a", id="a site that is needed"),
+        pytest.param(100, "off", {"a": 1}, "", id="not repeated a minute after the start"),
+        pytest.param(100, "off", {"a": 0, "b": 60}, "ab", id="all reasons are given"),
+        pytest.param(100, "off", {"x": 0}, "", id="not a site of this job"),
+        pytest.param(50, "off", {"a": 0, "b": 0}, "", id="the job's own worker counts"),
+        pytest.param(50, "off", {"a": 0, "b": 0, "c": 0}, "abc", id="too few are left"),
+        pytest.param(75, "required", {"a": 0}, "a", id="masks need all of a few sites"),
+    ],
+)
+def test_a_job_ends_if_sites_that_it_needs_have_refused_it(percent, masks, seconds_ago, named):
+    sites = [{"name": name, "indexes": str(index)} for index, name in enumerate("abc")]
+    spec = {
+        "workers": {"replicas": 4, "sites": sites},
+        "quorum": {"percent": percent},
+        "security": {"secureAggregation": {"mode": masks}},
+    }
+    job = make_job(spec, running_status())
+    refusals = [FinalRefusal(site, "few", ago(seconds)) for site, seconds in seconds_ago.items()]
+    ending = request_end(job.status, job, observe(site_refusals=tuple(refusals)), NOW).ending
+    if named:
+        assert ending.reason == "SiteRefused"
+        assert ending.message == ". ".join(f"{site} refuses the job: few" for site in named)
+    else:
+        assert ending is None
 
 
 def test_workers_that_cannot_work_end_the_job_by_their_cause():

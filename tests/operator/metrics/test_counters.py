@@ -82,5 +82,5 @@ def test_every_possible_end_has_an_initial_series():
     successes = {"Completed", "TargetReached", "NoImprovement", "PrivacyBudgetSpent"}
     assert pairs == {
         ("succeeded" if reason in successes else "failed", reason)
-        for reason in set(EndReason) - {EndReason.INTERRUPTED, EndReason.SITE_REFUSED}
+        for reason in set(EndReason) - {EndReason.INTERRUPTED}
     }

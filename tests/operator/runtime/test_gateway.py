@@ -188,7 +188,7 @@ def test_a_site_learns_of_the_jobs_that_name_it_and_the_organiser_of_the_site(ke
             {
                 "version": "1.2",
                 "jobs": ["sepsis"],
-                "refused": [{"job": "stroke", "reason": "not approved", "final": False}],
+                "refused": [{"job": "stroke", "reason": "not approved", "state": "waiting"}],
                 "studies": {},
                 "jobsLeft": {},
             },
@@ -441,6 +441,47 @@ def test_a_namespace_sees_only_its_own_studies(keys):
     assert statuses["heart"]["studies"] == {"risk": "1", "valves": "3"}
 
 
+@pytest.mark.parametrize(
+    ("state", "is_final", "restarts", "expected"),
+    [
+        ("refused", True, 1, "final"),
+        ("refused", False, 1, "refused"),
+        ("declined", False, 0, "refused"),
+        ("paused", True, 0, "waiting"),
+        pytest.param("refused", True, 0, "waiting", id="before the job was resumed"),
+    ],
+)
+def test_the_status_says_whether_a_refusal_will_last(keys, state, is_final, restarts, expected):
+    resumed = job("bone", "fit", "hospital")
+    resumed["status"]["continuation"] = {"count": 1, "rounds": 2, "firstAttempt": 2}
+    answer = {"states": state, "refused": "too few", "final": is_final, "restarts": restarts}
+    report = {field: {"bone-fit": value} for field, value in answer.items()}
+    _, statuses = poll_tenants(keys[0], [resumed], **report)
+    assert [refusal["state"] for refusal in statuses["bone"]["refused"]] == [expected]
+
+
+def test_of_the_reports_during_a_write_only_the_last_is_written(keys, monkeypatch):
+    monkeypatch.setattr("fedcore_operator.runtime.site_status_writer._PAUSE_SECONDS", 0)
+    may_respond = asyncio.Event()
+
+    class SlowCluster(Cluster):
+        async def write_site_status(self, *arguments):
+            await may_respond.wait()
+            return await super().write_site_status(*arguments)
+
+    async def scenario():
+        cluster = SlowCluster()
+        cluster.objects["FederatedSite"] = [site("team", "hospital", keys[0])]
+        async with serving(cluster) as jobs:
+            for version in "12345":
+                await jobs("hospital", keys[0], version=version)
+            may_respond.set()
+            await eventually_async(lambda: len(cluster.statuses) > 1)
+        assert [status["version"] for _, _, status in cluster.statuses] == ["1", "5"]
+
+    asyncio.run(scenario())
+
+
 def test_an_invalid_offer_is_skipped_and_its_namespace_is_told(keys):
     variable = {"categories": [f"answer number {number}" for number in range(20)]}
     study = {"codebook": {"variables": {f"item{number}": variable for number in range(900)}}}
@@ -448,7 +489,7 @@ def test_an_invalid_offer_is_skipped_and_its_namespace_is_told(keys):
     offers, statuses = poll_tenants(keys[0], [large, job("bone", "small", "hospital")])
     assert offers == ["bone/small", "heart/fit"]
     (refusal,) = statuses["bone"]["refused"]
-    assert (refusal["job"], refusal["final"]) == ("large", True)
+    assert (refusal["job"], refusal["state"]) == ("large", "final")
     assert "an offer may have at most" in refusal["reason"]
     assert "large" not in str(statuses["heart"])
 

@@ -102,6 +102,23 @@ def test_a_site_that_returns_is_noticed_and_one_that_stays_costs_no_reconcile(ap
     assert not sites.absent(KEY.namespace, now)
 
 
+def test_a_final_refusal_reaches_its_job(api):
+    async def scenario():
+        reconciler, _, _ = start(api)
+        api.sites = (site(),)
+        await reconciler.reconcile(KEY)
+        ends = []
+        for job, state in ("other", "final"), (KEY.name, "refused"), (KEY.name, "final"):
+            refusal = {"job": job, "reason": "too few", "state": state}
+            status = {"lastSeen": "2999-01-01T00:00:00Z", "refused": [refusal]}
+            reconciler.sites.handle_event("MODIFIED", site() | {"status": status})
+            await reconciler.reconcile(KEY)
+            ends.append(parse_job(api.job).status.ending)
+        assert [end and end.reason for end in ends] == [None, None, "SiteRefused"]
+
+    asyncio.run(scenario())
+
+
 def test_nobody_is_shut_out_because_the_sites_cannot_be_read(api):
     async def scenario():
         reconciler, _, _ = start(api)
