@@ -53,7 +53,7 @@ class DurableAgent:
         self._read_problem: PauseReason | None = None
         self._events: list[SiteEvent] = []
         self._settled: tuple[object, SitePlan] | None = None
-        """The inputs and the plan of a pass that has changed nothing."""
+        """The inputs and the plan of the latest pass, if it has changed nothing."""
 
         with suppress(OSError):  # the first write will report that
             store.expect(find_last_sequence(self.audit))
@@ -74,8 +74,11 @@ class DurableAgent:
 
     def read_decisions(self) -> None:
         """Take the latest decisions. Call this before `decide`."""
+        is_idle = self._settled is not None and not self._settled[1].workers
         try:
-            self._store.check_withdrawals()
+            # This check writes to the disk, and an idle site has nothing to stop.
+            if not is_idle:
+                self._store.check_withdrawals()
             sequence = self._store.catch_up()
             if sequence != self._sequence:
                 self._take_new_decisions()
@@ -137,6 +140,7 @@ class DurableAgent:
         inputs = (observed, now // _IDLE_SECONDS)
         if self._settled is not None and self._settled[0] == inputs:
             return self._settled[1]
+        self._settled = None
 
         # 2. Decide.
         plan = reconcile(self.state, self._look_up_history(observed), now)
@@ -151,7 +155,7 @@ class DurableAgent:
         self.state = plan.state
         self._events = []
         self._sequence += 1
-        self._unlogged += [line | {"sequence": self._sequence} for line in plan.audit_lines]
+        self._unlogged = self._store.read_unlogged()
 
         # 4. Log them. If the plan has assumed a working audit log and that fails, pause instead.
         new_problem = self._write_audit()

@@ -141,6 +141,26 @@ def test_workers_stop_if_a_withdrawal_could_not_be_recorded():
     assert world.runs(FIRST)
 
 
+def test_a_site_without_workers_writes_nothing():
+    world = approved(ask_each=True)
+    world.jobs.clear()
+    world.offer(Job(1))
+    paths = [world.folder, *world.folder.rglob("*")]
+    for path in paths:
+        os.utime(path, (0, 0))
+    for _ in range(3):
+        world.now += 40
+        world.step()
+    assert [path for path in paths if path.stat().st_mtime] == []
+
+
+def test_each_line_of_the_audit_log_has_the_number_of_its_write():
+    world = World()
+    for uid in range(2):
+        world.offer(Job(uid))
+        assert world.audit[-1]["sequence"] == world.steward.store.catch_up()
+
+
 def test_setting_the_clock_back_needs_a_new_approval():
     world = approved()
     for days in 9, -9:
