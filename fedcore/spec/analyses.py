@@ -27,6 +27,9 @@ class BuiltInAnalysis(NamedTuple):
     methods: tuple[str, ...] = ("sums",)
     has_evaluators: bool = False
     """Whether workers can evaluate its model without training it."""
+    decline_advice: str = ""
+    """What to change if a site declines a request after its trial has passed. It cannot name a
+    term: which one fails at coefficients of the organizer's choice could locate a person."""
 
     @property
     def entrypoint(self) -> str:
@@ -60,7 +63,15 @@ def _boosting_rounds(task: Mapping[str, str], strategy: Mapping[str, str]) -> in
 
 BUILT_IN_ANALYSES: dict[str, BuiltInAnalysis] = {
     "statistics": BuiltInAnalysis("statistics.analysis:TableOne", lambda *_: 3, protocol=1),
-    "regression": BuiltInAnalysis("regression.analysis:Regression", lambda *_: 50, protocol=1),
+    "regression": BuiltInAnalysis(
+        "regression.analysis:Regression",
+        lambda *_: 50,
+        protocol=1,
+        decline_advice=(
+            "Usually, one person dominates the fit there: transform predictors with outliers, "
+            "merge categories with hardly any events, or use pooled thresholds"
+        ),
+    ),
     "validation": BuiltInAnalysis("validation.analysis:Validation", lambda *_: 1, protocol=1),
     "curves": BuiltInAnalysis("curves:SurvivalCurves", lambda *_: 1, protocol=1),
     "incidence": BuiltInAnalysis("incidence:CumulativeIncidence", lambda *_: 1, protocol=1),

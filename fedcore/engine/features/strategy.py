@@ -12,10 +12,11 @@ from fedcore._util.text import count, first_names
 from fedcore.engine.feature import Feature
 from fedcore.engine.round import Answered
 from fedcore.engine.state import EndRequest
-from fedcore.protocol.causes import DeclineCause
+from fedcore.protocol.causes import REDACTED_PERMANENT_DECLINE, DeclineCause
 from fedcore.protocol.messages import TaskKind
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.strategy import NOTES, ORDER, RoundNotes
+from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.quorum import sample_size
 
 if TYPE_CHECKING:
@@ -118,6 +119,12 @@ class StrategyRounds(Feature):
             listed += f"; and {len(entries) - _MAX_LISTED} more"
         needed = "every client" if self._notes.needs_all else count(state.required, "client")
         message = f"{self._notes.method}() in round {current.number} needs {needed}: {listed}"
+
+        # A site keeps its reason to itself, but a built-in analysis knows the likely ones.
+        analysis = state.spec.task.analysis
+        advice = BUILT_IN_ANALYSES[analysis].decline_advice if analysis else ""
+        if advice and REDACTED_PERMANENT_DECLINE in refusals.values():
+            message += f". {advice}"
         return EndRequest(EndReason.STRATEGY_FAILED, message)
 
     def _find_refusals(self, current: Round) -> dict[int, str]:

@@ -35,10 +35,6 @@ if TYPE_CHECKING:
 _LABEL = "study-call"
 _QUIET_SECONDS = 20.0
 """Every job waits briefly for the sites' trials, which is not worth a message."""
-_DECLINED_MIDWAY = (
-    "Only its own log says why. In a regression, the usual causes are an outlier, or a category "
-    "with hardly any events: transform or merge those, or use pooled thresholds"
-)
 _DECISIVE: dict[str, Any] = {
     "codebook": True,
     "terms": {"name", "dataset", "pooled_thresholds"},
@@ -159,7 +155,8 @@ def _wait(job: JobHandle, sites: Sequence[str]) -> None:
     declines = {}
     events = job.events(follow=True)
     for event in events:
-        if isinstance(event, UpdateDeclined):
+        # For a site that gives no reason, the job's own message has advice.
+        if isinstance(event, UpdateDeclined) and event.reason != REDACTED_PERMANENT_DECLINE:
             declines[event.worker] = event.reason
         if event is not None:
             continue
@@ -208,7 +205,5 @@ def _describe_declines(reasons: Mapping[str, str], sites: Sequence[str]) -> Iter
     """Yield a line for each site that has declined a request, given the reasons by worker."""
     for index, site in enumerate(sites):
         reason = reasons.get(worker_name(index))
-        if reason == REDACTED_PERMANENT_DECLINE:
-            yield f"{site} has declined a request. {_DECLINED_MIDWAY}"
-        elif reason is not None:
+        if reason is not None:
             yield f"{site} has {reason}"

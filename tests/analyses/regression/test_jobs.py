@@ -15,6 +15,7 @@ import yaml
 
 import fedcore.cli
 from fedcore.analyses.base.site import AnalysisTask
+from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks.client_methods import client_method
 from tests.reference.harness import Cluster, Killed, run_job
@@ -183,6 +184,24 @@ def test_the_reason_of_a_site_that_declines_stays_there(run):
     assert "worker-1" in ending(record)
     assert "declined" in ending(record)
     assert "fewer than" not in str(record.events), "the reason stays at the site"
+
+
+def test_a_decline_during_a_fit_says_what_to_change(run, data):
+    # The outlier is mild, until a Poisson model gives it nearly all of its site's weight.
+    random = np.random.default_rng(0)
+    for index, oldest in enumerate([90, 30, 90]):
+        file = data / f"glm/site-{index}.csv"
+        table = pd.read_csv(file)[:100]
+        ages = np.append(90, random.uniform(0, oldest, len(table) - 1))
+        days = random.poisson(np.exp(ages / 10))
+        days[0] = 1
+        table.assign(age=ages, stay_days=days).to_csv(file, index=False)
+    options = {"task.analysis": "regression", "task.entrypoint": None}
+    model = {"model": "poisson", "formula": "stay_days ~ age", "sites": "a b c"}
+    record, _ = run("glm", options, dataset={"minCount": 10}, **model)
+    assert ending(record).endswith(BUILT_IN_ANALYSES["regression"].decline_advice)
+    assert "in round 1 " not in ending(record)
+    assert "derivatives" not in ending(record), "the reason stays at the site"
 
 
 @pytest.mark.parametrize(
