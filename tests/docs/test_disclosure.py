@@ -32,7 +32,7 @@ JOBS = {
         {"model": "logistic", "formula": "died ~ age", "ridge": "1"},
         {"model": "poisson", "formula": "died ~ site", "thresholds": "pooled"},
     ],
-    "validation": [{"fit": FIT}],
+    "validation": [{"fit": FIT, "calibration": "true"}],
     "curves": [{"formula": "Surv(days, died) ~ arm", **BINS}],
     "incidence": [{"formula": "Surv(days, arm) ~ 1", **BINS}],
     "boosting": [{"target": "days", "features": "age, arm", "maxDepth": "2", "maxBins": "4"}],
