@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 _MODELS = ("linear", "logistic", "poisson", "cox")
+_LEVERAGE_RULES = (DataRule.DOMINANCE, DataRule.STEP)
 
 
 def measure_leverage(fits: int, heart: Path | None = None, first_seed: int = 0) -> dict[str, Any]:
@@ -99,7 +100,7 @@ def _compare(tables: list[pl.DataFrame], parameters: dict[str, str]) -> float | 
     try:
         return float(np.abs(fit(has_policy=True) - expected).max())
     except (DeclinedError, StrategyError) as error:
-        if isinstance(error, DataRuleError) and error.rule != DataRule.DOMINANCE:
+        if isinstance(error, DataRuleError) and error.rule not in _LEVERAGE_RULES:
             raise  # a table below the thresholds for counts says nothing about leverage
         return str(error)
 
