@@ -79,13 +79,13 @@ class RunningFederation:
         self.run(*self.submit, "first", "--detach")
         deadline = time.monotonic() + 300
         for site in _SITES:
-            while "first" not in self._list_jobs(site) and time.monotonic() < deadline:
+            while not self._is_asking(site) and time.monotonic() < deadline:
                 time.sleep(0.1)
             self.run("site", "approve", "first", "--yes", site=site)
 
-    def _list_jobs(self, site: str) -> list[str]:
+    def _is_asking(self, site: str) -> bool:
         record = SiteStore(self.folder / site / "site").read_site()
-        return [job.offer.name for job in record.jobs] if record else []
+        return record is not None and any("study" in job.needs for job in record.jobs)
 
     def run(self, *words: str, site: str = "") -> str:
         """Run a command of the organizer or of a site, and return its output."""

@@ -46,7 +46,9 @@ SETTINGS = {
 def has_arrived(steward, name):
     site = steward.store.read_site()
     jobs = site.jobs if site else ()
-    return any(job.offer.name == name and "archive" not in job.needs for job in jobs)
+    return any(
+        job.offer.name == name and {"archive", "inspection"}.isdisjoint(job.needs) for job in jobs
+    )
 
 
 def copy_example(folder):
