@@ -70,6 +70,13 @@ def test_a_single_job_counts_the_answers_of_all_slots(site):
     assert "--ask-each is not a choice" in site.run("approve", "study", "--ask-each")[1]
 
 
+def test_an_ended_job_is_listed_with_the_formula_that_has_run(site):
+    site.ask()
+    site.approve()
+    site.finish(parameters=MODEL | {"formula": "ill ~ 1"})
+    assert re.search("study: ended.* formula=ill ~ age$", site.run("jobs")[1])
+
+
 def test_a_steward_who_asks_sees_each_job_with_its_subset(site):
     """The case study-console-hides-the-subset."""
     ask(site, "study")
