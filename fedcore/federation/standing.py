@@ -50,7 +50,7 @@ class Standing(StrEnum):
 
     READY = "is ready"
     UNANSWERED = "has not answered yet"
-    WAITING = "is not ready"
+    WAITING = "is pending"
     PAUSED = "is paused"
     UNREACHED = "is not connected"
     AWAY = "has approved, but is not connected"

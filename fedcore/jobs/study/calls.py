@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.sync import write_atomically
 from fedcore.federation.needed_sites import OTHER_SITES_SECONDS
+from fedcore.federation.site.agent.job_verdict import REFUSALS_PER_PAUSE
 from fedcore.federation.site.records import checksum
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.interface import RunRequest
@@ -35,6 +36,11 @@ if TYPE_CHECKING:
 _LABEL = "study-call"
 _QUIET_SECONDS = 20.0
 """Every job waits briefly for the sites' trials, which is not worth a message."""
+_PAUSE_WARNING = (
+    f"A site pauses the study each time its data has stopped {REFUSALS_PER_PAUSE} jobs. To find "
+    "such refusals beforehand, use Study(..., rehearse=True) on similar tables."
+)
+"""Sites do not say how many are left, because they also count stops whose cause they conceal."""
 _DECISIVE: dict[str, Any] = {
     "codebook": True,
     "terms": {"name", "dataset", "pooled_thresholds"},
@@ -164,6 +170,7 @@ def _wait(job: JobHandle, sites: Sequence[str]) -> None:
         if any(blocker.is_refusal for blocker in blockers):
             answers = _collect_answers(job, events, blockers)
             job.stop()
+            TerminalMessenger().say(_PAUSE_WARNING)
             raise JobError("\n".join(blocker.sentence for blocker in answers))
         for blocker in blockers:
             if blocker not in said and time.monotonic() >= quiet_until:

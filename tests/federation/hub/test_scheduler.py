@@ -16,7 +16,9 @@ from fedcore.federation.hub.scheduler import (
 )
 from fedcore.federation.needed_sites import OTHER_SITES_SECONDS
 from fedcore.federation.offers import SiteReport
+from fedcore.jobs.errors import JobError
 from fedcore.jobs.hub.backend import HubJobHandle
+from fedcore.jobs.study.calls import _wait
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.summary import End, end_event
@@ -221,7 +223,7 @@ def test_coordinators_restart_with_backoff(hub, exit_code, lifetimes, backoffs):
     assert job.is_open
 
 
-def test_a_refused_job_ends_with_every_reason_and_can_be_resumed(hub, fedcore):
+def test_a_refused_job_ends_with_every_reason_and_can_be_resumed(hub, fedcore, capsys):
     """study-refused-job-keeps-waiting."""
     job = hub.submit("one")
     hub.refuse("a", job)
@@ -235,6 +237,9 @@ def test_a_refused_job_ends_with_every_reason_and_can_be_resumed(hub, fedcore):
     assert all(text in output for text in ["SiteRefused", *reasons])
     blockers = HubJobHandle(job.path, Transcript()).blockers()
     assert [blocker.sentence for blocker in blockers if blocker.is_refusal] == reasons
+    with pytest.raises(JobError, match=reasons[0]):
+        _wait(HubJobHandle(job.path, Transcript()), "abc")
+    assert capsys.readouterr().err.count("each time its data has stopped 5 jobs") == 1
 
     # A site that was away repeats its old answer, however late it returns.
     fedcore("resume", "one", "--detach")

@@ -187,13 +187,13 @@ def test_the_organizer_sees_who_has_yet_to_approve(hub, fedcore):
         f" {line}." in why
         for line in (
             "a is ready",
-            "b is not ready: age is missing (2 jobs left)",
+            "b is pending: age is missing (2 jobs left)",
             "c has declined",
             r'c says: "<script>Not now\x9b"',
         )
     )
     assert all("cannot run without c: with up to 4 sites" in text for text in (why, page))
-    assert "<b>b</b> is not ready: age is missing" in page
+    assert "<b>b</b> is pending: age is missing" in page
     assert "&lt;script&gt;Not now" in page
     assert "study" not in hub.page(Host="rebound.example.org")
     assert "Not now" not in hub.page("/"), "other users of the machine lack the secret"

@@ -100,7 +100,7 @@ def test_a_job_waits_for_all_sites_and_ends_with_a_report(federation, fedcore, s
     told = (
         "is queued",
         'b says: "This site will not share loss, accuracy',
-        "c (validation) is not ready: it is waiting for approval",
+        "c (validation) is pending: it is waiting for approval",
         "Waiting for c.",
     )
     eventually(lambda: all(map(fedcore("why", "network").__contains__, told)))

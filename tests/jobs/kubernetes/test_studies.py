@@ -47,7 +47,7 @@ def test_an_answer_counts_until_the_study_is_amended():
     status = SiteStatus(last_seen=datetime.now(UTC), answers=[answer], jobs_left={"heart": 3})
     cluster.site["status"] = status.to_api()
     admitted, unknown = read_study(cluster, "heart").sites
-    assert admitted.sentence == "a is not ready: age is missing (3 jobs left)"
+    assert admitted.sentence == "a is pending: age is missing (3 jobs left)"
     assert unknown.standing is Standing.NOT_A_MEMBER
     assert NamespaceSites(cluster).sites()[0].studies == (f"study heart: {admitted.sentence}",)
 
