@@ -243,7 +243,7 @@ def _passes(operator: Operator) -> dict[str, Any]:
     log at level debug.
     """
     spent = sorted(1000 * one["cpu_s"] for one in operator.events("pass"))
-    cuts = statistics.clusters(spent, n=100)
+    cuts = statistics.quantiles(spent, n=100)
     return {
         "passes": len(spent),
         "p50": round(cuts[49], 2),

@@ -306,7 +306,7 @@ def test_two_organisations_and_the_cluster_train_one_model(cluster, outside):
 def test_a_job_that_exceeds_the_terms_of_its_study_ends(cluster, outside):
     site = outside.site("hospital", "strict")
     terms = {"name": "short", "dataset": DEFAULT_DATASET, "sites": list(SITES), "kinds": ["code"]}
-    terms |= {"jobs": 5, "until": "2001-01-01", "secureAggregation": False}
+    terms |= {"jobs": 5, "until": "2001-01-01", "secureAggregation": False, "resultsBySite": True}
     job = apply_study(cluster, "late", 4, percent=100, study={"terms": terms}, **outside.ship())
     assert job.wait_end(seconds=600) == "SiteRefused"
     assert "hospital refuses the job" in job.status().ending.message
