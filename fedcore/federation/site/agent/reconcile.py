@@ -98,6 +98,11 @@ def _take_loss(plan: SitePlan, observed: SiteObservation) -> None:
     state.lost_studies = tuple(sorted({*state.lost_studies, *approved, *observed.logged_approvals}))
     plan.log("lost", None)
 
+    # An older store may name copies that have been deleted since, so prepare the data again.
+    for job in state.jobs:
+        if not job.has_ended:
+            job.data = None
+
 
 def _list_studies(plan: SitePlan, observed: SiteObservation) -> None:
     """Give each job and request a study, and forget the studies of which nothing is left."""

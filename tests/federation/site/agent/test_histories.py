@@ -67,6 +67,11 @@ def test_the_agent_agrees_with_the_model(seeds):
     assert sum(play(seed)["answered"] for seed in seeds) > len(seeds)
 
 
+@pytest.mark.parametrize("seed", [2131, 6735, 8948])
+def test_a_restored_store_starts_no_worker_on_a_deleted_copy(seed):
+    assert play(seed)["answered"]
+
+
 def open_hole(monkeypatch, function, old, new):
     source = dedent(inspect.getsource(function)).removeprefix("@property\n")
     assert old in source
