@@ -55,7 +55,8 @@ class StatusModel(BaseModel):
         """Return it in the API's format, without fields that are not set."""
         fields = self.model_dump(mode="json", by_alias=True, exclude_none=True)
         # Kubernetes' own kinds omit empty lists, and kubectl's JSONPath cannot index one.
-        return {name: value for name, value in fields.items() if value != []}
+        # Server-side apply turns a map that has become empty into null, which the CRD refuses.
+        return {name: value for name, value in fields.items() if value not in ([], {})}
 
 
 class Condition(StatusModel):

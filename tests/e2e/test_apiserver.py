@@ -9,6 +9,7 @@ import pytest
 
 from fedcore.spec import Status
 from fedcore.spec.crd import definition_yaml
+from fedcore.spec.federated_site import SiteStatus
 from fedcore.spec.sections.study import StudyTerms
 from fedcore_operator.api.job import parse_job
 from fedcore_operator.controller.api_responses import ApiStatus, dry_run_result
@@ -325,6 +326,21 @@ def test_terms_that_expose_a_site_have_to_allow_results_by_site(fresh, exposing)
     assert "set resultsBySite: true" in fresh.refused("create", "-f", "-", given=exposed)
     exposed["spec"]["study"]["terms"]["resultsBySite"] = True
     fresh.done("create", "-f", "-", given=exposed)
+
+
+@pytest.mark.parametrize("fields", [{"studies": {"heart": "1"}}, {"jobsLeft": {"heart": 4}}])
+def test_a_map_in_the_status_of_a_site_can_become_empty(fresh, fields):
+    fresh.kubernetes.wait_for_crds("federatedsites.fedcore.dev")
+    site = {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedSite",
+        "metadata": {"name": "a"},
+    }
+    fresh.done("apply", "-f", "-", given=site | {"spec": {"publicKey": f"ed25519:{'a' * 43}="}})
+    for status in SiteStatus(**fields), SiteStatus():
+        options = ("--server-side", "--subresource=status", "--field-manager=gateway", "-o", "json")
+        stored = fresh.done("apply", *options, "-f", "-", given=site | {"status": status.to_api()})
+        assert SiteStatus(**json.loads(stored)["status"]) == status
 
 
 def test_three_sites_get_masks_and_keep_them(fresh):

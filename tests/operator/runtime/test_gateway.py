@@ -189,8 +189,6 @@ def test_a_site_learns_of_the_jobs_that_name_it_and_the_organiser_of_the_site(ke
                 "version": "1.2",
                 "jobs": ["sepsis"],
                 "refused": [{"job": "stroke", "reason": "not approved", "state": "waiting"}],
-                "studies": {},
-                "jobsLeft": {},
             },
         )
         assert later[-1][0] == "elsewhere"
