@@ -15,6 +15,8 @@ from fedcore.federation.site.records import JobRecord, SiteRecord
 from fedcore.federation.site.steward import Steward
 from fedcore.spec.sections.study import StudyTerms
 from tests.federation.site.agent.histories import play
+from tests.federation.site.agent.model import Job
+from tests.federation.site.agent.world import World
 
 # The function, a part of its source, what replaces that, and a history that reveals the hole.
 HOLES = {
@@ -67,9 +69,22 @@ def test_the_agent_agrees_with_the_model(seeds):
     assert sum(play(seed)["answered"] for seed in seeds) > len(seeds)
 
 
-@pytest.mark.parametrize("seed", [2131, 6735, 8948])
-def test_a_restored_store_starts_no_worker_on_a_deleted_copy(seed):
-    assert play(seed)["answered"]
+def test_a_restored_store_starts_no_worker_on_a_deleted_copy():
+    world = World()
+    job = Job()
+    world.offer(job)
+    world.approve(job)
+    backup = world.database.path.read_bytes()
+
+    world.steward.decline(world.record(job).study_id, "Steward")
+    world.settle()
+    assert not world.copies
+
+    world.database.path.write_bytes(backup)
+    world.settle()
+    world.approve(job)
+    assert world.runs(job)
+    assert world.record(job).data.frozen in world.copies
 
 
 def open_hole(monkeypatch, function, old, new):
