@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
 
 
-def parser() -> argparse.ArgumentParser:
+def parser() -> argparse.ArgumentParser:  # noqa: PLR0915
     top = argparse.ArgumentParser(
         prog="python -m bench", description="Measure FedCore against a control in the same run."
     )
@@ -327,9 +327,6 @@ def parser() -> argparse.ArgumentParser:
     )
     leverage.add_argument("--fits", type=int, default=200, help="number of generated fits (200)")
     leverage.add_argument("--seed", type=int, default=0, help="seed of the first fit (0)")
-    leverage.add_argument(
-        "--heart", type=Path, help="folder with the four files of the UCI heart disease data"
-    )
 
     quartiles = benches.add_parser(
         "quartiles", help="the quartiles that Table 1 prints, compared with those of the rows"
@@ -507,7 +504,7 @@ def _size(bench: argparse.ArgumentParser, *, workers: int, mb: float) -> None:
     bench.add_argument("--mb", type=float, default=mb, help=f"size of the model in MB ({mb:g})")
 
 
-def measure(given: argparse.Namespace) -> dict[str, Any]:
+def measure(given: argparse.Namespace) -> dict[str, Any]:  # noqa: C901, PLR0911, PLR0912, PLR0915
     match given.bench:
         case "round":
             return measure_round(
@@ -570,7 +567,8 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
 
             return measure_lora(given.workers)
         case "privacy" | "audit":
-            from bench.privacy import measure_audit, measure_privacy  # needs PyTorch and Opacus
+            from bench.privacy import measure_privacy
+            from tests.support.privacy_audit import measure_audit
 
             return (
                 measure_privacy(given.seeds)
@@ -609,11 +607,11 @@ def measure(given: argparse.Namespace) -> dict[str, Any]:
 
             return measure_regression(given.heart, given.tables, given.only)
         case "leverage":
-            from bench.leverage import measure_leverage  # needs polars
+            from tests.support.ordinary_fits import measure_leverage  # needs polars
 
-            return measure_leverage(given.fits, given.heart, given.seed)
+            return measure_leverage(given.fits, given.seed)
         case "quartiles":
-            from bench.quartiles import measure_quartiles  # needs polars
+            from tests.support.printed_quartiles import measure_quartiles  # needs polars
 
             return measure_quartiles(given.tables, given.seed)
         case "boosting":

@@ -25,10 +25,10 @@ import yaml
 
 from bench.figures import machine, require_kernels, spread, tell
 from bench.job import FEDCORE
-from bench.ports import free_port
 from fedcore import Study
 from fedcore.federation.site.store.site_store import SiteStore
 from fedcore.spec import API_VERSION, KIND
+from tests.support.ports import free_port
 
 _HERE = Path(__file__).parents[1]
 _SITES = ("a", "b", "c")

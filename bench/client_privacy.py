@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from bench.figures import machine, spread, tell
 from bench.job import FEDCORE
-from bench.privacy import opacus_epsilon
 from fedcore.privacy.ledger import read_ledger
 from fedcore.protocol.messages import DEFAULT_DELTA
 from fedcore.protocol.run_files import LEDGER
 from fedcore.spec.models import API_VERSION, KIND
+from tests.support.privacy_audit import opacus_epsilon
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from bench.echo import EchoTask
-from bench.figures import machine, resident, tell
+from bench.figures import machine, tell
 from bench.job import ROOT
 from fedcore.tasks import Evaluated
+from tests.support.memory import resident
 
 if TYPE_CHECKING:
     from fedcore.tasks import Context, Weights

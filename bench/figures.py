@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import platform
-import re
 import ssl
 import statistics
 import sys
@@ -65,13 +64,6 @@ def family_mb(parent: int) -> float:
         )
     except psutil.Error:
         return 0.0  # one has just ended
-
-
-def resident(name: str, pid: int | str = "self") -> int:
-    """Return VmRSS, the resident memory of a process, or VmHWM, its peak, in bytes."""
-    found = re.search(rf"{name}:\s+(\d+)", Path(f"/proc/{pid}/status").read_text("ascii"))
-    assert found is not None
-    return int(found[1]) * 1024
 
 
 def machine() -> dict[str, Any]:

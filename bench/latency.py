@@ -23,7 +23,7 @@ from bench.control import PIECE
 from bench.figures import machine, spread, tell
 from bench.job import ROOT, echo_job, start_coordinator, start_workers
 from bench.round import WARM_UP
-from bench.wire import Relay
+from tests.support.links import Relay
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -9,25 +9,21 @@ break.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import shutil
 import socket
-import struct
 import subprocess
 import tempfile
-import termios
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from bench.control import PIECE
 from bench.figures import machine, tell
 from bench.job import echo_job, start_coordinator, start_workers
-from bench.wire import Relay
 from fedcore.protocol.events import UpdateReceived
 from fedcore.protocol.run_files import MODEL
+from tests.support.links import BreakingLink
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -44,46 +40,6 @@ http {{
     server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://127.0.0.1:{target}; }} }}
 }}
 """
-
-
-class BreakingLink(Relay):
-    """Resets the connection that carries each ``every_bytes``-th byte to the coordinator.
-
-    ``up`` includes the bytes that are lost in the link's receive buffer at that moment.
-    """
-
-    def __init__(self, port: int, every_bytes: float) -> None:
-        self._every_bytes = self._left = every_bytes
-        self.breaks = 0
-        self.requests: list[str] = []
-        """The methods of the requests for uploads."""
-        super().__init__(port)
-
-    def _pass(self, source: socket.socket, target: socket.socket, up: bool) -> None:  # noqa: FBT001 - a thread's argument
-        if not up:
-            with source:
-                super()._pass(source, target, up)
-            return
-        with contextlib.suppress(OSError), source:
-            while data := source.recv(PIECE):
-                with self._counting:
-                    self.up += len(data)
-                    passed, self._left = int(min(len(data), self._left)), self._left - len(data)
-                    broken = self._left <= 0
-                    if broken:
-                        self._left, self.breaks = self._every_bytes, self.breaks + 1
-                method, _, path = data[:20].partition(b" ")
-                if path.startswith(b"/v1/uploads/"):
-                    self.requests.append(method.decode())
-                target.sendall(data[:passed])
-                if broken:
-                    self.up += struct.unpack("i", fcntl.ioctl(source, termios.FIONREAD, bytes(4)))[
-                        0
-                    ]
-                    source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-                    break
-        with contextlib.suppress(OSError):
-            target.shutdown(socket.SHUT_RDWR)
 
 
 @contextlib.contextmanager

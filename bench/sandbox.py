@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import psutil
 
-from bench.federation.processes import HUB, LocalFederation, write_project
 from bench.figures import cpu_seconds, family_mb, machine, require_kernels, spread, tell
+from tests.support.local_federation import HUB, LocalFederation, write_project
 
 _HERE = Path(__file__).parents[1]
 _SITES = ("a", "b", "c")

@@ -26,8 +26,8 @@ from bench.control import PIECE
 from bench.figures import machine, require_kernels, tell
 from bench.job import ROOT, echo_job, make_certificate, start_coordinator, start_workers
 from bench.latency import SECURE, deliver
-from bench.wire import Relay
 from fedcore.protocol.events import RoundClosed, RoundOpened
+from tests.support.links import Relay
 
 if TYPE_CHECKING:
     import socket

@@ -26,9 +26,10 @@ import numpy as np
 import polars as pl
 import psutil
 
-from bench.figures import machine, resident, spread, tell
+from bench.figures import machine, spread, tell
 from bench.job import start_coordinator, start_workers
 from fedcore.spec.loading import load_job
+from tests.support.memory import resident
 
 _SITES = 3
 _COLUMNS = [f"x{number}" for number in range(28)]

@@ -16,8 +16,9 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
 
-from bench.figures import machine, resident, tell
+from bench.figures import machine, tell
 from fedcore.tasks import Context, Evaluated, TorchTask, Weights
+from tests.support.memory import resident
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

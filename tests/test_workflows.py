@@ -8,7 +8,7 @@ import subprocess
 import pytest
 import yaml
 
-from bench.conda import install_from_conda_forge
+from support.conda import install_from_conda_forge
 from support.limits import HANG_SECONDS
 from support.programs import leave_out
 from tests.cluster.places import REPOSITORY

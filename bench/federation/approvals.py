@@ -15,13 +15,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
-from bench.federation.processes import HUB, STEWARD, LocalFederation
 from bench.figures import machine, tell
 from fedcore.analyses.cohort.files import mapping_file
 from fedcore.federation.hub.jobs import list_jobs
 from fedcore.federation.site.decisions import Approval
 from fedcore.federation.site.joining import add_dataset
 from fedcore.supervision.processes import COMMAND
+from tests.support.local_federation import HUB, STEWARD, LocalFederation
 
 if TYPE_CHECKING:
     from fedcore.federation.site.steward import Steward

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from safetensors.numpy import load_file
 
-from bench.federation.processes import HUB, LocalFederation, write_project
 from fedcore.protocol.events import (
     CheckpointWritten,
     ModelDelivered,
@@ -33,6 +32,7 @@ from fedcore.protocol.events import (
 )
 from fedcore.protocol.run_files import EVENTS, MODEL, REPORT, RESULTS, SUMMARY
 from fedcore.runs.event_reader import read_events
+from tests.support.local_federation import HUB, LocalFederation, write_project
 
 if TYPE_CHECKING:
     from fedcore.federation.hub.jobs import HubJob

@@ -28,8 +28,6 @@ import psutil
 import yaml
 from safetensors.numpy import load_file
 
-from bench.federation.processes import STEWARD, write_project
-from bench.ports import free_port
 from bench.soak import task
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.site.gate.audit import read_audit
@@ -42,6 +40,8 @@ from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.protocol.reasons import EndReason
 from fedcore.runs.event_reader import read_end
 from fedcore.runs.locks import find_process
+from tests.support.local_federation import STEWARD, write_project
+from tests.support.ports import free_port
 
 _FEDCORE = [sys.executable, "-m", "fedcore.cli.main"]
 _ENTRYPOINT = "task:SoakTask"

@@ -9,9 +9,9 @@ import tempfile
 import numpy as np
 import pytest
 
-from bench.figures import resident
 from fedcore._util.files import scratch
 from fedcore.aggregation.tensors.weights_file import WeightsFile
+from support.memory import resident
 
 
 @pytest.fixture(params=["memory", "disk", "full disk"])

@@ -13,7 +13,6 @@ import polars as pl
 import pytest
 import xgboost
 
-from bench import boosting as bench
 from fedcore.analyses.base.result import AnalysisResult
 from fedcore.analyses.boosting import bins, to_xgboost, trees
 from fedcore.analyses.boosting import rows as boosted_rows
@@ -27,6 +26,7 @@ from fedcore.strategy import StrategyError, run_in_process
 from fedcore.tasks import Context, DatasetRules, DeclinedError, InvalidParameterError
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.job_disclosure_level import job_disclosure
+from support import pooled_trees
 from tests.examples.conftest import TEMPLATES
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, site_key
@@ -66,7 +66,7 @@ def grow(sites, given, trees=3, rounds=1000, **parameters):
 
 
 def sites_of(table, folder, given, kind=Site):
-    bench.write_sites(table, folder)
+    pooled_trees.write_sites(table, folder)
     return [kind(Context(index, 3, 0, given, folder)) for index in range(3)]
 
 
@@ -97,22 +97,32 @@ def load(run):
     ],
 )
 def test_predictions_on_binned_data_equal_those_of_xgboost(tmp_path, objective, ours, theirs):
-    table, given = bench.generate(4000, objective, bins=30), bench.task_parameters(objective, 4)
+    table, given = (
+        pooled_trees.generate(4000, objective, bins=30),
+        pooled_trees.task_parameters(objective, 4),
+    )
     run = grow(sites_of(table[:2000], tmp_path, given), given, 6, **ours)
-    expected = bench.predict(bench.train_pooled(table[:2000], objective, 6, 4, **theirs), table)
-    np.testing.assert_allclose(bench.predict(run.files["model.json"], table), expected, atol=1e-5)
+    expected = pooled_trees.predict(
+        pooled_trees.train_pooled(table[:2000], objective, 6, 4, **theirs), table
+    )
+    np.testing.assert_allclose(
+        pooled_trees.predict(run.files["model.json"], table), expected, atol=1e-5
+    )
 
 
 @pytest.mark.slow
 def test_raw_data_gives_the_auc_of_xgboost_and_a_model_that_does_not_depend_on_who_has_which_row(
     tmp_path,
 ):
-    table, given = bench.generate(15_000, "binary"), bench.task_parameters("binary", 4)
+    table, given = (
+        pooled_trees.generate(15_000, "binary"),
+        pooled_trees.task_parameters("binary", 4),
+    )
     training, test = table[:5000], table[5000:]
     model = grow(sites_of(training, tmp_path, given), given, 10).files["model.json"]
-    pooled = bench.train_pooled(training, "binary", 10, 4)
-    assert bench.score(model, test, "binary") == pytest.approx(
-        bench.score(pooled, test, "binary"), abs=0.005
+    pooled = pooled_trees.train_pooled(training, "binary", 10, 4)
+    assert pooled_trees.score(model, test, "binary") == pytest.approx(
+        pooled_trees.score(pooled, test, "binary"), abs=0.005
     )
     assert (
         grow(sites_of(training.assign(site=np.arange(5000) % 3), tmp_path, given), given, 10).files[
@@ -125,12 +135,15 @@ def test_raw_data_gives_the_auc_of_xgboost_and_a_model_that_does_not_depend_on_w
 @pytest.mark.slow
 @pytest.mark.parametrize("objective", OBJECTIVES)
 def test_validation_metrics_are_those_of_the_exported_model(tmp_path, objective):
-    table, given = bench.generate(2000, objective), bench.task_parameters(objective, 3)
+    table, given = (
+        pooled_trees.generate(2000, objective),
+        pooled_trees.task_parameters(objective, 3),
+    )
     run = grow(sites_of(table[:1000], tmp_path, given), given)
     table[1000:].to_csv(tmp_path / "site-3.csv", index=False)
     evaluated = Site(Context(3, 3, 0, given, tmp_path)).evaluate(run.weights)
     predicted, truth = (
-        bench.predict(run.files["model.json"], table[1000:]),
+        pooled_trees.predict(run.files["model.json"], table[1000:]),
         table["y"][1000:].to_numpy(),
     )
     predicted = np.column_stack([1 - predicted, predicted]) if objective == "binary" else predicted
@@ -143,7 +156,7 @@ def test_validation_metrics_are_those_of_the_exported_model(tmp_path, objective)
         1000,
         pytest.approx(losses.mean(), rel=1e-5),
     )
-    expected = bench.score(run.files["model.json"], table[1000:], objective)
+    expected = pooled_trees.score(run.files["model.json"], table[1000:], objective)
     assert evaluated.metrics["r2" if objective == "regression" else "roc_auc"] == pytest.approx(
         expected, abs=1e-3
     )
@@ -158,7 +171,10 @@ def test_a_site_applies_each_tree_once_and_rebuilds_its_margins_after_a_restart(
         def histograms(self, weights, work):
             return Site(Context(0, 3, 0, given, tmp_path)).histograms(weights, work)
 
-    table, given = bench.generate(600, "multiclass"), bench.task_parameters("multiclass", 2)
+    table, given = (
+        pooled_trees.generate(600, "multiclass"),
+        pooled_trees.task_parameters("multiclass", 2),
+    )
     sites, calls = sites_of(table, tmp_path, given), []
     monkeypatch.setattr(
         boosted_rows, "descend", lambda *args: calls.append(1) or trees.descend(*args)
@@ -363,7 +379,11 @@ def test_a_site_declines_requests_beyond_its_parameters_whichever_rows_it_has(tm
             requests.append((weights, work))
             return super().histograms(weights, work)
 
-    requests, table, given = [], bench.generate(600, "binary"), bench.task_parameters("binary", 3)
+    requests, table, given = (
+        [],
+        pooled_trees.generate(600, "binary"),
+        pooled_trees.task_parameters("binary", 3),
+    )
     site = sites_of(table, tmp_path, given, Recording)[0]
     grow([site], given, 1)
     weights, work = requests[-1]
@@ -386,7 +406,7 @@ def generated(context):
 
 @cache
 def generated_table(index):
-    table = bench.generate(600, "binary").query(f"site == {index}")
+    table = pooled_trees.generate(600, "binary").query(f"site == {index}")
     return pl.read_csv(table.to_csv(index=False).encode())
 
 
@@ -396,7 +416,10 @@ def run_boosting(folder, options, faults=None, **parameters):
         "parameters": {"trees": "3"} | parameters,
     }
     strategy["methods"] = ["summarize", "count_values", "histograms"]
-    given = bench.task_parameters("binary", 2) | {"validationFraction": "0.3", "maxBins": "16"}
+    given = pooled_trees.task_parameters("binary", 2) | {
+        "validationFraction": "0.3",
+        "maxBins": "16",
+    }
     book = json.loads(given.pop("codebook"))
     job = {
         "study.codebook": book,
@@ -450,16 +473,6 @@ def test_an_early_stop_leaves_at_least_one_tree(tmp_path):
     assert to_xgboost(record.model).encode() == model
 
 
-@pytest.mark.long
-def test_fifty_trees_of_a_job_with_processes_equal_those_of_xgboost():
-    figures = bench.measure_boosting("binary", 20_000, 50)
-    assert figures["binned_largest_difference"] < 1e-4
-    assert figures["same_bytes_with_secure_aggregation"]
-    assert figures["raw_test_score"]["federated"] == pytest.approx(
-        figures["raw_test_score"]["xgboost_pooled"], abs=0.005
-    )
-
-
 def test_a_site_is_warned_before_it_approves():
     spec = load_job(TEMPLATES / "boosting/job.yaml").spec
     assert (job_disclosure(spec).level, "single record" in job_disclosure(spec).warning) == (
@@ -470,7 +483,7 @@ def test_a_site_is_warned_before_it_approves():
 
 def test_a_wrapper_does_not_evade_the_rules_of_the_dataset(tmp_path):
     context, rules = (
-        Context(0, 3, 0, bench.task_parameters("binary", 2)),
+        Context(0, 3, 0, pooled_trees.task_parameters("binary", 2)),
         DatasetRules(disclosure="detailed", secret_file=tmp_path / "secrets/data"),
     )
     assert generated(replace(context, dataset=rules)).samples()

@@ -8,12 +8,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from bench.ports import free_port
 from tests.cluster.build import programs
 from tests.cluster.controlplane import ApiServer, controllers, etcd
 from tests.cluster.credentials import make_authority
 from tests.cluster.kubernetes import Kubernetes
 from tests.support.limits import HANG_SECONDS
+from tests.support.ports import free_port
 
 CONTROLLERS = (
     "namespace-controller",

@@ -22,11 +22,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from bench.conda import install_from_conda_forge
 from tests.cluster.commands import run
 from tests.cluster.errors import ClusterError, Unavailable
 from tests.cluster.places import COMPONENTS, cache
 from tests.cluster.pruning import mark_used, prune_programs
+from tests.support.conda import install_from_conda_forge
 
 BUILD_SECONDS = 3600
 """Cold, on two shared cores at low priority, it takes 8 to 20 minutes."""

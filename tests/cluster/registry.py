@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from bench.ports import free_port
 from tests.cluster.apiserver import guard
 from tests.cluster.build import programs
 from tests.cluster.cluster import LocalCluster
 from tests.support.limits import HANG_SECONDS
+from tests.support.ports import free_port
 from tests.support.waiting import eventually
 
 ACCEPTED = (

@@ -4,9 +4,9 @@ import time
 
 import pytest
 
-from bench.ports import free_port
 from support.eventful import JOB, NAME, run_eventfully
 from support.limits import HANG_SECONDS
+from support.ports import free_port
 from support.prometheus import serve
 from support.rules import RULES
 from support.runs import Runs, hold, release

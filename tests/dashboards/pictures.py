@@ -14,8 +14,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 sys.path[:0] = [str(ROOT / "operator"), str(ROOT / "tests"), str(ROOT)]  # as pytest does
 
-from bench.ports import free_port  # noqa: E402
 from support.eventful import NAME, run_eventfully  # noqa: E402
+from support.ports import free_port  # noqa: E402
 from support.prometheus import serve  # noqa: E402
 from support.watched import target  # noqa: E402
 from tests.dashboards.drawing import draw  # noqa: E402

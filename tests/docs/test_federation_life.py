@@ -12,14 +12,14 @@ from contextlib import closing
 
 import pytest
 
-from bench.federation.processes import HUB, write_project
-from bench.ports import free_port
 from fedcore.federation.site.gate.audit import read_chain
 from fedcore.version import RELEASE
 from support import warm
 from support.coordinator import FEDCORE
 from support.federation import WarmFederation
 from support.limits import HANG_SECONDS
+from support.local_federation import HUB, write_project
+from support.ports import free_port
 from support.waiting import eventually
 from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page

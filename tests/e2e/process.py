@@ -15,12 +15,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from bench.ports import free_port
 from fedcore._util.process.addresses import host_port
 from fedcore.protocol.auth.certificates import authority
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
 from support.operator_objects import DEFAULT_PROFILE
+from support.ports import free_port
 from support.waiting import eventually
 from tests.cluster.kubernetes import Kubernetes, Manifest
 from tests.cluster.places import REPOSITORY

@@ -6,9 +6,9 @@ import shutil
 import pytest
 import yaml
 
-from bench.seaweedfs import BUCKET
 from fedcore.protocol.run_files import EVENTS, MODEL
 from fedcore.runs.object_storage.bucket import Bucket
+from support.seaweedfs import BUCKET
 from tests.cluster.fixtures import own_cluster
 from tests.cluster.network import Addresses
 from tests.cluster.places import REPOSITORY

@@ -10,10 +10,10 @@ from urllib.parse import urlsplit
 import pytest
 import yaml
 
-from bench.seaweedfs import BUCKET, find_seaweedfs, start_seaweedfs
 from fedcore.runs.object_storage.bucket import Bucket
 from support.limits import HANG_SECONDS
 from support.programs import leave_out
+from support.seaweedfs import BUCKET, find_seaweedfs, start_seaweedfs
 from tests.cluster.fixtures import own_cluster
 from tests.cluster.network import Addresses
 from tests.cluster.places import REPOSITORY

@@ -14,11 +14,11 @@ import yaml
 from analyses.regression.against_r.comparison import find_r
 
 import fedcore
-from bench.federation.processes import STEWARD
 from fedcore.federation.site.joining import add_dataset
 from fedcore.protocol.run_files import JOB
 from fedcore.spec.loading import load_job
 from support.federation import WarmFederation
+from support.local_federation import STEWARD
 from support.waiting import eventually
 from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.conda import install_from_conda_forge
+from support.conda import install_from_conda_forge
 
 pytestmark = [pytest.mark.examples, pytest.mark.slow]
 

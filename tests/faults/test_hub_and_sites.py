@@ -13,7 +13,6 @@ import psutil
 import pytest
 from typer.testing import CliRunner
 
-from bench.federation.processes import HUB, write_project
 from fedcore.cli.main import app
 from fedcore.client.exit_status import PublicCause
 from fedcore.federation.site.gate.audit import read_audit
@@ -21,6 +20,7 @@ from support.advice import advised
 from support.federation import WarmFederation
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
+from support.local_federation import HUB, write_project
 from support.programs import program
 from support.waiting import eventually
 

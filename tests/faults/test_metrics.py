@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from bench.ports import free_port
+from support.ports import free_port
 from support.scraped import scrape_until
 
 pytestmark = pytest.mark.slow

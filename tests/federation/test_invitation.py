@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from bench.federation.processes import write_project
 from fedcore.cli.main import app
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.invitation import Reply
@@ -21,6 +20,7 @@ from fedcore.protocol.auth.keys import Challenger, public_text, read_site_key, s
 from fedcore.protocol.auth.tokens import read_or_create_key
 from fedcore.spec.loading import load_job
 from fedcore.version import build_version
+from support.local_federation import write_project
 
 INIT = ("hub", "init", "--address", "https://fl.example.org:8470", "--sites", "a,b,c")
 JOIN = ("site", "join", "../federation.invitation")

@@ -13,7 +13,7 @@ import pytest
 from packaging.requirements import Requirement
 from statsmodels.formula.api import logit
 
-from bench.conda import install_from_conda_forge
+from support.conda import install_from_conda_forge
 from support.programs import leave_out
 from tests.cluster.places import REPOSITORY
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import psutil
 import yaml
 
-from bench.federation.processes import HUB, write_project
 from fedcore.federation.site.gate.audit import AUDIT
 from fedcore.federation.site.joining import add_dataset
 from support.federation import WarmFederation
+from support.local_federation import HUB, write_project
 from support.programs import program
 from support.waiting import eventually
 

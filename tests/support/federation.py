@@ -2,9 +2,9 @@
 
 import os
 
-from bench.federation.processes import HUB, LocalFederation
 from support import warm
 from support.coordinator import FEDCORE
+from support.local_federation import HUB, LocalFederation
 from support.waiting import eventually
 
 

@@ -11,8 +11,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from bench.ports import free_port
 from fedcore.protocol.auth.certificates import authority
+from support.ports import free_port
 from support.programs import program
 from support.prometheus import Server
 from support.tls import DAY

@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 import safetensors.numpy
 
-from bench.resume import BreakingLink
 from fedcore._util.process.options import InvalidOptionsError
 from fedcore.client.exit_status import ExitReason
 from fedcore.client.options import WorkerOptions
@@ -24,6 +23,7 @@ from fedcore.client.transport.proxy import find_proxy
 from fedcore.protocol.messages import REPORT_HEADER, UpdateReport
 from support.coordinator import JOB, start_coordinator, stop_coordinator, token_of
 from support.limits import NEVER_SECONDS
+from support.links import BreakingLink
 from support.proxies import FRONT, forwarding, running, signing_anew
 from support.waiting import eventually
 from tests.docs.pages import pages

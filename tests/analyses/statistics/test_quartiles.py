@@ -6,12 +6,12 @@ import numpy as np
 import polars as pl
 import pytest
 
-from bench.quartiles import measure_quartiles
 from fedcore.analyses.base.analysis import NO_THRESHOLDS
 from fedcore.analyses.statistics.analysis import TableOne
 from fedcore.analyses.statistics.quartiles import QUARTILES
 from fedcore.analyses.study_report.results import read_result
 from support.analyses import analyze
+from support.printed_quartiles import measure_quartiles
 from support.received import run_and_record
 from tests.analyses.statistics.test_table_one import RULES, numbers, printed
 

@@ -17,11 +17,11 @@ import yaml
 ROOT = Path(__file__).parents[3]
 sys.path[:0] = [str(ROOT / "tests"), str(ROOT)]  # as pytest does
 
-from bench.ports import free_port  # noqa: E402
 from fedcore.federation.site.steward import Steward  # noqa: E402
 from support.browser import PRINT_MARGINS, Tab  # noqa: E402
 from support.coordinator import FEDCORE  # noqa: E402
 from support.limits import HANG_SECONDS  # noqa: E402
+from support.ports import free_port  # noqa: E402
 from support.waiting import eventually  # noqa: E402
 
 PAGE = ROOT / "docs/assets/reports/heart-study.html"

@@ -1,8 +1,8 @@
 import pytest
 from typer.testing import CliRunner
 
-from bench.federation.processes import LocalFederation
 from fedcore.cli.main import app
+from support.local_federation import LocalFederation
 
 
 @pytest.fixture

@@ -1,11 +1,11 @@
 import pytest
 
-from bench.federation.processes import write_project
 from fedcore.federation.hub.jobs import HubJobStatus
 from fedcore.federation.hub.readiness import Readiness
 from fedcore.federation.standing import SiteAnswer
 from fedcore.jobs.preparation import assign_sites
 from fedcore.spec.loading import check_draft, read_job
+from support.local_federation import write_project
 
 PLAIN = {"security": {"secureAggregation": {"mode": "off"}}}
 

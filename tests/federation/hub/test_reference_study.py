@@ -16,7 +16,6 @@ import polars as pl
 import pytest
 
 import fedcore
-from bench.federation.processes import write_project
 from fedcore._util.files.secret import lasting_secret
 from fedcore.analyses.prediction import load_model
 from fedcore.federation.site.joining import add_dataset
@@ -24,6 +23,7 @@ from fedcore.protocol.events import VersionEvaluated
 from fedcore.protocol.run_files import EVENTS, MODEL
 from fedcore.runs.event_reader import read_events
 from support.federation import WarmFederation
+from support.local_federation import write_project
 from support.programs import program
 
 pytestmark = [pytest.mark.long, pytest.mark.linux]

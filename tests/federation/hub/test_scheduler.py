@@ -5,7 +5,6 @@ import shutil
 
 import pytest
 
-from bench.federation.processes import write_project
 from fedcore.federation.hub.jobs import HubJobStatus
 from fedcore.federation.hub.scheduler import (
     AWAY_SECONDS,
@@ -24,6 +23,7 @@ from fedcore.runs.event_tail import EventTail
 from fedcore.runs.summary import End, end_event
 from fedcore.supervision.restart_backoff import STABLE_SECONDS, Record
 from fedcore.supervision.supervisor import Exited
+from support.local_federation import write_project
 from support.messenger import Transcript
 from support.waiting import eventually
 

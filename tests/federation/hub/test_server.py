@@ -11,7 +11,6 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from bench.federation.processes import write_project
 from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
 from fedcore.federation.console.receipt import write_receipt
@@ -34,6 +33,7 @@ from fedcore.protocol.xmlrpc import encode_call, parse_response
 from fedcore.version import build_version
 from support.http_app import Client
 from support.limits import HANG_SECONDS
+from support.local_federation import write_project
 from support.waiting import eventually
 
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from bench.federation.processes import write_project
 from fedcore import RunError, Study
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.hub.jobs import list_jobs
@@ -16,6 +15,7 @@ from fedcore.federation.hub.studies import HubStudy
 from fedcore.federation.offers import SiteReport, StudyRequest
 from fedcore.spec import StudySpec
 from fedcore.spec.loading import load_settings
+from support.local_federation import write_project
 
 STUDY = """
 purpose: Testing

@@ -13,13 +13,13 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from bench.federation.processes import HUB, STEWARD, LocalFederation, write_project
-from bench.resume import BreakingLink
 from fedcore import RunError, Study
 from fedcore.federation.hub.jobs import list_jobs
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.version import build_version
 from support.federation import WarmFederation
+from support.links import BreakingLink
+from support.local_federation import HUB, STEWARD, LocalFederation, write_project
 from support.waiting import eventually
 
 PLAIN = {"security": {"secureAggregation": {"mode": "off"}}}

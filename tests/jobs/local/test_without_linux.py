@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
-from bench.federation.processes import HUB, write_project
 from fedcore._util.files.sync import sync_file
 from fedcore._util.process.launcher import Command, Launcher
 from fedcore.http_server.limits import raise_file_limit
 from support.federation import WarmFederation
+from support.local_federation import HUB, write_project
 from support.runs import hold, release
 
 ROOT = Path(__file__).parents[3]

@@ -5,12 +5,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from bench.auc import count_alone, sum_at_sites
 from fedcore import metrics
 from fedcore.privacy.secure_aggregation.member import Binning
 from fedcore.protocol.auth.keys import public_text
 from fedcore.protocol.cohort import ORGANIZER
 from fedcore.tasks import DatasetRules
+from support.masked_statistics import count_alone, sum_at_sites
 from support.masked_sums import Members
 
 NAME = "statistics.roc_auc/2/score"

@@ -5,8 +5,8 @@ import itertools
 import pytest
 from obstore.store import MemoryStore
 
-from bench.seaweedfs import BUCKET, find_seaweedfs, start_seaweedfs
 from support.programs import leave_out
+from support.seaweedfs import BUCKET, find_seaweedfs, start_seaweedfs
 
 _prefixes = itertools.count()
 

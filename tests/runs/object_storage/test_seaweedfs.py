@@ -16,7 +16,6 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from bench.ports import free_port
 from fedcore.cli.main import app
 from fedcore.jobs.local.runs import find_or_copy_run
 from fedcore.protocol.run_files import EVENTS, MODEL, SUM, SUMMARY
@@ -27,6 +26,7 @@ from support.coordinator import FEDCORE
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
 from support.messenger import Transcript
+from support.ports import free_port
 from support.runs import JOB, TASK, Runs
 from support.waiting import eventually
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import numpy as np
 import polars as pl
 
-from bench.conda import install_from_conda_forge
 from fedcore.analyses.cohort.mapping import map_table
 from fedcore.analyses.regression.prediction import predict
 from tests.analyses.regression.fitting import fit_tables, read_result
+from tests.support.conda import install_from_conda_forge
 
 FIGURES = Path(__file__).with_name("figures.json")
 _PACKAGES = ["r-base=4.5", "r-survival", "r-sandwich", "r-metafor", "r-jsonlite"]

@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from bench.conda import install_from_conda_forge
-from bench.ports import free_port
+from .conda import install_from_conda_forge
+from .ports import free_port
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping

@@ -1,4 +1,4 @@
-"""Count the ordinary regressions that sites decline: ``python -m bench leverage [--heart FOLDER]``.
+"""Count the ordinary regressions that sites decline: ``python -m bench leverage``.
 
 Each fit runs in one process, first without a policy and then with a dataset's default rules. Only
 those that succeed without a policy count. The generated ones have three sites of 40 to 400 people,
@@ -19,7 +19,6 @@ import polars as pl
 from fedcore.analyses.cohort.drafting import draft_codebook
 from fedcore.analyses.errors import DataRule, DataRuleError
 from fedcore.analyses.regression.analysis import Regression
-from fedcore.analyses.tables import read_table
 from fedcore.strategy import StrategyError, run_in_process
 from fedcore.tasks import Context, DatasetRules, DeclinedError
 
@@ -30,7 +29,7 @@ _MODELS = ("linear", "logistic", "poisson", "cox")
 _LEVERAGE_RULES = (DataRule.DOMINANCE, DataRule.STEP)
 
 
-def measure_leverage(fits: int, heart: Path | None = None, first_seed: int = 0) -> dict[str, Any]:
+def measure_leverage(fits: int, first_seed: int = 0) -> dict[str, Any]:
     """Return the reason for each declined fit, and the largest change of a coefficient or standard
     error in the others.
     """
@@ -45,24 +44,6 @@ def measure_leverage(fits: int, heart: Path | None = None, first_seed: int = 0) 
         "fits": fits,
         "declined": {name: result for name, result in results.items() if isinstance(result, str)},
         "largest_change": max(result for result in results.values() if isinstance(result, float)),
-        "heart": None if heart is None else _compare_heart(heart),
-    }
-
-
-def _compare_heart(source: Path) -> dict[str, float | str]:
-    from bench.regression import FITS, copy_heart
-
-    with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
-        names = copy_heart(source, Path(folder))
-        tables = [
-            read_table(f"{folder}/site-{index}.csv")
-            for index, name in enumerate(names)
-            if name != "switzerland"
-        ]
-    return {
-        model: _compare(tables, {"model": model, "formula": f"{outcome} ~ {terms}"})
-        for name, (model, outcome, terms) in FITS.items()
-        if name.startswith("heart")
     }
 
 

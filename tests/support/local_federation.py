@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from bench.ports import free_port
 from fedcore.federation.hub.directory import HubDirectory
 from fedcore.federation.site.joining import add_dataset, join_federation
 from fedcore.federation.site.steward import Steward
@@ -21,6 +20,8 @@ from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.spec import API_VERSION, KIND
 from fedcore.supervision.processes import COMMAND, child_environment
+
+from .ports import free_port
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
