@@ -1,4 +1,4 @@
-"""A client's capabilities, and the progress of its current task."""
+"""A client's capabilities, and the progress of its current order."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import math
 import threading
 from dataclasses import dataclass, field
 
-from fedcore.protocol.messages import HeartbeatReply, TaskKind
+from fedcore.protocol.messages import HeartbeatReply, OrderKind
 
 
 @dataclass(slots=True)
 class Activity:
-    """The worker's current task. The main thread and the heartbeat thread share it."""
+    """The worker's current order. The main thread and the heartbeat thread share it."""
 
     round: int | None
     """None for work that belongs to no round."""
@@ -42,14 +42,14 @@ class Activity:
 
 @dataclass(frozen=True, slots=True)
 class Abilities:
-    """The sample counts and task kinds that a worker registers with.
+    """The sample counts and order kinds that a worker registers with.
 
     The counts are 0 until the task has loaded its data.
     """
 
     samples: int = 0
     eval_samples: int = 0
-    tasks: frozenset[TaskKind] = frozenset({TaskKind.INIT, TaskKind.TRAIN})
+    tasks: frozenset[OrderKind] = frozenset({OrderKind.INIT, OrderKind.TRAIN})
     fingerprint: str = ""
     private: bool = False
     samples_unknown: bool = False

@@ -22,7 +22,7 @@ from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.partial_work import correction
 from fedcore.client.state import StateStore, read_array
-from fedcore.protocol.messages import MAX_REASON_CHARS, TaskKind
+from fedcore.protocol.messages import MAX_REASON_CHARS, OrderKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.activity import Abilities, Activity
     from fedcore.client.task_runner import TaskRunner
-    from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
+    from fedcore.protocol.messages import Order, UpdateReport, Welcome
     from fedcore.tasks.task import Task, Weights
 
 _TASK_PREFIX = "task/"
@@ -137,14 +137,14 @@ class Client:
         """The user's task."""
         return self._runner.task
 
-    def initialize(self, order: TaskOrder) -> Contribution:
+    def initialize(self, order: Order) -> Contribution:
         """Create the initial weights."""
         file, report = self._runner.initialize(order)
         return Contribution(report, file.body)
 
     def train(
         self,
-        order: TaskOrder,
+        order: Order,
         file: WeightsFile,
         activity: Activity,
         request: RequestFile | None = None,
@@ -198,9 +198,7 @@ class Client:
         if limit < norm < math.inf:
             log_event("update_clipped", norm=float(f"{norm:.4g}"), to=limit)
 
-    def _save_state(
-        self, order: TaskOrder, codec_state: Weights, report: UpdateReport
-    ) -> UpdateReport:
+    def _save_state(self, order: Order, codec_state: Weights, report: UpdateReport) -> UpdateReport:
         """Write the state after training as a pending snapshot, and note that in the report."""
         snapshot = _add_prefix(_TASK_PREFIX, self._state) | _add_prefix(_CODEC_PREFIX, codec_state)
         if snapshot:
@@ -211,12 +209,12 @@ class Client:
             self._store.write(order.round, snapshot)
         return report
 
-    def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
+    def evaluate(self, order: Order, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file``."""
         self._restore(order)
         return self._annotate(self._runner.evaluate(order, file))
 
-    def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
+    def finish(self, order: Order, file: WeightsFile) -> UpdateReport:
         """Hand over the final model in ``file``."""
         self._restore(order)
         return self._annotate(self._runner.finish(order, file))
@@ -237,7 +235,7 @@ class Client:
         """The epsilon in the ledger of a script that trains with Opacus; 0 for all other tasks."""
         return getattr(self.task, "claimed_epsilon", 0.0)
 
-    def _restore(self, order: TaskOrder) -> Weights:
+    def _restore(self, order: Order) -> Weights:
         """Roll back to the state after the last aggregated update; return the codec's part."""
         # A script may go on from its initial state, but must not count its epsilon from zero.
         if self._claimed_epsilon < (order.claimed_epsilon or 0.0):
@@ -275,7 +273,7 @@ def _equal_weight(_samples: int) -> int:
     return 1
 
 
-def last_counted(order: TaskOrder) -> int:
+def last_counted(order: Order) -> int:
     """Return the last round that may include an update from this worker.
 
     Snapshots of later rounds are obsolete.
@@ -283,7 +281,7 @@ def last_counted(order: TaskOrder) -> int:
     if order.counted is not None:
         return order.counted
     # The round that is about to be trained cannot have counted yet.
-    if order.kind is TaskKind.TRAIN:
+    if order.kind is OrderKind.TRAIN:
         return order.round - 1
     return order.round
 

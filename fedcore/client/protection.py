@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from fedcore.aggregation.codecs.codec import Codec
     from fedcore.client.lifecycle import Contribution
-    from fedcore.protocol.messages import TaskKind, TaskOrder, UpdateReport
+    from fedcore.protocol.messages import Order, OrderKind, UpdateReport
 
 
 class Protection:
@@ -20,20 +20,20 @@ class Protection:
     Secure aggregation overrides every method.
     """
 
-    kinds: frozenset[TaskKind] = frozenset()
+    kinds: frozenset[OrderKind] = frozenset()
     """The protocol's own kinds of orders, which `answer` carries out."""
     hides_metrics = False
     codec: Codec | None = None
     """If set, this codec replaces the job's."""
 
-    def begin(self, order: TaskOrder, model: memoryview | None) -> TaskOrder:  # noqa: ARG002 - for subclasses
+    def begin(self, order: Order, model: memoryview | None) -> Order:  # noqa: ARG002 - for subclasses
         """Inspect an order before the task can modify its model, and return the order to carry out.
 
         ``model`` is None if the order is to create the initial weights.
         """
         return order
 
-    def seal(self, order: TaskOrder, contribution: Contribution) -> Contribution:  # noqa: ARG002 - for subclasses
+    def seal(self, order: Order, contribution: Contribution) -> Contribution:  # noqa: ARG002 - for subclasses
         """Return what to send for a result of training or evaluation.
 
         A protocol may hold the result back, and send keys instead.
@@ -47,7 +47,7 @@ class Protection:
         """
         return report
 
-    def answer(self, order: TaskOrder) -> Contribution:
+    def answer(self, order: Order) -> Contribution:
         """Carry out an order of one of the protocol's own `kinds`."""
         raise WorkerExitError.invalid(
             f"the job has no secure aggregation, but the coordinator orders {order.kind}"

@@ -2,7 +2,7 @@
 
 After training, the client writes a pending snapshot, and then sends its update. Only the
 coordinator knows whether that update made it into a global model, and says so in its next order
-(`fedcore.protocol.messages.TaskOrder.counted`). The snapshot is then committed or deleted.
+(`fedcore.protocol.messages.Order.counted`). The snapshot is then committed or deleted.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.causes import Decline
 from fedcore.protocol.conflicts import BALANCED, find_conflict
-from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, TaskKind, UpdateReport
+from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, OrderKind, UpdateReport
 from fedcore.tasks.batches import scale_steps
 from fedcore.tasks.client_methods import call_method, find_methods, prefer_in_place
 from fedcore.tasks.context import Context, creating_task
@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 
     from fedcore.client.activity import Activity
     from fedcore.client.options import WorkerOptions
-    from fedcore.protocol.messages import TaskOrder, Welcome
+    from fedcore.protocol.messages import Order, Welcome
     from fedcore.tasks.private_steps import PrivateSteps
     from fedcore.tasks.task import Task, Trained, Weights
 
@@ -255,27 +255,27 @@ class TaskRunner:
                 "method with @fedcore.tasks.client_method"
             )
 
-    def _list_order_kinds(self, welcome: Welcome, *, evaluates: bool) -> frozenset[TaskKind]:
+    def _list_order_kinds(self, welcome: Welcome, *, evaluates: bool) -> frozenset[OrderKind]:
         """Return the kinds of orders that the worker asks for."""
         kinds = set()
         if self._trains:
-            kinds.add(TaskKind.TRAIN)
+            kinds.add(OrderKind.TRAIN)
             # A strategy can do without initial weights from the task.
             if not self._has_strategy or hasattr(self._task, "initial_weights"):
-                kinds.add(TaskKind.INIT)
+                kinds.add(OrderKind.INIT)
         if evaluates:
-            kinds.add(TaskKind.EVALUATE)
+            kinds.add(OrderKind.EVALUATE)
         wants_final_model = hasattr(self._task, "finish") or self._model_file is not None
         # The task learns whether its last update was aggregated only from a later order, so make
         # sure that there is one.
         needs_later_order = self.wants_accepted and not evaluates
         if wants_final_model or needs_later_order or welcome.baselines:
-            kinds.add(TaskKind.FINISH)
+            kinds.add(OrderKind.FINISH)
         return frozenset(kinds)
 
     # -- orders ------------------------------------------------------------------------------------
 
-    def initialize(self, order: TaskOrder) -> tuple[WeightsFile, UpdateReport]:
+    def initialize(self, order: Order) -> tuple[WeightsFile, UpdateReport]:
         """Create the initial weights.
 
         With ``order.layout_only``, the tensors are empty, and convey only names, order and roles.
@@ -294,7 +294,7 @@ class TaskRunner:
             file = WeightsFile.encode(weights, roles)
             return file, UpdateReport(base="", samples=self.abilities.samples)
 
-    def _ask_for_weights(self, order: TaskOrder) -> Weights:
+    def _ask_for_weights(self, order: Order) -> Weights:
         if not order.layout_only:
             return self._task.initial_weights(order.seed)
         # The job has a start file, so the task need not be able to create weights.
@@ -321,7 +321,7 @@ class TaskRunner:
 
     def train(
         self,
-        order: TaskOrder,
+        order: Order,
         file: WeightsFile,
         activity: Activity,
         request: RequestFile | None = None,
@@ -354,7 +354,7 @@ class TaskRunner:
 
     def _train(
         self,
-        order: TaskOrder,
+        order: Order,
         file: WeightsFile,
         activity: Activity,
         request: RequestFile | None,
@@ -366,7 +366,7 @@ class TaskRunner:
         samples and metrics.
         """
         evaluated = None
-        if order.evaluate and TaskKind.EVALUATE in self.abilities.tasks:
+        if order.evaluate and OrderKind.EVALUATE in self.abilities.tasks:
             evaluated = self._evaluate_before_training(order, file, request)
 
         # Gather the arguments, from the file or from the strategy's request.
@@ -422,7 +422,7 @@ class TaskRunner:
         fraction = 1.0 if cutoff is None else cutoff.fraction
         return trained, _report(order, evaluated, seconds=seconds, fraction=fraction)
 
-    def may_stop_early(self, order: TaskOrder, request: RequestFile | None) -> bool:
+    def may_stop_early(self, order: Order, request: RequestFile | None) -> bool:
         """Return whether a training may end with only a part of its work."""
         if order.work is None or order.work.min_fraction is None:
             return False
@@ -432,7 +432,7 @@ class TaskRunner:
         return self.abilities.partial_work
 
     def _evaluate_before_training(
-        self, order: TaskOrder, file: WeightsFile, request: RequestFile | None
+        self, order: Order, file: WeightsFile, request: RequestFile | None
     ) -> ClientMetrics:
         """Evaluate the global model on copies, because the task may fine-tune it for that."""
         state = {name: value.copy() for name, value in self.state.items()}
@@ -455,27 +455,27 @@ class TaskRunner:
         samples = None if self.abilities.samples_unknown else self.abilities.samples
         return call_method(self._task, method, weights, work, samples)
 
-    def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
+    def evaluate(self, order: Order, file: WeightsFile) -> UpdateReport:
         """Evaluate the weights in ``file`` on the validation data."""
         began = time.monotonic()
         evaluated = self._evaluate(model_tensors(file.tensors()), order, order.round)
         seconds = time.monotonic() - began
         return _report(order, evaluated, samples=self.abilities.samples, seconds=seconds)
 
-    def _evaluate(self, weights: Weights, order: TaskOrder, version: int) -> ClientMetrics:
+    def _evaluate(self, weights: Weights, order: Order, version: int) -> ClientMetrics:
         # No validation data, or a private job that withholds its metrics.
-        if TaskKind.EVALUATE not in self.abilities.tasks:
+        if OrderKind.EVALUATE not in self.abilities.tasks:
             return ClientMetrics(0, {})
         return self._evaluate_task(weights, order, version)
 
-    def _evaluate_task(self, weights: Weights, order: TaskOrder, version: int) -> ClientMetrics:  # noqa: ARG002 - for the subclass
+    def _evaluate_task(self, weights: Weights, order: Order, version: int) -> ClientMetrics:  # noqa: ARG002 - for the subclass
         with self._user_code("evaluation"), self._seeded("evaluate", version, inputs=[weights]):
             evaluated = self._task.evaluate(weights)  # type: ignore[attr-defined]  # ordered only from tasks that have it
             return read_evaluation(
                 evaluated, self._worker_index, independent=self._has_independent_rows
             )
 
-    def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
+    def finish(self, order: Order, file: WeightsFile) -> UpdateReport:
         """Write the final weights to the model file, and give them to the task.
 
         An error is reported, and does not end the worker.
@@ -605,12 +605,12 @@ def _read_count(samples: int | None) -> int:
     return 1 if samples is None else int(samples)
 
 
-def base_id(order: TaskOrder) -> str:
+def base_id(order: Order) -> str:
     """Return the ID of an order's global model; empty if it has none."""
     return "" if order.base is None else order.base.id
 
 
-def ordered_epochs(order: TaskOrder) -> float:
+def ordered_epochs(order: Order) -> float:
     """Return for how many epochs an order asks the task to train."""
     return 1.0 if order.work is None else order.work.epochs
 
@@ -622,7 +622,7 @@ def describe_training(request: RequestFile | None) -> str:
     return f"{request.call.method}()"
 
 
-def _report(order: TaskOrder, evaluated: ClientMetrics | None, **fields: Any) -> UpdateReport:
+def _report(order: Order, evaluated: ClientMetrics | None, **fields: Any) -> UpdateReport:
     evaluation = {} if evaluated is None else evaluated.evaluation_fields()
     return UpdateReport(base=base_id(order), **evaluation, **fields)
 

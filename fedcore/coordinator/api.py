@@ -45,10 +45,10 @@ from fedcore.protocol.messages import (
     Message,
     NextReply,
     NextRequest,
+    Order,
+    OrderKind,
     StatusReply,
     SubmitReply,
-    TaskKind,
-    TaskOrder,
     UpdateReport,
     UploadReply,
 )
@@ -196,7 +196,7 @@ class Api:
         match method, arguments:
             case "fedcore.next_task", [int() | float() as wait]:
                 return await self._ask(
-                    lambda ticket: msg.RequestTask(session, ticket, float(wait)), waiting
+                    lambda ticket: msg.RequestOrder(session, ticket, float(wait)), waiting
                 )
             case "fedcore.heartbeat", [
                 int(round_number),
@@ -288,35 +288,37 @@ class Api:
             raise RpcFaultError(worker.code, worker.message)
         self._runtime.handle(msg.SignOfLife(session))
 
-    # -- tasks and global models -------------------------------------------------------------------
+    # -- orders and global models ------------------------------------------------------------------
 
     async def next_task(
         self, session: str, request: NextRequest, waiting: Waiting = nullcontext
     ) -> NextReply:
-        """Wait briefly for the next task of a worker that has just reported.
+        """Wait briefly for the next order of a worker that has just reported.
 
         If its global model is small, attach it.
         """
         runtime = self._runtime
         began = runtime.now()
         # `with_answer` tells the engine that this request came together with a report.
-        task = await runtime.call(
-            lambda ticket: msg.RequestTask(session, ticket, request.wait_seconds, with_answer=True),
+        order = await runtime.call(
+            lambda ticket: msg.RequestOrder(
+                session, ticket, request.wait_seconds, with_answer=True
+            ),
             waiting,
         )
         waited_seconds = round(runtime.now() - began, 4)
-        if not isinstance(task, TaskOrder) or task.kind is TaskKind.WAIT:
+        if not isinstance(order, Order) or order.kind is OrderKind.WAIT:
             return NextReply(waited_seconds=waited_seconds)
 
         # Attach only what the worker could download. Its session may have ended during the wait.
         href = None
         weights = b""
-        is_served = task.base is not None and runtime.engine.serves(task.base.version)
+        is_served = order.base is not None and runtime.engine.serves(order.base.version)
         if is_served and self.authenticate(session):
             replicas = runtime.engine.spec.workers.replicas
-            href, weights = self._attachments.find(task, request, replicas)
+            href, weights = self._attachments.find(order, request, replicas)
         self.sent(len(weights))  # only counts the bytes
-        return NextReply(task=task, waited_seconds=waited_seconds, attached=href, weights=weights)
+        return NextReply(task=order, waited_seconds=waited_seconds, attached=href, weights=weights)
 
     def _inline_weights(self, session: str, version: int) -> bytes:
         """Return a small global model, as the response to ``fedcore.weights``."""
@@ -626,10 +628,10 @@ class Api:
     async def _submit_call(
         self, session: str, round_number: int, update: dict[str, Any], waiting: Waiting
     ) -> dict[str, Any]:
-        """Answer ``fedcore.submit``, and add the worker's next task if it asks for one."""
+        """Answer ``fedcore.submit``, and add the worker's next order if it asks for one."""
         reply = await self._submit_struct(session, round_number, update, waiting)
         response = reply.to_wire()
-        # Do not wait for the next task after inline weights: the call holds a transfer slot that
+        # Do not wait for the next order after inline weights: the call holds a transfer slot that
         # others may need.
         if "next" not in update or "weights" in update:
             return response

@@ -1,16 +1,16 @@
-"""Choose the global model that is sent along with a task, to save the worker a download."""
+"""Choose the global model that is sent along with an order, to save the worker a download."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore.protocol.messages import MAX_ATTACHED_BYTES, STEP_SUFFIX, TaskKind
+from fedcore.protocol.messages import MAX_ATTACHED_BYTES, STEP_SUFFIX, OrderKind
 
 if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.coordinator.storage.checkpoints import CheckpointStore
-    from fedcore.protocol.messages import NextRequest, TaskOrder
+    from fedcore.protocol.messages import NextRequest, Order
 
 _ALL_WORKERS_BYTES = 16 * 2**20
 """Limit for the attachments of all workers together. Unlike downloads, they do not wait for a slot,
@@ -38,17 +38,17 @@ class Attachments:
         self._files: dict[str, bytes | None] = {}
         """That model's files, by download path. None for a file that is too large or missing."""
 
-    def find(self, task: TaskOrder, request: NextRequest, workers: int) -> tuple[str | None, bytes]:
+    def find(self, order: Order, request: NextRequest, workers: int) -> tuple[str | None, bytes]:
         """Return the download path and the content of the file to attach, or None and b""."""
-        base = task.base
+        base = order.base
         # The steps of a masked sum need no model.
-        if base is None or task.kind is TaskKind.SUM:
+        if base is None or order.kind is OrderKind.SUM:
             return _NOTHING
         # The worker has not asked for the model, or has cached this version (`kept`) already.
         if not request.model or request.kept == base.version:
             return _NOTHING
         # A long list of simulated clients leaves no room for a model in the response.
-        if len(task.clients) + len(task.evaluators or "") > _MAX_CLIENTS_CHARS:
+        if len(order.clients) + len(order.evaluators or "") > _MAX_CLIENTS_CHARS:
             return _NOTHING
 
         # The cache holds the files of one model only, so a new model empties it.

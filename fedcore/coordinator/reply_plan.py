@@ -221,7 +221,7 @@ class ReplyPlanner:
     def _reducer(self, base: BaseVersion, stored: StoredVersion) -> RoundAggregation:
         optimizer_state = None
         if stored.optimizer is not None:
-            optimizer_state = StoredFile(stored.optimizer, open_reader(stored.optimizer_path))
+            optimizer_state = StoredFile(stored.optimizer, open_reader(stored.algorithm_state_path))
         seed = f"{self._spec.seed}:{stored.version + 1}"
         return self._algorithm.begin(base, self._parameters, optimizer_state, self._workspace, seed)
 

@@ -229,7 +229,7 @@ class StrategyAggregator(Aggregator):
         assert current is not None
         renewal = {"renews_request": True, "metrics": current.state[NOTES]["metrics"]}
         state = {**state, ORDER: state[ORDER] | renewal}
-        files = [current.path, current.optimizer_path]
+        files = [current.path, current.algorithm_state_path]
         result = await self._store_in_thread(
             lambda: self._step(current.version, state, files, [sync])
         )
@@ -272,7 +272,7 @@ class StrategyAggregator(Aggregator):
         ):
             files: list[Path | memoryview] = [
                 self._stored.path,
-                self._stored.optimizer_path,
+                self._stored.algorithm_state_path,
                 aggregate,
             ]
             files += [_read_into_memory(reply) for reply in replies]

@@ -7,6 +7,6 @@ one process.
 Read `inputs_and_effects` for the inputs and effects, `state` for the stages of a job, and then
 `engine`. Optional behavior plugs in through `feature`, `round_protocol` and `exchange`.
 
-Three terms recur. An *order* is the message that gives a worker its next task, and a *report* is
+Three terms recur. An *order* is the message that tells a worker what to do next, and a *report* is
 the worker's answer. The *base* of a round is the global model that its workers start from.
 """

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.evaluators import Evaluators
 from fedcore.engine.feature import features_for
-from fedcore.engine.final_tasks import FinalTasks
+from fedcore.engine.final_orders import FinalOrders
 from fedcore.engine.hopeless_jobs import check_given_up, note_departure, with_root_cause
 from fedcore.engine.initialization import Initialization
 from fedcore.engine.long_polls import HeldCall, PollKind
@@ -18,7 +18,7 @@ from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage, r
 from fedcore.engine.submissions import Submissions
 from fedcore.engine.training import TrainingRounds
 from fedcore.protocol.events import CheckpointWritten, RunFinished, TaskSuperseded
-from fedcore.protocol.messages import HeartbeatReply, TaskKind, TaskOrder
+from fedcore.protocol.messages import HeartbeatReply, Order, OrderKind
 from fedcore.protocol.reasons import EXIT_CODE, SUCCESSES, Phase
 
 if TYPE_CHECKING:
@@ -34,8 +34,8 @@ class Dispatcher:
     """Runs one stage with the workers, then returns to BETWEEN.
 
     The `Engine` decides which stage comes next. It starts a stage with `Initialization.begin`,
-    `TrainingRounds.open` or `FinalTasks.begin`, passes inputs to `handle`, and collects the effects
-    with `run`.
+    `TrainingRounds.open` or `FinalOrders.begin`, passes inputs to `handle`, and collects the
+    effects with `run`.
 
     Parameters
     ----------
@@ -70,7 +70,7 @@ class Dispatcher:
         self.initialization = Initialization(state, checkpoint)
         self.evaluators = Evaluators(state, self.sessions, now)
         self.training = TrainingRounds(state, protocol, self.features, self.evaluators, checkpoint)
-        self.final = FinalTasks(state, self.sessions, protocol, self.features)
+        self.final = FinalOrders(state, self.sessions, protocol, self.features)
         self._submissions = Submissions(
             state,
             protocol,
@@ -89,8 +89,8 @@ class Dispatcher:
         match event:
             case msg.RegisterWorker():
                 state.answer(event.ticket, self.sessions.register(event, now))
-            case msg.RequestTask():
-                self._request_task(event, now)
+            case msg.RequestOrder():
+                self._request_order(event, now)
             case msg.Heartbeat():
                 self._heartbeat(event, now)
             case msg.SignOfLife():
@@ -201,7 +201,7 @@ class Dispatcher:
             self._end(state.pending_end, now)
         state.changed = False
 
-        # Stop the workers whose tasks are no longer needed, and tell the others of a time limit.
+        # Stop the workers whose orders are no longer needed, and tell the others of a time limit.
         for session, call in polls.waiting(PollKind.HEARTBEAT):
             worker = state.members.find(session)
             if isinstance(worker, msg.Fault) or not self._keep_or_supersede(worker, call.round):
@@ -211,14 +211,14 @@ class Dispatcher:
                 polls.take(session, PollKind.HEARTBEAT)
                 state.answer(call.ticket, self._continue_reply(worker, now))
 
-        # Send orders to the workers that are waiting for a task.
+        # Send orders to the workers that are waiting for one.
         for worker in state.members.live():
-            self._answer_task_poll(worker, now)
+            self._answer_order_poll(worker, now)
 
     def _answer_expired_polls(self, now: float) -> None:
         for session, kind, call in self.sessions.polls.take_expired(now):
             worker = self._state.members.find(session)
-            if kind is PollKind.TASK:
+            if kind is PollKind.ORDER:
                 self._state.answer(call.ticket, WAIT)
             elif isinstance(worker, msg.Fault):
                 self._state.answer(call.ticket, SUPERSEDED)
@@ -257,8 +257,8 @@ class Dispatcher:
 
     # -- orders and heartbeats ---------------------------------------------------------------------
 
-    def _request_task(self, request: msg.RequestTask, now: float) -> None:
-        """Hold a worker's request for a task as a long poll, and answer it if there is an order."""
+    def _request_order(self, request: msg.RequestOrder, now: float) -> None:
+        """Hold a worker's request for an order as a long poll, and answer it if there is one."""
         state = self._state
         if state.members.retired(request.session) is not None:
             state.answer(request.ticket, RETIRE)
@@ -266,17 +266,17 @@ class Dispatcher:
         worker = self.sessions.hear_from(request.session, now, request.ticket)
         if worker is None:
             return
-        self._record_abandoned_task(worker, now)
+        self._record_abandoned_order(worker, now)
 
         until = _poll_end(worker, request.wait_seconds, now)
         call = HeldCall(request.ticket, until, with_answer=request.with_answer)
-        replaced = self.sessions.polls.hold(request.session, PollKind.TASK, call)
+        replaced = self.sessions.polls.hold(request.session, PollKind.ORDER, call)
         if replaced is not None:
             state.answer(replaced.ticket, WAIT)
-        self._answer_task_poll(worker, now)
+        self._answer_order_poll(worker, now)
 
-    def _record_abandoned_task(self, worker: Worker, now: float) -> None:
-        """Record the round trip of a task that the worker was told to abandon, if there is one."""
+    def _record_abandoned_order(self, worker: Worker, now: float) -> None:
+        """Record the round trip of an order that the worker was told to abandon, if any."""
         trips = self._state.trips
         round_number = trips.take_superseded(worker.session)
         if round_number is None:
@@ -293,13 +293,13 @@ class Dispatcher:
             )
         )
 
-    def _answer_task_poll(self, worker: Worker, now: float) -> None:
-        """Answer a worker's request for a task, if it has made one and there is an order for it."""
+    def _answer_order_poll(self, worker: Worker, now: float) -> None:
+        """Answer a worker's pending request for an order, if there is one to give."""
         state = self._state
-        call = self.sessions.polls.get(worker.session, PollKind.TASK)
+        call = self.sessions.polls.get(worker.session, PollKind.ORDER)
         if call is None:
             return
-        # `with_answer` means that the worker has asked for a task in the same request as its
+        # `with_answer` means that the worker has asked for an order in the same request as its
         # report. Do not attach a `finish` order to that response: if the response were lost, the
         # worker would resend its evaluation, which would pass for the answer to `finish`.
         if call.with_answer and self._has_yet_to_finish(worker):
@@ -309,18 +309,18 @@ class Dispatcher:
             if next_order is None:
                 return
             order = self._extend_order(worker, next_order)
-        self.sessions.polls.take(worker.session, PollKind.TASK)  # removes the poll
+        self.sessions.polls.take(worker.session, PollKind.ORDER)  # removes the poll
         state.answer(call.ticket, order)
 
     def _has_yet_to_finish(self, worker: Worker) -> bool:
         return self._state.stage is Stage.FINISHING and worker.index in self.final.owing
 
-    def _issue_order(self, worker: Worker, now: float) -> TaskOrder | None:
+    def _issue_order(self, worker: Worker, now: float) -> Order | None:
         """Return the current stage's order for a worker, which then counts as sent, or None."""
         state = self._state
         if state.end is not None:
             self._stopped_sessions.add(worker.session)
-            return TaskOrder(kind=TaskKind.STOP, reason=str(state.end.reason))
+            return Order(kind=OrderKind.STOP, reason=str(state.end.reason))
         if worker.preparing:  # it is still loading its data
             return None
         match state.stage:
@@ -337,7 +337,7 @@ class Dispatcher:
             case _:
                 return None
 
-    def _extend_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+    def _extend_order(self, worker: Worker, order: Order) -> Order:
         """Add the job's limit for stalls, and whatever the features have to say."""
         stall_seconds = self._state.spec.task.stall_seconds
         if order.work is not None and stall_seconds is not None:
@@ -347,7 +347,7 @@ class Dispatcher:
         return order
 
     def _heartbeat(self, heartbeat: msg.Heartbeat, now: float) -> None:
-        """Note a worker's progress, and tell the worker at once if its task is no longer needed."""
+        """Note a worker's progress, and tell it at once if its order is no longer needed."""
         state = self._state
         is_removed_by_scaling = state.members.retired(heartbeat.session) is not None
         if is_removed_by_scaling:
@@ -364,7 +364,7 @@ class Dispatcher:
             state.answer(heartbeat.ticket, self._continue_reply(worker, now))
             return
 
-        # Hold the reply, so that the worker learns at once if its task is no longer needed.
+        # Hold the reply, so that the worker learns at once if its order is no longer needed.
         until = _poll_end(worker, heartbeat.wait_seconds, now)
         call = HeldCall(heartbeat.ticket, until, heartbeat.round)
         replaced = self.sessions.polls.hold(heartbeat.session, PollKind.HEARTBEAT, call)
@@ -372,9 +372,9 @@ class Dispatcher:
             state.answer(replaced.ticket, self._continue_reply(worker, now))
 
     def _keep_or_supersede(self, worker: Worker, round_number: int) -> bool:
-        """Return whether a worker's task is still needed; if not, the caller has it abandoned.
+        """Return whether a worker's order is still needed; if not, the caller has it abandoned.
 
-        While training goes on, a task that is not needed is also marked as superseded.
+        While training goes on, an order that is not needed is also marked as superseded.
         """
         if self.initialization.expects(worker, round_number):
             return True
@@ -382,8 +382,8 @@ class Dispatcher:
             return True
         if not worker.trains and self.evaluators.expects(worker, round_number):
             return True
-        # No training round needs the task. Mark it as superseded, so that its round trip is
-        # recorded when the worker asks for its next task.
+        # No training round needs the order. Mark it as superseded, so that its round trip is
+        # recorded when the worker asks for its next order.
         if self._state.stage in {Stage.CLOSING, Stage.BETWEEN, Stage.OPEN}:
             self._state.trips.supersede(worker, round_number)
         return self.final.is_for(round_number) and self.final.expects(worker)

@@ -24,7 +24,7 @@ from fedcore.engine.quorum import QuorumState
 from fedcore.engine.saved_state import EngineState
 from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage
 from fedcore.protocol.events import SiteEvaluated, SpecChanged
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.spec.immutability import DEFINING_PARTS
 from fedcore.spec.quorum import required
@@ -190,7 +190,7 @@ class Engine:
         if self.end is not None:  # see `restore_end`
             return [self.end, msg.Shutdown()]
         if self._is_trained:
-            self._begin_final(TaskKind.EVALUATE, now)
+            self._begin_final(OrderKind.EVALUATE, now)
         # With a global model from before the restart, the next round can start at once. The
         # exception is a strategy's request made by older code, which `_begin_next` replaces first.
         elif self.version is not None and not self.state.is_request_outdated:
@@ -210,7 +210,7 @@ class Engine:
         else:
             self.dispatcher.handle(event, now)
         if self.stage is Stage.BETWEEN and self._is_trained:
-            self._begin_final(TaskKind.EVALUATE, now)
+            self._begin_final(OrderKind.EVALUATE, now)
             # Ignore a failure that arose while the last round was being written.
             if self._has_succeeded:
                 self.state.pending_end = None
@@ -237,7 +237,7 @@ class Engine:
     def _advance(self, now: float) -> None:
         """Make at most one transition."""
         if self.stage is Stage.BETWEEN and self._is_trained:
-            self._begin_final(TaskKind.EVALUATE, now)
+            self._begin_final(OrderKind.EVALUATE, now)
             return
 
         # The final stages come after successful training, so the job's limits can shorten them but
@@ -286,11 +286,11 @@ class Engine:
         is_evaluation_due = interval > 0 and (self.version or 0) % interval == 0
         self.dispatcher.training.open(now, evaluate=self.state.is_model and is_evaluation_due)
 
-    def _begin_final(self, kind: TaskKind, now: float) -> None:
+    def _begin_final(self, kind: OrderKind, now: float) -> None:
         """Begin the stage in which the workers evaluate the final model, or finish with it."""
         # Ask every worker that has ever registered, since absent ones may still return.
         indexes = [index for index in self.members.attempts if index < self.spec.workers.replicas]
-        if kind is TaskKind.EVALUATE and not self._can_evaluate:
+        if kind is OrderKind.EVALUATE and not self._can_evaluate:
             indexes = []
         self.dispatcher.final.begin(kind, indexes, now)
 
@@ -317,7 +317,7 @@ class Engine:
         # Keep an evaluation from before a restart: fewer workers may have answered this time.
         if not self._is_evaluated:
             self._record_final_evaluation()
-        self._begin_final(TaskKind.FINISH, now)
+        self._begin_final(OrderKind.FINISH, now)
 
     def _end_job(self) -> None:
         """End a job that has done all of its work. It succeeds unless a feature objects."""

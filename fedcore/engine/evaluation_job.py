@@ -5,7 +5,7 @@ from __future__ import annotations
 from fedcore._util.text import first_names
 from fedcore.engine.engine import Engine
 from fedcore.engine.state import EndRequest, Stage
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import EndReason
 
 _NO_LIMIT_SECONDS = 10 * 365 * 86_400
@@ -19,8 +19,8 @@ class EvaluationJob(Engine):
     worker.
     """
 
-    def _begin_final(self, kind: TaskKind, now: float) -> None:
-        if kind is TaskKind.FINISH:
+    def _begin_final(self, kind: OrderKind, now: float) -> None:
+        if kind is OrderKind.FINISH:
             self.state.time_limit = None
             super()._begin_final(kind, now)
             return

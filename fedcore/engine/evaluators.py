@@ -10,11 +10,11 @@ import math
 from typing import TYPE_CHECKING
 
 from fedcore.engine.evaluation import evaluation_of
-from fedcore.engine.final_tasks import INVALID_METRICS, NO_LONGER_NEEDED, RETURN_SECONDS
-from fedcore.engine.report_kinds import DeclinedTask
+from fedcore.engine.final_orders import INVALID_METRICS, NO_LONGER_NEEDED, RETURN_SECONDS
+from fedcore.engine.report_kinds import DeclinedOrder
 from fedcore.engine.state import EndRequest, Stage
 from fedcore.metrics.pooling import find_problem
-from fedcore.protocol.messages import SubmitReply, TaskKind, TaskOrder, WorkOrder
+from fedcore.protocol.messages import Order, OrderKind, SubmitReply, WorkOrder
 from fedcore.protocol.reasons import Result
 from fedcore.spec.main_metric import TEST_PREFIX
 
@@ -50,14 +50,14 @@ class Evaluators:
         """Return whether the open round still needs this worker's evaluation of a global model."""
         return worker.index in self._pending and version == self._state.version
 
-    def order_for(self, worker: Worker, now: float) -> TaskOrder | None:
+    def order_for(self, worker: Worker, now: float) -> Order | None:
         """Return the order for an evaluator, or None if it has nothing to do."""
         state = self._state
         if worker.index not in self._pending or state.model is None:
             return None
         work = WorkOrder(epochs=0, deadline_seconds=state.remaining_seconds(now))
-        return TaskOrder(
-            kind=TaskKind.EVALUATE,
+        return Order(
+            kind=OrderKind.EVALUATE,
             round=state.model.version,
             base=state.model.to_wire(),
             work=work,
@@ -77,7 +77,7 @@ class Evaluators:
         if find_problem(content):
             return INVALID_METRICS
         evaluation = evaluation_of(state.spec, worker, content)
-        if evaluation is not None and not isinstance(submission.kind, DeclinedTask):
+        if evaluation is not None and not isinstance(submission.kind, DeclinedOrder):
             # An evaluator has no simulated clients, so any count of clients in its report is reset.
             state.round.tests[worker.index] = evaluation._replace(clients=0)
         return SubmitReply(result=str(Result.ACCEPTED))

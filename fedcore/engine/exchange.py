@@ -1,4 +1,4 @@
-"""The interface of an exchange: further orders and answers after the workers' tasks."""
+"""The interface of an exchange: further orders and answers after the workers' reports."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
     from fedcore.engine.round import Round
     from fedcore.metrics.pooling import ClientMetrics
-    from fedcore.protocol.messages import TaskOrder
+    from fedcore.protocol.messages import Order
     from fedcore.protocol.reasons import Outcome
 
 
@@ -43,7 +43,7 @@ class WorkerExchange(ABC):
         """Whether any member has uploaded a valid update."""
 
     @abstractmethod
-    def order_for(self, index: int) -> TaskOrder | None:
+    def order_for(self, index: int) -> Order | None:
         """Return the next order of a member, if it has one."""
 
     @abstractmethod

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from fedcore.engine.round import Round
     from fedcore.engine.state import EndRequest, SharedState
     from fedcore.protocol.events import VersionEvaluated
-    from fedcore.protocol.messages import Hello, ReportContent, TaskKind, TaskOrder, Welcome
+    from fedcore.protocol.messages import Hello, Order, OrderKind, ReportContent, Welcome
     from fedcore.spec import Spec
 
 RETAINED = "retained"
@@ -59,14 +59,14 @@ class Feature:
         """
         return welcome
 
-    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+    def on_order(self, worker: Worker, order: Order) -> Order:
         """Return the order to send to a worker. A feature may extend or replace it."""
         return order
 
     def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:
         """Observe a worker's report, before the engine decides whether to accept it."""
 
-    def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:
+    def on_accept(self, worker: Worker, kind: OrderKind, content: ReportContent) -> None:
         """Observe a report that counts: a valid one for ``train``, or any for ``finish``."""
 
     # -- rounds ------------------------------------------------------------------------------------
@@ -109,8 +109,8 @@ class Feature:
         """
         return event
 
-    def on_final(self, kind: TaskKind) -> None:
-        """Prepare a stage after the last round. ``kind`` is its task: evaluate or finish."""
+    def on_final(self, kind: OrderKind) -> None:
+        """Prepare a stage after the last round. ``kind`` is its order: evaluate or finish."""
 
     def check_end(self) -> EndRequest | None:
         """Return an end request if the job should fail although it has done all of its work."""

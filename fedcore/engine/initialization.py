@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.state import EndRequest, Stage
-from fedcore.protocol.messages import TaskKind, TaskOrder, WorkOrder
+from fedcore.protocol.messages import Order, OrderKind, WorkOrder
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.seeds import init_seed
 
@@ -59,7 +59,9 @@ class Initialization:
     def advance(self, now: float) -> None:
         """Choose the worker to ask, or give up on an optional upload."""
         state = self._state
-        capable = [worker.index for worker in state.members.live() if TaskKind.INIT in worker.kinds]
+        capable = [
+            worker.index for worker in state.members.live() if OrderKind.INIT in worker.kinds
+        ]
         if self._should_start_without_upload(capable):
             self.adopt(upload="")  # store version 0 without an upload
             return
@@ -100,13 +102,13 @@ class Initialization:
             self._state.stage is Stage.INIT and round_number == 0 and worker.index == self._chosen
         )
 
-    def order_for(self, worker: Worker, now: float) -> TaskOrder | None:
+    def order_for(self, worker: Worker, now: float) -> Order | None:
         """Return the ``init`` order if this is the chosen worker, else None."""
-        if worker.index != self._chosen or TaskKind.INIT not in worker.kinds:
+        if worker.index != self._chosen or OrderKind.INIT not in worker.kinds:
             return None
         work = WorkOrder(epochs=0, deadline_seconds=self._state.remaining_seconds(now))
         seed = init_seed(self._state.spec.seed)
-        return TaskOrder(kind=TaskKind.INIT, work=work, seed=seed, layout_only=self._layout_only)
+        return Order(kind=OrderKind.INIT, work=work, seed=seed, layout_only=self._layout_only)
 
     def adopt(self, upload: str) -> None:
         """Store an upload as version 0, see `AdoptInitial`. ``upload`` is "" if there is none."""
@@ -114,11 +116,11 @@ class Initialization:
         self._state.emit(msg.AdoptInitial(upload, self._checkpoint(0)))
 
     def decline(self, worker: Worker) -> None:
-        """Pass the task on to the next worker."""
+        """Pass the order on to the next worker."""
         self._declined.add(worker.index)
 
     def reject(self, worker: Worker, reason: Rejection, detail: str) -> None:
-        """Pass the task on after invalid weights, or end the job if that has happened before."""
+        """Pass the order on after invalid weights, or end the job if that has happened before."""
         self._declined.add(worker.index)
         self._invalid.add(worker.index)
         if len(self._invalid) >= min(_MAX_INVALID, self._state.spec.workers.trainers):

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
         FaultCode,
         HeartbeatReply,
         Hello,
+        Order,
         ReportContent,
         SubmitReply,
-        TaskOrder,
         UpdateReport,
         Welcome,
     )
@@ -46,22 +46,22 @@ class RegisterWorker:
 
 
 @dataclass(frozen=True, slots=True)
-class RequestTask:
-    """A worker asks for a task. If there is none after ``wait_seconds``, the answer is ``wait``."""
+class RequestOrder:
+    """A worker asks for an order. Without one after ``wait_seconds``, the answer is ``wait``."""
 
     session: str
     ticket: int
     wait_seconds: float
     with_answer: bool = False
-    """Whether the request is attached to the report of the previous task. If the response is lost,
+    """Whether the request is attached to the report of the previous order. If the response is lost,
     the worker resends that report."""
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A busy worker reports that it has completed the fraction ``done`` of its task.
+    """A busy worker reports that it has completed the fraction ``done`` of its order.
 
-    The reply is held for ``wait_seconds``, or until the task for ``round`` is no longer needed.
+    The reply is held for ``wait_seconds``, or until the order for ``round`` is no longer needed.
     """
 
     session: str
@@ -118,7 +118,7 @@ class FailedCheck:
 
 @dataclass(frozen=True, slots=True)
 class SubmitUpdate:
-    """A worker submits the report of a task. Create it with `from_report`."""
+    """A worker submits the report of an order. Create it with `from_report`."""
 
     session: str
     ticket: int
@@ -252,7 +252,7 @@ class Tick:
 
 DispatcherInput: TypeAlias = (
     RegisterWorker
-    | RequestTask
+    | RequestOrder
     | Heartbeat
     | SignOfLife
     | OfferUpload
@@ -292,9 +292,7 @@ class Empty:
     """An answer without content."""
 
 
-Reply: TypeAlias = (
-    "Welcome | TaskOrder | HeartbeatReply | SubmitReply | UploadAnswer | Fault | Empty"
-)
+Reply: TypeAlias = "Welcome | Order | HeartbeatReply | SubmitReply | UploadAnswer | Fault | Empty"
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 class PollKind(IntEnum):
     """The two calls that may wait. A session has at most one of each."""
 
-    TASK = 0
+    ORDER = 0
     HEARTBEAT = 1
 
 
@@ -19,7 +19,7 @@ class PollKind(IntEnum):
 class HeldCall:
     """A call that times out at ``until``.
 
-    ``round`` is the round of a heartbeat. For ``with_answer``, see `RequestTask`.
+    ``round`` is the round of a heartbeat. For ``with_answer``, see `RequestOrder`.
     """
 
     ticket: int

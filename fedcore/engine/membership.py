@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.text import count
 from fedcore.engine.inputs_and_effects import Fault
 from fedcore.protocol.fingerprints import named_hashes, unnamed_hash
-from fedcore.protocol.messages import PROTOCOL, FaultCode, Hello, TaskKind
+from fedcore.protocol.messages import PROTOCOL, FaultCode, Hello, OrderKind
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -51,8 +51,8 @@ class Worker:
     session: str
     samples: int
     eval_samples: int
-    kinds: frozenset[TaskKind]
-    """The kinds of tasks that it can carry out."""
+    kinds: frozenset[OrderKind]
+    """The kinds of orders that it can carry out."""
     interval: float
     """Seconds between its heartbeats."""
     last_heard: float
@@ -232,7 +232,7 @@ class Members:
         if not trains:
             # An evaluator never trains, whatever it offers.
             samples = 0
-            kinds = (hello.tasks & {TaskKind.FINISH}) | {TaskKind.EVALUATE}
+            kinds = (hello.tasks & {OrderKind.FINISH}) | {OrderKind.EVALUATE}
         return Worker(
             index=index,
             name=hello.name,

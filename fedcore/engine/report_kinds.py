@@ -44,8 +44,8 @@ class ExchangeStep:
 
 
 @dataclass(frozen=True, slots=True)
-class DeclinedTask:
-    """The worker skips its task, or could not finish it."""
+class DeclinedOrder:
+    """The worker skips its order, or could not finish it."""
 
     decline: Decline
     upload: str
@@ -53,12 +53,12 @@ class DeclinedTask:
 
 
 @dataclass(frozen=True, slots=True)
-class CompletedTask:
-    """The worker has carried out an evaluate or finish task."""
+class CompletedOrder:
+    """The worker has carried out an evaluate or finish order."""
 
 
 ReportKind: TypeAlias = (
-    UploadedUpdate | WithheldUpdate | DeferredResult | ExchangeStep | DeclinedTask | CompletedTask
+    UploadedUpdate | WithheldUpdate | DeferredResult | ExchangeStep | DeclinedOrder | CompletedOrder
 )
 
 
@@ -70,14 +70,14 @@ def parse_kind(report: UpdateReport) -> ReportKind:
         return ExchangeStep(report.sum)
     decline = Decline.of(report)
     if decline is not None:
-        return DeclinedTask(decline, report.upload)
+        return DeclinedOrder(decline, report.upload)
     if report.upload:
         return UploadedUpdate(report.upload, report.sum)
     if report.sum is not None:
         return DeferredResult(report.sum)
     if report.rejection is not None:
         return WithheldUpdate()
-    return CompletedTask()
+    return CompletedOrder()
 
 
 def sum_answer_of(kind: ReportKind) -> SumAnswer | None:

@@ -14,7 +14,7 @@ MAX_REJECTIONS = 2
 
 
 class Answered(StrEnum):
-    """How a participant has answered its task."""
+    """How a participant has answered its order."""
 
     ACCEPTED = "accepted"
     DECLINED = "declined"
@@ -36,7 +36,7 @@ class Participant:
     """Whether that wait lasts until the round's deadline. False for a worker that may be hung."""
     plan: PlannedWork = field(default_factory=PlannedWork)
     knows_limit: bool = False
-    """Whether it has been told `Round.train_limit` since it got its task."""
+    """Whether it has been told `Round.train_limit` since it got its order."""
     fraction: float = 1.0
     """The fraction of the full work behind its accepted update."""
     trip_seconds: float | None = None
@@ -44,9 +44,9 @@ class Participant:
     wait_seconds: float | None = None
     """The time from then until an exchange began, if there is one."""
     sent_at: float | None = None
-    """When the task was last sent; None before that, and after a restart of the coordinator."""
+    """When the order was last sent; None before that, and after a restart of the coordinator."""
     done: float = 0.0
-    """Fraction of the task that is done, as last reported."""
+    """Fraction of the order that is done, as last reported."""
     answered: Answered | None = None
     decline: Decline | None = None
     """Why it last declined. This stays set if it is asked again."""
@@ -116,7 +116,7 @@ class Round:
 
     @property
     def done(self) -> float:
-        """Fraction of all tasks that is done, 0 to 1, as last reported."""
+        """Fraction of all orders that is done, 0 to 1, as last reported."""
         if not self.participants:
             return 0.0
         shares = [

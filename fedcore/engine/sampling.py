@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.engine.round import Answered
 from fedcore.engine.slots import suspended_slots
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.seeds import shuffled_indexes
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def available(state: SharedState, current: Round, indexes: Iterable[int]) -> Ite
         if index in current.participants:
             continue
         worker = state.members.live_at(index)
-        if worker is not None and TaskKind.TRAIN in worker.kinds:
+        if worker is not None and OrderKind.TRAIN in worker.kinds:
             yield worker
 
 

@@ -29,7 +29,7 @@ class EngineState(BaseModel):
     metrics_version: int | None = None
     counted: dict[int, int] = {}
     """For each worker index, the last round that included the worker's update. See
-    `TaskOrder.counted`."""
+    `Order.counted`."""
     retained: list[int] = []
     """Earlier versions that stay on disk, see `Feature.save`."""
 

@@ -17,7 +17,7 @@ from fedcore.engine.state import EndRequest, rounded
 from fedcore.engine.welcome import make_welcome
 from fedcore.protocol.causes import Departure, DepartureCause
 from fedcore.protocol.events import SiteReported, WorkerLeft, WorkerLost, WorkerRegistered
-from fedcore.protocol.messages import FaultCode, HeartbeatReply, TaskKind, TaskOrder
+from fedcore.protocol.messages import FaultCode, HeartbeatReply, Order, OrderKind
 from fedcore.protocol.reasons import RETIRED, EndReason
 
 if TYPE_CHECKING:
@@ -32,8 +32,8 @@ SITE_REMOVED = "its site is suspended, or was removed from the job"
 """Reason in `WorkerLeft` if the worker's site has lost its slot."""
 _OUTVOTED = "its fingerprint differs from that of most workers"
 
-WAIT = TaskOrder(kind=TaskKind.WAIT)
-RETIRE = TaskOrder(kind=TaskKind.STOP, reason=RETIRED)
+WAIT = Order(kind=OrderKind.WAIT)
+RETIRE = Order(kind=OrderKind.STOP, reason=RETIRED)
 SUPERSEDED = HeartbeatReply(superseded=True, deadline_seconds=0.0)
 
 
@@ -131,7 +131,7 @@ class Sessions:
         """Let a worker take part, and forget the failures of its predecessors."""
         self._state.given_up.pop(worker.index, None)
         self.departures.pop(worker.index, None)
-        if TaskKind.FINISH in worker.kinds:
+        if OrderKind.FINISH in worker.kinds:
             self.can_finish = True
         self._note_live(worker, worker.registration_kind)
 
@@ -152,7 +152,7 @@ class Sessions:
         if participant.answered is Answered.EXHAUSTED and is_site and is_needed:
             participant.ask_again()
 
-        # The round does not wait for a new process, which begins the task from the start and would
+        # The round does not wait for a new process, which begins the order from the start and would
         # hold up the others.
         is_new_process = has_stalled or worker.registration_kind != "reconnect"
         if is_new_process:
@@ -223,7 +223,7 @@ class Sessions:
 
     def _retire(self, worker: Worker) -> None:
         """Tell a worker that was removed by scaling down to stop."""
-        request = self.polls.take(worker.session, PollKind.TASK)
+        request = self.polls.take(worker.session, PollKind.ORDER)
         if request is not None:
             self._state.answer(request.ticket, RETIRE)
         self._release_polls(worker.session)
@@ -268,7 +268,7 @@ class Sessions:
     def _release_polls(self, session: str) -> None:
         """Answer the long polls of a session that ends."""
         self._state.trips.take_superseded(session)
-        request = self.polls.take(session, PollKind.TASK)
+        request = self.polls.take(session, PollKind.ORDER)
         if request is not None:
             self._state.answer(request.ticket, WAIT)
         heartbeat = self.polls.take(session, PollKind.HEARTBEAT)

@@ -4,7 +4,7 @@
 stage      meaning                                next stage
 ========== ====================================== ==================================================
 STARTING   waits until enough workers are live    BETWEEN
-BETWEEN    no task is open                        INIT, OPEN when enough workers are live, or
+BETWEEN    no order is open                       INIT, OPEN when enough workers are live, or
                                                   EVALUATING; CLOSING to replace an outdated request
 INIT       one worker creates the initial weights CLOSING
 OPEN       a round collects updates               CLOSING or SUMMING when it has enough of them
@@ -115,7 +115,7 @@ class SharedState:
         """The last round that this process closed."""
         self.counted: dict[int, int] = {}
         """For each worker index, the last round that included the worker's update. See
-        `TaskOrder.counted`."""
+        `Order.counted`."""
         self.metrics: dict[str, float] = {}  # of the latest evaluation
         self.metrics_version: int | None = None  # the version that `metrics` describes
         self.has_noisy_metrics = False
@@ -161,7 +161,7 @@ class SharedState:
         self.pending_end: EndRequest | None = None  # requested by `stop`
         self.end: msg.JobEnd | None = None
         self.changed = False
-        """Set this when workers may have new tasks or obsolete ones. The dispatcher then answers
+        """Set this when workers may have new orders or obsolete ones. The dispatcher then answers
         their long polls."""
         self.effects: list[msg.Effect] = []
 
@@ -385,13 +385,13 @@ class SharedState:
             bytes=size_bytes,
             staleness_rounds=staleness,
             base_version=round_number - 1,
-            **self._task_fields(worker, round_number, result),
+            **self._order_fields(worker, round_number, result),
             **_reported_fields(content),
         )
         self.record(event)
         return event
 
-    def _task_fields(self, worker: Worker, round_number: int, result: Result) -> dict[str, Any]:
+    def _order_fields(self, worker: Worker, round_number: int, result: Result) -> dict[str, Any]:
         """Return the fields of an update's event that are known only for the latest round."""
         if self.round is None or self.round.number != round_number:
             return {"epochs": None}

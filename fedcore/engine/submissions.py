@@ -8,8 +8,8 @@ from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.hopeless_jobs import note_failure
 from fedcore.engine.repeated_failures import Failure
 from fedcore.engine.report_kinds import (
-    CompletedTask,
-    DeclinedTask,
+    CompletedOrder,
+    DeclinedOrder,
     DeferredResult,
     ExchangeStep,
     UploadedUpdate,
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
     from fedcore.engine.evaluators import Evaluators
     from fedcore.engine.feature import Feature
-    from fedcore.engine.final_tasks import FinalTasks
+    from fedcore.engine.final_orders import FinalOrders
     from fedcore.engine.initialization import Initialization
     from fedcore.engine.membership import Worker
     from fedcore.engine.report_kinds import ReportKind
@@ -47,7 +47,7 @@ class Submissions:
         initialization: Initialization,
         training: TrainingRounds,
         evaluators: Evaluators,
-        final: FinalTasks,
+        final: FinalOrders,
     ) -> None:
         """Keep the stages to which reports are handed."""
         self._state = state
@@ -83,7 +83,7 @@ class Submissions:
     def discard_upload(self, submission: msg.SubmitUpdate) -> None:
         """Have the upload that a report names deleted, if there is one."""
         kind = submission.kind
-        if isinstance(kind, UploadedUpdate | DeclinedTask) and kind.upload:
+        if isinstance(kind, UploadedUpdate | DeclinedOrder) and kind.upload:
             self._state.emit(msg.DiscardUpload(kind.upload))
 
     # -- reports -----------------------------------------------------------------------------------
@@ -101,19 +101,19 @@ class Submissions:
 
         if isinstance(submission.kind, ExchangeStep):
             return self._submit_step(worker, submission, now)
-        if self._answers_final_task(submission):
+        if self._answers_final_order(submission):
             self.discard_upload(submission)
             return self._final.accept(worker, submission)
         return self._submit_update(worker, submission, now)
 
-    def _answers_final_task(self, submission: msg.SubmitUpdate) -> bool:
+    def _answers_final_order(self, submission: msg.SubmitUpdate) -> bool:
         """Return whether a report answers an evaluate or finish order, not init or train."""
         match submission.kind:
-            case CompletedTask():
+            case CompletedOrder():
                 return True
             case DeferredResult() if submission.failed_check is None:
                 return self._final.is_for(submission.round, submission.content.base)
-            case DeclinedTask():
+            case DeclinedOrder():
                 # Match by round, not by base: an aborted round has the same base.
                 return self._final.is_for(submission.round)
             case _:
@@ -148,12 +148,12 @@ class Submissions:
         verdict = self._judge(worker, submission.round, content.base, kind)
         if verdict is not Result.ACCEPTED:
             self.discard_upload(submission)
-            if not isinstance(kind, DeclinedTask):
+            if not isinstance(kind, DeclinedOrder):
                 self._state.record_submission(worker, submission, verdict, now)
             return SubmitReply(result=str(verdict), reason=self._training.explain(worker, verdict))
 
-        # 2. Let a worker decline its task.
-        if isinstance(kind, DeclinedTask):
+        # 2. Let a worker decline its order.
+        if isinstance(kind, DeclinedOrder):
             self.discard_upload(submission)
             if self._state.stage is Stage.INIT:
                 self._initialization.decline(worker)

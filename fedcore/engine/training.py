@@ -19,7 +19,7 @@ from fedcore.protocol.events import (
     TaskSent,
     UpdateDeclined,
 )
-from fedcore.protocol.messages import TaskKind, TaskOrder, WorkOrder
+from fedcore.protocol.messages import Order, OrderKind, WorkOrder
 from fedcore.protocol.reasons import SUCCESSES, Outcome, Result
 from fedcore.protocol.seeds import task_seed
 
@@ -74,7 +74,7 @@ class TrainingRounds:
         self._closing_events: list[Event] = []
         """The events of the closed round. They are recorded once its global model is on disk."""
         self._unresponsive: set[int] = set()
-        """Indexes of the workers that have missed a round's deadline and not asked for a task
+        """Indexes of the workers that have missed a round's deadline and not asked for an order
         since. They may be hung."""
 
     @property
@@ -135,14 +135,14 @@ class TrainingRounds:
         is_rejoining = now < self._state.rejoin.until
         return self._join(worker, waited_for=is_rejoining)
 
-    def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
-        """Return the training order for a worker that asks for a task, and record it as sent.
+    def send_order(self, worker: Worker, now: float) -> Order | None:
+        """Return the training order for a worker that asks for one, and record it as sent.
 
         Return None if it has nothing to do.
         """
         state = self._state
         current = self._round
-        if TaskKind.TRAIN not in worker.kinds:
+        if OrderKind.TRAIN not in worker.kinds:
             return None
         # A round that samples its workers is closed to the others. In any other round,
         # `_participant` adds a worker that is not a participant yet.
@@ -153,9 +153,9 @@ class TrainingRounds:
             return None
 
         assert state.model is not None
-        evaluate = current.evaluate_base and TaskKind.EVALUATE in worker.kinds
+        evaluate = current.evaluate_base and OrderKind.EVALUATE in worker.kinds
         participant.sent_at = now
-        participant.done = 0.0  # the fraction of the task
+        participant.done = 0.0  # the fraction of the order
         self._unresponsive.discard(worker.index)
         participant.has_long_grace = True
         participant.knows_limit = False
@@ -170,8 +170,8 @@ class TrainingRounds:
                 evaluate=evaluate,
             )
         )
-        return TaskOrder(
-            kind=TaskKind.TRAIN,
+        return Order(
+            kind=OrderKind.TRAIN,
             round=current.number,
             base=state.model.to_wire(),
             work=WorkOrder(epochs=epochs, deadline_seconds=state.remaining_seconds(now)),
@@ -190,7 +190,7 @@ class TrainingRounds:
         return state.exchange is None or worker.index in state.exchange.members
 
     def note_progress(self, worker: Worker, done: float, now: float) -> None:
-        """Store the fraction of its task that a worker has done, and give it time if need be."""
+        """Store the fraction of its order that a worker has done, and give it time if need be."""
         state = self._state
         if state.stage is not Stage.OPEN:
             return
@@ -320,10 +320,10 @@ class TrainingRounds:
                 current.evaluations[worker.index] = evaluation
         # A site rounds the fraction that it reports, possibly to less than it can have done.
         participant.fraction = max(content.fraction, state.spec.min_fraction)
-        if participant.sent_at is not None:  # else the task was sent before a restart
+        if participant.sent_at is not None:  # else the order was sent before a restart
             participant.trip_seconds = max(arrived - participant.sent_at, 0.0)
         for feature in self._features:
-            feature.on_accept(worker, TaskKind.TRAIN, content)
+            feature.on_accept(worker, OrderKind.TRAIN, content)
         self._protocol.accept(worker, submission, arrived)
 
     def decline(self, worker: Worker, decline: Decline) -> None:

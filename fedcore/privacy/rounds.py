@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from fedcore.engine.round import Round
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState
-    from fedcore.protocol.messages import Hello, ReportContent, TaskOrder
+    from fedcore.protocol.messages import Hello, Order, ReportContent
 
 _MAX_NAMES = 5
 
@@ -74,7 +74,7 @@ class PrivateRounds(Feature):
         if self.state.spec.simulation is None:
             self._charged_rounds[_ledger_owner(self.state, worker)] = round_number
 
-    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+    def on_order(self, worker: Worker, order: Order) -> Order:
         """Set ``charged``, so that a worker that has lost its ledger does not count from zero."""
         charged = self._charged_rounds.get(_ledger_owner(self.state, worker))
         return order.model_copy(update={"charged": charged})
@@ -150,7 +150,7 @@ class PrivacyClaims(Feature):
             self._epsilons[owner] = epsilon
             self.state.record(EpsilonClaimed(worker=worker.name, epsilon=epsilon))
 
-    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+    def on_order(self, worker: Worker, order: Order) -> Order:
         """Remind a worker of its claim, so that it notices a lost ledger."""
         epsilon = self._epsilons.get(_ledger_owner(self.state, worker))
         return order.model_copy(update={"claimed_epsilon": epsilon})

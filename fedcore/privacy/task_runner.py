@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
     from fedcore.client.task_runner import TaskProfile
     from fedcore.metrics.pooling import ClientMetrics
-    from fedcore.protocol.messages import TaskOrder, Welcome
+    from fedcore.protocol.messages import Order, Welcome
     from fedcore.tasks.task import Weights
 
 
@@ -110,7 +110,7 @@ class PrivateTaskRunner(TaskRunner):
 
     def train(
         self,
-        order: TaskOrder,
+        order: Order,
         file: WeightsFile,
         activity: Activity,
         request: RequestFile | None = None,
@@ -149,7 +149,7 @@ class PrivateTaskRunner(TaskRunner):
             update={"samples": self._budget.samples, "epsilon": self._budget.epsilon}
         )
 
-    def _evaluate_task(self, weights: Weights, order: TaskOrder, version: int) -> ClientMetrics:
+    def _evaluate_task(self, weights: Weights, order: Order, version: int) -> ClientMetrics:
         values = self._evaluate_records(weights, version)
         with _exit_on_accounting_error():
             self._budget.check_ledger(order.charged)

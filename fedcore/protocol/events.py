@@ -328,7 +328,7 @@ class RoundProgressed(Event):
 
 
 class TaskSent(Event):
-    """A training task was sent to a worker."""
+    """A training order was sent to a worker."""
 
     omitted_if_none = frozenset({"steps"})
 
@@ -352,7 +352,7 @@ class TaskSuperseded(Event):
     worker: str
     attempt: int = 1
     round_trip_s: float
-    """From sending the task to the worker's next request for one."""
+    """From sending the order to the worker's next request for one."""
 
 
 class UpdateReceived(Event):
@@ -369,7 +369,7 @@ class UpdateReceived(Event):
     reason: str = ""
     """Check that a rejected update failed."""
     round_trip_s: float | None = None
-    """From sending the task to the last byte of the update."""
+    """From sending the order to the last byte of the update."""
     train_s: float | None = None
     """Training time that the worker reported."""
     wait_s: float | None = None

@@ -48,8 +48,8 @@ call unnecessary."""
 COMPRESSION_HEADER = "Fedcore-Compression"
 """Upload header that names the `Compression` of the body, if it has one."""
 NEXT_HEADER = "Fedcore-Next"
-"""Upload header that asks for the next task: a `NextRequest` as JSON, or ``1`` for the defaults. It
-requires `REPORT_HEADER`."""
+"""Upload header that asks for the next order: a `NextRequest` as JSON, or ``1`` for the defaults.
+It requires `REPORT_HEADER`."""
 SUM64_HEADER = "Fedcore-Sum64"
 """Upload header with the checksum of the body (`fedcore.protocol.checksum`). The coordinator
 refuses a body that does not match."""
@@ -85,14 +85,14 @@ MAX_ANSWER_BYTES = 2 * 2**20
 """Maximum size of a response to a worker. The largest is the welcome, with up to 256 Ki characters
 of parameters."""
 MAX_ATTACHED_BYTES = 2**20
-"""Largest global model that is sent along with its task. For a larger one, a request costs little
+"""Largest global model that is sent along with its order. For a larger one, a request costs little
 next to the transfer."""
 MAX_MODEL_BYTES = 2**40
 """Largest model that a worker downloads."""
 DEFAULT_MAX_INITIAL_BYTES = 2 * 2**30
 """Largest initial weights that a worker may upload by default: about 500 million float32 values."""
 MAX_REASON_CHARS = 512
-"""Maximum length of a reason for declining a task."""
+"""Maximum length of a reason for declining an order."""
 BUDGET_SPENT = "privacy_budget_spent"
 """Reason for declining training that would exceed the worker's privacy budget."""
 MAX_EPSILON = 50.0
@@ -133,8 +133,8 @@ class FaultCode(IntEnum):
     FINISHED = 8  # the job is over
 
 
-class TaskKind(StrEnum):
-    """Kind of a task.
+class OrderKind(StrEnum):
+    """Kind of an order.
 
     A worker declares which of the first five it can do; every worker understands the last two.
     """
@@ -227,7 +227,7 @@ class Hello(Message):
     in a `Welcome`. A job that depends on them admits no other worker."""
     client: str = Field("", max_length=128)
     token: str = Field("", max_length=4096, repr=False)
-    tasks: frozenset[TaskKind] = frozenset({TaskKind.TRAIN})
+    tasks: frozenset[OrderKind] = frozenset({OrderKind.TRAIN})
     fingerprint: str = Field("", max_length=1024)
     """Hash of the parts of the model that are never sent but must be the same on all workers, such
     as a frozen backbone under trained adapters. If it is empty, it is not compared. Hashes of
@@ -386,7 +386,7 @@ class Welcome(Message):
     """For a worker that only evaluates: True if the others get ``privacy``, so that its task can
     build the same model as theirs."""
     baselines: bool | None = None
-    """True if the last order asks the worker to train alone; see `TaskOrder.baseline`."""
+    """True if the last order asks the worker to train alone; see `Order.baseline`."""
     methods: list[str] | None = Field(None, min_length=1, max_length=16)
     """Set if the job has a strategy: the task's methods that its requests may name
     (`fedcore.aggregation.tensors.request`)."""
@@ -428,7 +428,7 @@ class Welcome(Message):
 
 
 class Base(Message):
-    """The global model that a task starts from.
+    """The global model that an order starts from.
 
     ``id`` is the hex XXH3-128 of its file, and ``href`` its download path.
     """
@@ -443,8 +443,8 @@ class Base(Message):
 
 
 class WorkOrder(Message):
-    """Amount of work in a task: ``epochs`` over the local data, within ``deadline_seconds`` of the
-    response.
+    """Amount of work in an order: ``epochs`` over the local data, within ``deadline_seconds`` of
+    the response.
     """
 
     epochs: float = Field(ge=0, le=1000)
@@ -465,7 +465,7 @@ class WorkOrder(Message):
 
 
 class BaselineOrder(Message):
-    """The part of a ``finish`` task that asks a worker to train alone from the initial model, and
+    """The part of a ``finish`` order that asks a worker to train alone from the initial model, and
     to compare the result.
     """
 
@@ -495,7 +495,7 @@ class SumStep(StrEnum):
 
 
 class SumOrder(Message):
-    """The part of a ``sum`` task that says what to do. Members that are empty are not sent."""
+    """The part of a ``sum`` order that says what to do. Members that are empty are not sent."""
 
     step: SumStep
     cohort: SumCohort | None = None
@@ -552,10 +552,13 @@ class SumAnswer(Message):
     """The worker was restarted and has lost its protocol state."""
 
 
-class TaskOrder(Message):
-    """Result of ``fedcore.next_task``: what the worker has to do next."""
+class Order(Message):
+    """Result of ``fedcore.next_task``: what the worker has to do next.
 
-    kind: TaskKind
+    Names on the wire and in the event log call it a task.
+    """
+
+    kind: OrderKind
     round: int = 0
     """Round to train for; 0 for init; for evaluate and finish the version to use."""
     base: Base | None = None
@@ -568,7 +571,7 @@ class TaskOrder(Message):
     evaluate: bool = False
     """Whether to evaluate the global model on local validation data, before any training."""
     clients: str = ""
-    """The simulated clients that the task is for, such as ``3,17-19``; empty if there are none."""
+    """The simulated clients that the order is for, such as ``3,17-19``; empty if there are none."""
     evaluators: str | None = None
     """For train, if the sample in ``clients`` is secret: a separate, public sample of simulated
     clients, which evaluate the global model.
@@ -609,8 +612,8 @@ class HeartbeatReply(Message):
     superseded: bool
     deadline_seconds: float
     train_limit_seconds: float | None = None
-    """For a task with `WorkOrder.fraction`: when the training has taken this long, stop at the next
-    batch and send the result, which counts."""
+    """For an order with `WorkOrder.fraction`: when the training has taken this long, stop at the
+    next batch and send the result, which counts."""
 
 
 _Intervals: TypeAlias = Annotated[
@@ -702,7 +705,7 @@ class ReportContent(Message):
     train_metric_samples: dict[str, _Count] = Field(default_factory=dict, max_length=MAX_METRICS)
     """Likewise for ``train_metrics``."""
     scores: tuple[ModelScore, ...] = Field((), max_length=1200)
-    """The answer to `TaskOrder.baseline`."""
+    """The answer to `Order.baseline`."""
     baseline_problem: str = Field("", max_length=MAX_REASON_CHARS)
     """Why ``scores`` lacks a model."""
     warnings: tuple[ModelWarning, ...] = Field((), max_length=len(ModelWarning))
@@ -719,11 +722,11 @@ class ReportContent(Message):
     state instead."""
     skipped_rest: bool = False
     """Whether a restart made the worker's script skip the code after `fedcore.sync`, in the last
-    epoch of the round `TaskOrder.counted`."""
+    epoch of the round `Order.counted`."""
 
 
 class UpdateReport(ReportContent):
-    """Parameter of ``fedcore.submit``: an update, or the result of an evaluate or finish task.
+    """Parameter of ``fedcore.submit``: an update, or the result of an evaluate or finish order.
 
     The fields below determine the kind of the report; see `fedcore.engine.report_kinds`.
     """
@@ -771,15 +774,15 @@ class StatusReply(Message):
 
 
 class NextRequest(Message):
-    """Asks for the worker's next task in the response to an upload or to ``fedcore.submit``, which
+    """Asks for the worker's next order in the response to an upload or to ``fedcore.submit``, which
     saves a request.
     """
 
     wait_seconds: float = Field(0.1, ge=0)
-    """How long the coordinator may hold the response while it waits for a task; at most one
+    """How long the coordinator may hold the response while it waits for an order; at most one
     heartbeat interval."""
     model: bool = False
-    """Whether to attach the task's global model if it is small, which saves the request for the
+    """Whether to attach the order's global model if it is small, which saves the request for the
     download."""
     kept: int | None = None
     """The version that the worker has kept, if the job sends deltas."""
@@ -799,7 +802,7 @@ class NextRequest(Message):
 class NextReply(Message):
     """The part of a response that answers a `NextRequest`."""
 
-    task: TaskOrder | None = None
+    task: Order | None = None
     waited_seconds: float | None = None
     """How long the response was delayed."""
     attached: str | None = None

@@ -28,7 +28,7 @@ from fedcore.runs.state import RunState
 from fedcore.spec.main_metric import leading_metric, main_first
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
     from datetime import datetime
 
     from fedcore.protocol.interval_types import Uncertainty
@@ -63,7 +63,7 @@ class WorkerTotals:
 
     worker: str
     rounds: int
-    """Number of rounds in which it was given a task."""
+    """Number of rounds in which it was given an order."""
     accepted: int
     late: int
     missing: int
@@ -71,7 +71,7 @@ class WorkerTotals:
     trip_median_s: float | None
     trip_max_s: float | None
     epochs: tuple[float, float] | None
-    """Smallest and largest task."""
+    """Smallest and largest order."""
     restarts: int
 
     @property
@@ -159,11 +159,6 @@ class RunHistory:
             for version, metrics in sorted(self.measured.items())
             if metric in metrics
         }
-
-    def all_entries(self) -> Iterator[WorkerRound]:
-        """Yield the entries of all workers in all rounds."""
-        for entries in self.entries.values():
-            yield from entries.values()
 
     def worker_totals(self) -> list[WorkerTotals]:
         """Return the totals of each worker, worst first."""

@@ -207,7 +207,7 @@ def _read_tar(tar_bytes: bytes) -> list[tuple[str, ArchivedFile]]:
     return files
 
 
-def unpack(data: bytes, sha256: str | None, folder: Path, max_bytes: int = MAX_BYTES) -> None:
+def unpack(data: bytes, sha256: str | None, folder: Path) -> None:
     """Verify an archive and unpack it into a new folder.
 
     Raises
@@ -215,7 +215,7 @@ def unpack(data: bytes, sha256: str | None, folder: Path, max_bytes: int = MAX_B
     ProjectError
         As for `read_archive`, or a file cannot be written. The folder then does not exist.
     """
-    files = read_archive(data, sha256, max_bytes)
+    files = read_archive(data, sha256)
     folder.mkdir(parents=True)
     try:
         for name, file in files.items():

@@ -16,7 +16,7 @@ from fedcore.engine.feature import Feature
 from fedcore.engine.state import EndRequest, Stage, rounded
 from fedcore.privacy.rounds import out_of_budget
 from fedcore.protocol.events import ClientResult, ClientsEvaluated, RoundProgressed
-from fedcore.protocol.messages import ClientSums, TaskKind
+from fedcore.protocol.messages import ClientSums, OrderKind
 from fedcore.protocol.reasons import EndReason
 from fedcore.simulation.assignment import among, assigned_clients, sample_clients
 from fedcore.spec.indexes import format_indexes
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from fedcore.engine.round import Round
     from fedcore.engine.state import SharedState
     from fedcore.privacy.client_level.curator import Curator
-    from fedcore.protocol.messages import Hello, ReportContent, TaskOrder, Welcome
+    from fedcore.protocol.messages import Hello, Order, ReportContent, Welcome
     from fedcore.spec import Spec
 
 _PROGRESS_SECONDS = 5.0
@@ -72,12 +72,12 @@ class SimulatedRounds(Feature):
         self._counts = Counter()
         self._progress_at = current.opened_at
 
-    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
-        """Name the process's sampled clients for training, and all of them for the final tasks."""
-        if order.kind not in {TaskKind.TRAIN, TaskKind.EVALUATE, TaskKind.FINISH}:
+    def on_order(self, worker: Worker, order: Order) -> Order:
+        """Name the process's sampled clients for training, and all of them for the final orders."""
+        if order.kind not in {OrderKind.TRAIN, OrderKind.EVALUATE, OrderKind.FINISH}:
             return order
         assigned = assigned_clients(self.state.spec, worker.index)
-        clients = among(self._sampled, assigned) if order.kind is TaskKind.TRAIN else assigned
+        clients = among(self._sampled, assigned) if order.kind is OrderKind.TRAIN else assigned
         return order.model_copy(update={"clients": format_indexes(clients)})
 
     def on_progress(self, current: Round, now: float) -> None:
@@ -98,9 +98,9 @@ class SimulatedRounds(Feature):
                 ClientsEvaluated(version=round_number, worker=worker.name, results=results)
             )
 
-    def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:  # noqa: ARG002 - the signature of the hook
+    def on_accept(self, worker: Worker, kind: OrderKind, content: ReportContent) -> None:  # noqa: ARG002 - the signature of the hook
         """Count the clients behind an update."""
-        if task is TaskKind.TRAIN:
+        if kind is OrderKind.TRAIN:
             self._counts.update(content.model_dump(include=_CLIENT_COUNTS))
 
     def check_open(self, current: Round) -> EndRequest | None:
@@ -176,10 +176,10 @@ class SecretlySampledRounds(SimulatedRounds):
         super().on_open(current)
         self._secret_sample = self._curator.sample(current.number)
 
-    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+    def on_order(self, worker: Worker, order: Order) -> Order:
         """Name the process's part of both samples."""
         order = super().on_order(worker, order)
-        if order.kind is not TaskKind.TRAIN:
+        if order.kind is not OrderKind.TRAIN:
             return order
         assigned = assigned_clients(self.state.spec, worker.index)
         training = format_indexes(among(self._secret_sample, assigned))

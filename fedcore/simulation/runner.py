@@ -37,7 +37,7 @@ from fedcore.protocol.messages import (
     INLINE_LIMIT_BYTES,
     MAX_REASON_CHARS,
     MAX_SAMPLES,
-    TaskKind,
+    OrderKind,
     UpdateReport,
 )
 from fedcore.protocol.seeds import task_seed
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.lifecycle import UploadSettings
     from fedcore.client.options import WorkerOptions
-    from fedcore.protocol.messages import ClientSums, TaskOrder, Welcome
+    from fedcore.protocol.messages import ClientSums, Order, Welcome
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
 
@@ -132,15 +132,15 @@ class SimulatedClients:
         """Return what the worker registers with, judging by its first client that has data."""
         abilities = (client.abilities for _, client in self._usable_clients(self._indexes))
         first = next(abilities, Abilities(samples=1))
-        tasks = first.tasks | {TaskKind.EVALUATE}  # any other client may have validation data
+        tasks = first.tasks | {OrderKind.EVALUATE}  # any other client may have validation data
         # Even without any data, the first process trains the pooled model.
         if self._welcome.baselines:
-            tasks |= {TaskKind.FINISH}
+            tasks |= {OrderKind.FINISH}
         return replace(first, tasks=tasks, private=self._welcome.privacy is not None)
 
     # -- orders ------------------------------------------------------------------------------------
 
-    def initialize(self, order: TaskOrder) -> Contribution:
+    def initialize(self, order: Order) -> Contribution:
         """Let the first client that has data create the initial weights."""
         for index, client in self._usable_clients(self._indexes):
             with _naming_client(index):
@@ -151,7 +151,7 @@ class SimulatedClients:
 
     def train(
         self,
-        order: TaskOrder,
+        order: Order,
         file: WeightsFile,
         activity: Activity,
         request: RequestFile | None = None,
@@ -196,9 +196,13 @@ class SimulatedClients:
         report = self._report_round(order, sampled, results, evaluation)
         return Contribution(report, running_sum.encode())
 
-    def _evaluate_before_training(self, order: TaskOrder, file: WeightsFile) -> dict[str, Any]:
+    def _evaluate_before_training(self, order: Order, file: WeightsFile) -> dict[str, Any]:
         """Let the order's evaluators evaluate its global model; return the fields for a report."""
-        changes = {"kind": TaskKind.EVALUATE, "round": order.round - 1, "clients": order.evaluators}
+        changes = {
+            "kind": OrderKind.EVALUATE,
+            "round": order.round - 1,
+            "clients": order.evaluators,
+        }
         evaluation = order.model_copy(update=changes)
         report = _merge_reports(evaluation, self.evaluate_each(evaluation, file).values())
         return ClientMetrics.of_evaluation(report).evaluation_fields()
@@ -207,7 +211,7 @@ class SimulatedClients:
         self,
         index: int,
         client: Client,
-        order: TaskOrder,
+        order: Order,
         request: RequestFile | None,
         activity: Activity,
         results: _RoundResults,
@@ -232,7 +236,7 @@ class SimulatedClients:
         results.add_result(_ClientResult(index, file, contribution, max_samples))
         return True
 
-    def _reject(self, order: TaskOrder, index: int, problem: str) -> None:
+    def _reject(self, order: Order, index: int, problem: str) -> None:
         """Record that a client's update is not in the sum, and roll its state back."""
         log_event("update_rejected", at="warning", round=order.round, client=index, reason=problem)
         if self._has_client_privacy:
@@ -241,7 +245,7 @@ class SimulatedClients:
 
     def _report_round(
         self,
-        order: TaskOrder,
+        order: Order,
         sampled: list[int],
         results: _RoundResults,
         evaluation: dict[str, Any],
@@ -258,17 +262,17 @@ class SimulatedClients:
         }
         return _merge_reports(order, results.reports).model_copy(update=fields)
 
-    def evaluate(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
+    def evaluate(self, order: Order, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file`` on the validation data of the clients."""
         reports = self.evaluate_each(order, file)
         merged = _merge_reports(order, reports.values())
         return merged.model_copy(update={"client_results": _encode_results(reports)})
 
-    def evaluate_each(self, order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:
+    def evaluate_each(self, order: Order, file: WeightsFile) -> dict[int, UpdateReport]:
         """Return the evaluation of each client, by index."""
         return self._call_clients(order, file, Client.evaluate)
 
-    def finish(self, order: TaskOrder, file: WeightsFile) -> UpdateReport:
+    def finish(self, order: Order, file: WeightsFile) -> UpdateReport:
         """Hand the final model in ``file`` to each client."""
         reports = self._call_clients(order, file, Client.finish)
         failed = [index for index, report in reports.items() if report.declined]
@@ -281,9 +285,9 @@ class SimulatedClients:
 
     def _call_clients(
         self,
-        order: TaskOrder,
+        order: Order,
         file: WeightsFile,
-        method: Callable[[Client, TaskOrder, WeightsFile], UpdateReport],
+        method: Callable[[Client, Order, WeightsFile], UpdateReport],
     ) -> dict[int, UpdateReport]:
         """Call a method of each of the order's clients, and return the reports by index."""
         self._discard_uncounted(order)
@@ -293,7 +297,7 @@ class SimulatedClients:
                 reports[index] = method(client, order, file.copy())
         return reports
 
-    def _discard_uncounted(self, order: TaskOrder) -> None:
+    def _discard_uncounted(self, order: Order) -> None:
         """Roll back all clients if this process's last sum was not aggregated.
 
         This cannot wait until a client is sampled again, because a later sum may have been
@@ -475,13 +479,13 @@ def _encode_results(reports: dict[int, UpdateReport]) -> str:
     return ""
 
 
-def _decline_for_all(order: TaskOrder, problems: dict[int, str]) -> UpdateReport:
+def _decline_for_all(order: Order, problems: dict[int, str]) -> UpdateReport:
     """Return the report for a request that needs the answers of all clients, but lacks some."""
     listed = "; ".join(f"client {index}: {problem}" for index, problem in problems.items())
     return _merge_reports(order, []).model_copy(update={"declined": Decline.permanent(listed).text})
 
 
-def _merge_reports(order: TaskOrder, reports: Collection[UpdateReport]) -> UpdateReport:
+def _merge_reports(order: Order, reports: Collection[UpdateReport]) -> UpdateReport:
     """Return one report for several clients.
 
     Each mean is weighted by the samples of the clients that reported it.

@@ -30,7 +30,7 @@ _UNKNOWN_ROUND_SECONDS = 0.2
 class Kill:
     """Kill a process in a round.
 
-    A worker is killed when it has received its task, an evaluator when the round opens, and the
+    A worker is killed when it has received its order, an evaluator when the round opens, and the
     coordinator at a random time.
     """
 
@@ -148,7 +148,7 @@ class Faults:
                 for kill in self._pop_waiting_kills(event.round, lambda kill: kill.index is None):
                     delay = self._random.random() * self._round_seconds
                     self._scheduled.append(_ScheduledKill(now + delay, kill))
-                # No event says when an evaluator gets its task, so kill it as the round opens.
+                # No event says when an evaluator gets its order, so kill it as the round opens.
                 kills = self._pop_waiting_kills(
                     event.round, lambda kill: kill.index in self._evaluators
                 )

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.capabilities import Option
-    from fedcore.protocol.messages import TaskOrder, UpdateReport, Welcome
+    from fedcore.protocol.messages import Order, UpdateReport, Welcome
     from fedcore.simulation.baselines.trainer import ComparisonWriter
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
@@ -137,7 +137,7 @@ def assemble(
     runner = create_runner(create_task, welcome, options, state_dir, round_sample_count)
     client = Client(runner, upload, state_dir)
 
-    def evaluate(order: TaskOrder, file: WeightsFile) -> dict[int, UpdateReport]:
+    def evaluate(order: Order, file: WeightsFile) -> dict[int, UpdateReport]:
         return {welcome.index: client.evaluate(order, file.copy())}
 
     baselines = None

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from threading import Event
 
     from fedcore.client.options import WorkerOptions
-    from fedcore.protocol.messages import TaskOrder, Welcome
+    from fedcore.protocol.messages import Order, Welcome
     from fedcore.simulation.baselines.trainer import ComparisonWriter
     from fedcore.worker.gate import Gate
     from fedcore.worker.session import SiteProof
@@ -25,7 +25,7 @@ class LateDelivery:
 
     welcome: Welcome
     """The job's terms."""
-    order: TaskOrder
+    order: Order
     """The order to finish, which the worker has missed."""
     file: bytearray
     end_reason: str

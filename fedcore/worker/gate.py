@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from fedcore.client.exit_status import ExitStatus
     from fedcore.client.lifecycle import Contribution
     from fedcore.client.options import WorkerOptions
-    from fedcore.protocol.messages import Hello, TaskOrder, UpdateReport, Welcome
+    from fedcore.protocol.messages import Hello, Order, UpdateReport, Welcome
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
 
@@ -62,8 +62,8 @@ class Gate:
         """Refuse to go on if another run than the admitted one has started at the same address."""
 
     def admit(
-        self, order: TaskOrder, model: memoryview | None, request: RequestFile | None
-    ) -> tuple[TaskOrder, Contribution | None]:
+        self, order: Order, model: memoryview | None, request: RequestFile | None
+    ) -> tuple[Order, Contribution | None]:
         """Charge a request before the task runs.
 
         Return the order to carry out, and the answer if there is one already.
@@ -79,7 +79,7 @@ class Gate:
         """Return the weight of the admitted request's update, given the task's sample count."""
         return samples
 
-    def settle(self, order: TaskOrder, answer: Contribution) -> Contribution:  # noqa: ARG002 - for the subclass
+    def settle(self, order: Order, answer: Contribution) -> Contribution:  # noqa: ARG002 - for the subclass
         """Record the task's answer to the admitted request, and return what may be sent of it."""
         return answer
 
@@ -94,7 +94,7 @@ class Gate:
         """Return the fraction of the work that a heartbeat reports."""
         return done
 
-    def clear_report(self, order: TaskOrder, answer: Contribution) -> UpdateReport:  # noqa: ARG002 - for the subclass
+    def clear_report(self, order: Order, answer: Contribution) -> UpdateReport:  # noqa: ARG002 - for the subclass
         """Return the report to send. With secure aggregation, its metrics go under the masks."""
         report = answer.report
         if self._options.has_demands:

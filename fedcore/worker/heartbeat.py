@@ -3,7 +3,7 @@
 The responses tell it as soon as its round is over and its work is no longer needed.
 
 One thread sends them on its own connection. During a round, the coordinator responds when the round
-is over or a heartbeat interval has passed. The first heartbeat is sent after 0.2 s, so short tasks
+is over or a heartbeat interval has passed. The first heartbeat is sent after 0.2 s, so short orders
 send none. Work outside of a round, such as an upload, cannot be superseded, so it sends its first
 one after half an interval.
 """

@@ -112,7 +112,7 @@ class WorkerMetrics(Observer):
         """Count the bytes."""
         self._metrics.counter(PAYLOAD).labels(direction).inc(size_bytes)
 
-    def task_ended(
+    def training_ended(
         self,
         result: str,
         *,
@@ -120,7 +120,7 @@ class WorkerMetrics(Observer):
         seconds: float | None = None,
         loss: float | None = None,
     ) -> None:
-        """Count the task and its epochs; observe duration and loss of a finished training task."""
+        """Count the order and its epochs; if it was finished, observe its duration and loss."""
         self._metrics.counter(LOCAL_EPOCHS).inc(epochs)
         if seconds is not None:
             self._metrics.histogram(TRAIN).observe(seconds)
@@ -129,7 +129,7 @@ class WorkerMetrics(Observer):
 
 
 class _Gauges(Collector):
-    """Current values. The training loss is missing until a training task has finished."""
+    """Current values. The training loss is missing until a training order has finished."""
 
     def __init__(self, metrics: WorkerMetrics) -> None:
         self._metrics = metrics

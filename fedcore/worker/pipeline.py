@@ -20,7 +20,7 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import after_stop
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.task_runner import base_id, describe_training, ordered_epochs
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import Result
 from fedcore.worker.assembly import refuse_conflicts
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
     from fedcore.client.activity import Activity
     from fedcore.client.transport.observer import Observer
-    from fedcore.protocol.messages import TaskOrder
+    from fedcore.protocol.messages import Order
     from fedcore.worker.assembly import WorkerAssembly
     from fedcore.worker.downloads import ModelDownloader
     from fedcore.worker.gate import Gate
@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 
 _SIGNAL_SECONDS = 1.0
 """Maximum time from a signal until another thread sets ``leaving``."""
-_KINDS_WITH_WEIGHTS = {TaskKind.INIT, TaskKind.TRAIN}
+_KINDS_WITH_WEIGHTS = {OrderKind.INIT, OrderKind.TRAIN}
 """The orders that a worker answers with weights."""
-_KINDS_WITHOUT_BASE = {TaskKind.INIT, TaskKind.WAIT, TaskKind.STOP}
+_KINDS_WITHOUT_BASE = {OrderKind.INIT, OrderKind.WAIT, OrderKind.STOP}
 _MAX_METHOD_CHARS = 64
 """How much of an unknown method's name an error message quotes."""
 
@@ -52,15 +52,15 @@ _MAX_METHOD_CHARS = 64
 class _AnsweredOrder:
     """An order with its answer, kept in case a restarted coordinator repeats the order."""
 
-    order: TaskOrder
+    order: Order
     answer: Contribution
 
-    def is_repeated_by(self, order: TaskOrder) -> bool:
+    def is_repeated_by(self, order: Order) -> bool:
         """Return whether another order asks for the same thing."""
         return _identity(order) == _identity(self.order)
 
 
-def _identity(order: TaskOrder) -> tuple[object, ...]:
+def _identity(order: Order) -> tuple[object, ...]:
     return order.kind, order.round, base_id(order), order.counted, order.clients
 
 
@@ -104,7 +104,7 @@ class OrderPipeline:
         self._model: WeightsFile | None = None
         """The last download, whose memory is reused for the next one."""
 
-    def carry_out(self, order: TaskOrder) -> None:
+    def carry_out(self, order: Order) -> None:
         """Carry out an order and send the answer.
 
         Raises
@@ -116,13 +116,13 @@ class OrderPipeline:
         """
         # 1. Check the order by itself.
         self._check(order)
-        if order.kind is TaskKind.WAIT:
+        if order.kind is OrderKind.WAIT:
             return
-        if order.kind is TaskKind.STOP:
+        if order.kind is OrderKind.STOP:
             raise WorkerExitError(after_stop(order.reason))
 
         # A step of secure aggregation needs neither a model nor the task.
-        if order.kind is TaskKind.SUM:
+        if order.kind is OrderKind.SUM:
             with self._heartbeat.activity(None):
                 step_answer = self._protection.answer(order)
             self._send(order, step_answer)
@@ -137,7 +137,7 @@ class OrderPipeline:
 
         self._answer(order)
 
-    def _answer(self, order: TaskOrder) -> None:
+    def _answer(self, order: Order) -> None:
         """Take an order for the task through the remaining steps."""
         self.is_in_masked_sum = False
         session_id = self._session.id
@@ -171,7 +171,7 @@ class OrderPipeline:
         # A new session means that the coordinator was restarted. It will repeat the order when it
         # is ready, and then gets the remembered answer. An evaluation is not remembered, so it is
         # sent now.
-        if self._session.id != session_id and order.kind is not TaskKind.EVALUATE:
+        if self._session.id != session_id and order.kind is not OrderKind.EVALUATE:
             return
 
         # 6. Protect: secure aggregation holds the answer back, and offers keys instead.
@@ -181,7 +181,7 @@ class OrderPipeline:
 
     # -- 1. check ----------------------------------------------------------------------------------
 
-    def _check(self, order: TaskOrder) -> None:
+    def _check(self, order: Order) -> None:
         """Raise `WorkerExitError` if an order is malformed, or not for this kind of worker."""
         needs_base = order.kind not in _KINDS_WITHOUT_BASE
         if needs_base and order.base is None:
@@ -194,7 +194,7 @@ class OrderPipeline:
                 f"this worker only evaluates, but the coordinator orders {order.kind}"
             )
 
-    def _recall(self, order: TaskOrder) -> Contribution | None:
+    def _recall(self, order: Order) -> Contribution | None:
         """Return the answer that this process still has for the same order, if any."""
         for answered in (self._last_update, self._last_finish):
             if answered is not None and answered.is_repeated_by(order):
@@ -203,7 +203,7 @@ class OrderPipeline:
 
     # -- 2. download -------------------------------------------------------------------------------
 
-    def _download(self, order: TaskOrder) -> WeightsFile | None:
+    def _download(self, order: Order) -> WeightsFile | None:
         """Download the global model of an order; None if the order has none."""
         buffer = self._release_model()
         if order.base is not None:
@@ -219,13 +219,13 @@ class OrderPipeline:
         self._model = None
         return None if previous is None else previous.take_buffer()
 
-    def _read_request(self, order: TaskOrder, model: WeightsFile | None) -> RequestFile | None:
+    def _read_request(self, order: Order, model: WeightsFile | None) -> RequestFile | None:
         """Return the strategy's request in a downloaded file, or None if there is none.
 
         The worker exits if the job's terms do not allow the request.
         """
         methods = self._session.welcome.methods
-        if order.kind is not TaskKind.TRAIN or model is None or methods is None:
+        if order.kind is not OrderKind.TRAIN or model is None or methods is None:
             return None
         request = RequestFile.read(model)
         method = "train" if request is None else request.call.method
@@ -242,7 +242,7 @@ class OrderPipeline:
 
     def _reuse_stored(
         self,
-        order: TaskOrder,
+        order: Order,
         stored: Contribution,
         model: WeightsFile | None,
         request: RequestFile | None,
@@ -272,7 +272,7 @@ class OrderPipeline:
 
     def _run(
         self,
-        order: TaskOrder,
+        order: Order,
         model: WeightsFile | None,
         request: RequestFile | None,
         activity: Activity,
@@ -281,15 +281,15 @@ class OrderPipeline:
         # Only the order to create the initial weights comes without a model.
         if model is None:
             return self._client.initialize(order)
-        if order.kind is TaskKind.TRAIN:
+        if order.kind is OrderKind.TRAIN:
             return self._train(order, model, request, activity)
-        if order.kind is TaskKind.EVALUATE:
+        if order.kind is OrderKind.EVALUATE:
             with self._watching("evaluation", order, activity):
                 return Contribution(self._client.evaluate(order, model))
         return self._finish(order, model, activity)
 
     def _train(
-        self, order: TaskOrder, model: WeightsFile, request: RequestFile | None, activity: Activity
+        self, order: Order, model: WeightsFile, request: RequestFile | None, activity: Activity
     ) -> Contribution | None:
         """Train, or answer a strategy's request, and count the outcome in the metrics.
 
@@ -309,10 +309,10 @@ class OrderPipeline:
             # Another thread sets `_leaving` after a signal, so give that thread a moment.
             if isinstance(error.__cause__, SystemExit) and self._leaving.wait(_SIGNAL_SECONDS):
                 return None
-            self._observer.task_ended("failed")
+            self._observer.training_ended("failed")
             raise
         if answer is not None and not answer.report.declined:
-            self._observer.task_ended(
+            self._observer.training_ended(
                 "submitted",
                 epochs=answer.report.fraction * self._epochs(order),
                 seconds=answer.report.seconds,
@@ -320,13 +320,11 @@ class OrderPipeline:
             )
         return answer
 
-    def _epochs(self, order: TaskOrder) -> float:
+    def _epochs(self, order: Order) -> float:
         """Return the epochs of an order; 0 if the job counts steps."""
         return 0.0 if self._session.welcome.local_steps else ordered_epochs(order)
 
-    def _finish(
-        self, order: TaskOrder, model: WeightsFile, activity: Activity
-    ) -> Contribution | None:
+    def _finish(self, order: Order, model: WeightsFile, activity: Activity) -> Contribution | None:
         """Hand the final model to the task, and compare it with the baselines if ordered to."""
         if order.baseline is None or self._baselines is None:
             return Contribution(self._client.finish(order, model))
@@ -340,7 +338,7 @@ class OrderPipeline:
         return None if report is None else Contribution(report)
 
     def _watching(
-        self, action: str, order: TaskOrder, activity: Activity
+        self, action: str, order: Order, activity: Activity
     ) -> AbstractContextManager[None]:
         """Return the context in which the worker is restarted if its task stalls."""
         deadline = 0.0 if order.work is None else order.work.deadline_seconds
@@ -349,13 +347,13 @@ class OrderPipeline:
     # -- 5. record ---------------------------------------------------------------------------------
 
     def _record(
-        self, order: TaskOrder, answer: Contribution | None, activity: Activity
+        self, order: Order, answer: Contribution | None, activity: Activity
     ) -> Contribution | None:
         """Let the gate record the task's answer, and return what may be sent of it."""
         if answer is None:
             return None
         # The task has the final model now, even if the coordinator no longer waits for the answer.
-        if order.kind is TaskKind.FINISH:
+        if order.kind is OrderKind.FINISH:
             answer = self._gate.settle(order, answer)
             self._last_finish = _AnsweredOrder(order, answer)
             return answer
@@ -365,26 +363,26 @@ class OrderPipeline:
             return answer
         return self._gate.settle(order, answer)
 
-    def _abandon(self, order: TaskOrder, activity: Activity) -> None:
+    def _abandon(self, order: Order, activity: Activity) -> None:
         """Report how far superseded work has got, unless the worker is stopping."""
         if self._stopping.is_set():
             return
         log_event("superseded", round=order.round, done=activity.done)
-        if order.kind is TaskKind.TRAIN:
-            self._observer.task_ended("superseded", epochs=activity.done * self._epochs(order))
+        if order.kind is OrderKind.TRAIN:
+            self._observer.training_ended("superseded", epochs=activity.done * self._epochs(order))
         self._session.heartbeat(order.round, activity.done, wait=False)
 
     # -- 6. protect --------------------------------------------------------------------------------
 
-    def _protect(self, order: TaskOrder, answer: Contribution) -> Contribution:
+    def _protect(self, order: Order, answer: Contribution) -> Contribution:
         """Return what to send for an answer. Only updates and evaluations can be masked."""
-        if order.kind is TaskKind.EVALUATE or answer.sealed is not None:
+        if order.kind is OrderKind.EVALUATE or answer.sealed is not None:
             return self._protection.seal(order, answer)
         return answer
 
     # -- 7. send -----------------------------------------------------------------------------------
 
-    def _send(self, order: TaskOrder, answer: Contribution) -> None:
+    def _send(self, order: Order, answer: Contribution) -> None:
         """Send an answer, and log what became of an update."""
         self.is_in_masked_sum = answer.report.sum is not None
         reply, upload_seconds = self._session.send(order, answer, self._heartbeat.activity(None))
@@ -409,11 +407,11 @@ def _body_of(model: WeightsFile | None) -> memoryview | None:
     return None if model is None else model.body
 
 
-def _is_update(order: TaskOrder, answer: Contribution) -> bool:
+def _is_update(order: Order, answer: Contribution) -> bool:
     """Return whether an answer has weights, or offers the keys that will mask them."""
     if answer.report.declined:
         return False
     # The other steps of secure aggregation send shares and signatures.
-    if order.kind is TaskKind.SUM:
+    if order.kind is OrderKind.SUM:
         return answer.body is not None
     return order.kind in _KINDS_WITH_WEIGHTS

@@ -4,7 +4,7 @@ Each message passes the gate first.
 
 A request that fails temporarily is repeated by `Retries`. An error that a retry does not fix is
 raised as `WorkerExitError`. After a restart the coordinator does not know the session: the calls
-raise `SessionLostError`, and the caller has to `renew` the session and ask for a task again.
+raise `SessionLostError`, and the caller has to `renew` the session and ask for an order again.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ from fedcore.protocol.messages import (
     Message,
     NextReply,
     NextRequest,
+    Order,
+    OrderKind,
     SubmitReply,
-    TaskKind,
-    TaskOrder,
     UpdateReport,
     UploadReply,
     Welcome,
@@ -79,9 +79,9 @@ Reply = TypeVar("Reply", bound=Message)
 
 _LEAVE_SECONDS = 5.0
 _MIN_POLL_SECONDS = 0.1
-"""Minimum interval between polls that return no task, however quickly the coordinator responds."""
+"""Minimum interval between polls that return no order, however quickly the coordinator responds."""
 _NEXT_SECONDS = 1.0
-"""How long the coordinator may hold its response to a report, in order to attach the next task. The
+"""How long the coordinator may hold its response to a report, so as to attach the next order. The
 wait is short because it delays a shutdown, and because longer rounds gain little from saving two
 requests.
 """
@@ -137,9 +137,9 @@ class Session:
         """Set once a welcome has contradicted the first one. Every later call then ends the
         worker."""
         self._last_replies: dict[str, NextReply] = {}
-        """The response to the last report, keyed by its session. It may contain the next task."""
+        """The response to the last report, keyed by its session. It may contain the next order."""
         self._attached: dict[tuple[str, str | None], bytes] = {}
-        """The file that was attached to the current task, keyed by model checksum and download
+        """The file that was attached to the current order, keyed by model checksum and download
         path."""
         self.cached_version: int | None = None
         """Version of the global model that the worker has cached, and to which it can apply a
@@ -185,11 +185,11 @@ class Session:
                 self._stopping.wait(_MIN_POLL_SECONDS)  # in case the next one is lost at once
                 self._register()
 
-    def next_task(self) -> TaskOrder:
-        """Return the next task; wait for one up to a heartbeat interval."""
-        # Forget the model that came with the previous task.
+    def next_task(self) -> Order:
+        """Return the next order; wait for one up to a heartbeat interval."""
+        # Forget the model that came with the previous order.
         self._attached = {}
-        # The response to the last report may have brought the task, and its model.
+        # The response to the last report may have brought the order, and its model.
         reply = self._last_replies.pop(self.id, None)
         if reply is not None and reply.task is not None:
             if reply.task.base is not None:
@@ -201,18 +201,16 @@ class Session:
         wait = self._poll_seconds()
         began = time.monotonic()
         # The coordinator gets `wait` as an argument, and the transport adds it to its timeout.
-        order = self._call(
-            TaskOrder, "fedcore.next_task", wait, wait_seconds=wait, interruptible=True
-        )
-        # If the coordinator has answered early without a task, pause to avoid a tight loop.
-        if order.kind is TaskKind.WAIT:
+        order = self._call(Order, "fedcore.next_task", wait, wait_seconds=wait, interruptible=True)
+        # If the coordinator has answered early without an order, pause to avoid a tight loop.
+        if order.kind is OrderKind.WAIT:
             self._stopping.wait(_MIN_POLL_SECONDS - (time.monotonic() - began))
         return order
 
     def download(self, base: Base, buffer: bytearray | None = None) -> bytearray:
         """Download a global model, reusing ``buffer`` if it has the right size.
 
-        No request is made if the model came with the task.
+        No request is made if the model came with the order.
 
         Raises
         ------
@@ -257,7 +255,7 @@ class Session:
         self._call(Message, "fedcore.status")
 
     def send(
-        self, order: TaskOrder, answer: Contribution, busy: AbstractContextManager[object]
+        self, order: Order, answer: Contribution, busy: AbstractContextManager[object]
     ) -> tuple[SubmitReply, float]:
         """Send the answer to an order.
 
@@ -319,7 +317,7 @@ class Session:
             raise WorkerExitError.invalid(str(error)) from error
         except HttpStatusError as error:
             raise self._error_for_status(error, session) from error
-        self._remember_next_task(session, reply)
+        self._remember_next_order(session, reply)
         return reply
 
     def _upload_headers(self, report: UpdateReport, compression: str) -> dict[str, str]:
@@ -338,7 +336,7 @@ class Session:
         report = report.model_copy(update={"upload": upload_id})
         update = to_struct(report, defaults=False) | {"next": self._next_request().to_wire()}
         reply = self._call(SubmitReply, "fedcore.submit", round_number, update)
-        self._remember_next_task(session, reply)
+        self._remember_next_order(session, reply)
         return reply
 
     def _next_request(self) -> NextRequest:
@@ -351,7 +349,7 @@ class Session:
             kept=self.cached_version,
         )
 
-    def _remember_next_task(self, session: str, reply: NextReply) -> None:
+    def _remember_next_order(self, session: str, reply: NextReply) -> None:
         self._last_replies = {session: reply}
         if reply.weights:
             self._observer.transferred("received", len(reply.weights))
@@ -378,7 +376,7 @@ class Session:
         self._client.disconnect()
 
     def interrupt(self) -> None:
-        """Cancel the wait for a task."""
+        """Cancel the wait for an order."""
         self._client.interrupt()
 
     def close(self, reason: str = "closed") -> None:

@@ -25,7 +25,7 @@ from fedcore.client.options import WorkerOptions
 from fedcore.privacy.client_level.clipped_sum import check_tensors
 from fedcore.privacy.task_runner import PrivateTaskRunner, runner_class
 from fedcore.protocol.causes import is_permanently_declined
-from fedcore.protocol.messages import Base, TaskKind, TaskOrder, Welcome, WorkOrder
+from fedcore.protocol.messages import Base, Order, OrderKind, Welcome, WorkOrder
 from fedcore.protocol.seeds import init_seed, task_seed
 from fedcore.protocol.strategy import StepOrder
 from fedcore.strategy.server import explain, load_strategy
@@ -123,7 +123,7 @@ def _try_strategy(
     runner = _create_runner(options, welcome)
     if initial_weights is not None:
         file = _read_weights(initial_weights)
-    elif TaskKind.INIT in runner.abilities.tasks:
+    elif OrderKind.INIT in runner.abilities.tasks:
         file = _create_weights(runner, welcome)
     else:
         file = None  # a strategy needs no model
@@ -149,7 +149,7 @@ def _create_runner(options: WorkerOptions, welcome: Welcome) -> TaskRunner:
 
 
 def _create_weights(runner: TaskRunner, welcome: Welcome) -> WeightsFile:
-    file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
+    file, _ = runner.initialize(Order(kind=OrderKind.INIT, seed=init_seed(welcome.seed)))
     return file
 
 
@@ -176,8 +176,8 @@ def train_briefly(
         amount = epochs  # the task refuses a fraction, and the trial has to show that
     else:
         amount = 1.0
-    order = TaskOrder(
-        kind=TaskKind.TRAIN,
+    order = Order(
+        kind=OrderKind.TRAIN,
         round=1,
         base=Base(id="", version=0, href="", bytes=len(file.body)),
         work=WorkOrder(epochs=amount, deadline_seconds=0),

@@ -11,6 +11,7 @@ from __future__ import annotations
 import ctypes
 import faulthandler
 import gc
+import math
 import os
 import shutil
 import signal
@@ -91,9 +92,9 @@ class _Watchdog:
         self._child = 0
         self._lifeline = -1
         """Write end of a pipe to the child. When it closes, the child exits."""
-        self._kill_at: float | None = None
-        """When to kill the child if it has not exited by itself. Set once it has been asked to
-        stop."""
+        self._was_asked_to_stop = False
+        self._kill_at = math.inf
+        """When to kill a child that was asked to stop and has not exited, in monotonic seconds."""
         self._signal_reader, self._signal_writer = os.pipe()
         os.set_blocking(self._signal_writer, False)
         signal.set_wakeup_fd(self._signal_writer, warn_on_full_buffer=False)
@@ -146,15 +147,14 @@ class _Watchdog:
             if pipes.parent_has_ended:
                 return self._kill_at_once()
             for number in stop_signals:
-                # `_kill_at` is set by the first signal. A second one means that the user will not
-                # wait.
-                if self._kill_at is not None:
+                # A second signal means that the user will not wait.
+                if self._was_asked_to_stop:
                     return self._kill_at_once()
                 self._ask_to_stop(number)
 
             # A child that was asked to stop gets until its deadline, unless it has stalled.
             now = time.monotonic()
-            if self._kill_at is not None and (stall or now >= self._kill_at):
+            if self._was_asked_to_stop and (stall or now >= self._kill_at):
                 self._kill()
                 return self._report_overdue_stop()
 
@@ -171,7 +171,7 @@ class _Watchdog:
         if not stall:
             return code
         self._timer.note_kill(stall)
-        if self._kill_at is not None:
+        if self._was_asked_to_stop:
             return self._report_overdue_stop()
         return None
 
@@ -190,6 +190,7 @@ class _Watchdog:
 
     def _ask_to_stop(self, number: signal.Signals) -> None:
         seconds = self._options.drain_seconds or self._options.stop_seconds
+        self._was_asked_to_stop = True
         self._kill_at = time.monotonic() + seconds + _LEAVE_SECONDS
         os.kill(self._child, DRAIN_SIGNAL if self._options.drain_seconds else number)
 

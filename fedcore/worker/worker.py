@@ -15,7 +15,7 @@ from fedcore.client.activity import Abilities
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus, after_stop
 from fedcore.client.transport.observer import Observer
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 from fedcore.tasks.errors import describe_error
 from fedcore.worker.assembly import assemble, check_welcome
 from fedcore.worker.diagnosis import diagnose
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 _MODEL_GONE_SECONDS = 1.0
 """Longest pause before asking for the next order, after a model could not be downloaded."""
-_KINDS_WITHOUT_NEW_WORK = {TaskKind.WAIT, TaskKind.SUM, TaskKind.STOP}
+_KINDS_WITHOUT_NEW_WORK = {OrderKind.WAIT, OrderKind.SUM, OrderKind.STOP}
 _LEAVES_JOB = {ExitReason.LEFT, ExitReason.CRASHED, ExitReason.INVALID, ExitReason.DISK_FULL}
 """Exit reasons that the coordinator does not know about. The worker reports them, so that it is not
 awaited for three missed heartbeats."""
@@ -235,7 +235,7 @@ class WorkerLoop:
             self._gate.check_run(self._session.welcome)
             pipeline.carry_out(order)
         except SessionLostError:
-            # Do not renew the session yet. The next request for a task uses the lost session, so
+            # Do not renew the session yet. The next request for an order uses the lost session, so
             # that a worker that was scaled away is told to stop instead of registering again.
             return
         except ModelGoneError:

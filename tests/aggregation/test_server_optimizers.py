@@ -96,7 +96,7 @@ def test_each_follows_its_paper(files, name, start, means):
 
 
 @pytest.mark.parametrize("name", ["fedavgm", "fedadagrad", "fedadam", "fedyogi"])
-def test_what_is_not_trained_gets_the_mean(files, name):
+def test_untrained_tensors_get_the_mean(files, name):
     start = {"w": np.zeros(3, np.float32), "mean": np.zeros(2, np.float32), "batches": np.array(4)}
     means = [
         {"w": np.ones(3, np.float32), "mean": np.full(2, 7, np.float32), "batches": np.array(9)}

@@ -101,7 +101,7 @@ def test_the_settings_fit(render, pod):
 
 
 @pytest.mark.parametrize("missing", ["host", "tlsSecret"])
-def test_what_is_needed_is_named(helm, missing):
+def test_names_a_missing_value(helm, missing):
     done = helm(
         "template",
         "r",

@@ -102,7 +102,7 @@ def test_init_is_handed_name_and_folder(invoke, tmp_path):
         "fedcore.cli.fedjob.main",
     ],
 )
-def test_what_draws_is_not_imported_before_there_is_something_to_draw(module):
+def test_drawing_libraries_are_imported_lazily(module):
     code = f"import sys, {module}; print(sorted({{'jinja2', 'matplotlib'}} & sys.modules.keys()))"
     done = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_SECONDS

@@ -8,7 +8,7 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.lifecycle import Client, UploadSettings
 from fedcore.client.task_runner import TaskRunner
-from fedcore.protocol.messages import TaskOrder
+from fedcore.protocol.messages import Order
 from fedcore.tasks import Evaluated, Trained
 from support.clients import options, train, welcome
 
@@ -67,7 +67,7 @@ def test_accepted_is_called_for_the_updates_that_have_counted(tmp_path):
     for number, last in [(1, 0), (2, 1), (3, 1)]:
         train(client, ZERO, number, counted=last)
     assert "finish" in client.abilities.tasks
-    client.finish(TaskOrder(kind="finish", round=3, counted=3), WeightsFile.encode(ZERO))
+    client.finish(Order(kind="finish", round=3, counted=3), WeightsFile.encode(ZERO))
     assert calls == [(1, 1), (3, 2)]
 
 
@@ -104,7 +104,7 @@ def initial(weights, tmp_path, **order):
                 raise NotImplementedError
             return weights
 
-    return start(Task, tmp_path).initialize(TaskOrder(kind="init", **order))
+    return start(Task, tmp_path).initialize(Order(kind="init", **order))
 
 
 @pytest.mark.parametrize("layout_only", [False, True])

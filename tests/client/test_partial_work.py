@@ -10,7 +10,7 @@ from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.lifecycle import Client, UploadSettings
 from fedcore.client.task_runner import TaskRunner
-from fedcore.protocol.messages import TaskOrder, WorkOrder
+from fedcore.protocol.messages import Order, WorkOrder
 from fedcore.tasks import Trained
 from support.clients import options, welcome
 
@@ -47,7 +47,7 @@ def train(folder, task, fraction, min_fraction=0.1, *, limit=math.inf, clip_norm
     file = WeightsFile.encode(weights, {"mean": "statistic"})
     work = WorkOrder(epochs=1, deadline_seconds=0, fraction=fraction, min_fraction=min_fraction)
     activity = Activity(1, train_limit_seconds=limit)
-    answer = client.train(TaskOrder(kind="train", round=1, work=work), file, activity)
+    answer = client.train(Order(kind="train", round=1, work=work), file, activity)
     return answer.report.fraction, *(file.tensor(name).item() for name in weights)
 
 

@@ -79,7 +79,7 @@ def test_supervisor_may_ask_for_any_end(job_input, reason):
 
 
 @pytest.mark.parametrize("missing", ["uid", "generation", "namespace"])
-def test_what_a_supervisor_need_not_say(job_input, read, missing):
+def test_a_supervisor_may_omit_optional_fields(job_input, read, missing):
     data = {key: value for key, value in INPUT.items() if key != missing}
     assert read(data).job == job_input().job
     assert job_input(gone=None, end=None, uid=None, generation=None).gone == frozenset()

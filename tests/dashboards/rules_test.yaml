@@ -239,7 +239,7 @@ tests:
               runbook_url: docs/runbooks/FedCoreUpdatesRejected.md
       - {alertname: FedCoreUpdatesRejected, eval_time: 21m, exp_alerts: []}
 
-  - name: 7 strangers a minute are too many, 5 (b) are not, those refused for another reason (c) are none, and a job that is over (d) has no door
+  - name: 7 unauthenticated requests a minute are too many, 5 (b) are not, those refused for another reason (c) are none, and a job that is over (d) has no door
     interval: 1m
     input_series:
       - {series: 'fedcore_phase{namespace="lab",federatedjob="a",phase="Running"}', values: 1x60}

@@ -71,7 +71,7 @@ def test_rates_look_back_over_the_window(board):
             ]
 
 
-def test_what_misleads_is_not_drawn(board):
+def test_no_panel_is_misleading(board):
     for query in queries(board):
         # Between 0 and N in every round, and looks like failure.
         assert "fedcore_quorum_accepted_updates" not in query.expr

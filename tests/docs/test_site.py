@@ -131,7 +131,7 @@ def test_a_page_loads_nothing_from_elsewhere(site, built):
         assert not page.classes & {"mermaid", "md-source"}, path
 
 
-def test_what_a_page_loads_is_there(built):
+def test_the_assets_of_every_page_exist(built):
     for path, page in built.items():
         for one in page.loads:
             # Which is written for the root of a server.

@@ -455,7 +455,7 @@ def test_logs_are_those_of_the_pods_each_line_with_its_name(jobs, fedjob):
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-def test_what_cannot_be_done_is_said(jobs, fedjob, arguments, code, words):
+def test_explains_impossible_requests(jobs, fedjob, arguments, code, words):
     out, err = fedjob.ended(fedjob.start(*arguments), code)
     assert words in err
     assert out == ""

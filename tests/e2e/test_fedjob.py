@@ -334,7 +334,7 @@ def limited(apiserver, namespace, folder):
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-def test_what_is_wrong_is_said(job, fedjob, arguments, code, words):
+def test_explains_invalid_commands(job, fedjob, arguments, code, words):
     out, err = fedjob.ended(fedjob.start(*arguments), code)
     assert re.search(words, err), err
     assert out == ""

@@ -86,7 +86,7 @@ def guarded(cluster, namespace):
     """
     cluster.apply(
         policy("default-deny", {}, policyTypes=["Ingress", "Egress"]),
-        policy("strangers", {"app": "stranger"}, policyTypes=["Egress"], egress=[{}]),
+        policy("outsiders", {"app": "outsider"}, policyTypes=["Egress"], egress=[{}]),
         policy("listeners", {"app": "listener"}, policyTypes=["Ingress"], ingress=[{}]),
         namespace=namespace,
     )
@@ -129,7 +129,7 @@ def test_only_who_may_reaches_a_coordinator_and_only_with_the_token(
         return name, namespace
 
     probes = [
-        probe("stranger", {"app": "stranger"}, {"OPEN": elsewhere, "CLOSED": rpc}),
+        probe("outsider", {"app": "outsider"}, {"OPEN": elsewhere, "CLOSED": rpc}),
         probe(
             "like-a-worker",
             worker_labels,
@@ -143,7 +143,7 @@ def test_only_who_may_reaches_a_coordinator_and_only_with_the_token(
         ),
     ]
     try:
-        stranger, worker, scraper = (json.loads(_log(cluster, *one)) for one in probes)
+        outsider, worker, scraper = (json.loads(_log(cluster, *one)) for one in probes)
     finally:
         cluster.kubectl(
             "delete",
@@ -153,7 +153,7 @@ def test_only_who_may_reaches_a_coordinator_and_only_with_the_token(
             "--wait=false",
         )
 
-    assert stranger["reached"] == {
+    assert outsider["reached"] == {
         rpc: "blocked",
         metrics: "blocked",
         elsewhere: "open",

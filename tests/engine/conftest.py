@@ -17,13 +17,13 @@ from fedcore.engine.saved_state import EngineState
 from fedcore.engine.startup import MIN_START_WAIT_SECONDS
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.events import Event
-from fedcore.protocol.messages import Hello, TaskKind, UpdateReport
+from fedcore.protocol.messages import Hello, OrderKind, UpdateReport
 from fedcore.spec import Spec
 
 if TYPE_CHECKING:
     from fedcore.engine.engine import Engine
 
-ALL_KINDS = frozenset({TaskKind.TRAIN, TaskKind.EVALUATE, TaskKind.INIT})
+ALL_KINDS = frozenset({OrderKind.TRAIN, OrderKind.EVALUATE, OrderKind.INIT})
 
 
 def make_spec(replicas: int = 4, rounds: int = 3, **parts: Any) -> Spec:
@@ -140,7 +140,7 @@ class Bottle:
         return self.reply(lambda ticket: msg.RegisterWorker(ticket, hello, session))
 
     def ask(self, index, attempt=1, wait=5.0):
-        return self.call(lambda ticket: msg.RequestTask(f"s{index}.{attempt}", ticket, wait))
+        return self.call(lambda ticket: msg.RequestOrder(f"s{index}.{attempt}", ticket, wait))
 
     def task(self, index, attempt=1):
         return self.answers.get(self.ask(index, attempt))

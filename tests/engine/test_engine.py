@@ -8,7 +8,7 @@ from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.saved_state import EngineState
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.fingerprints import named_hash
-from fedcore.protocol.messages import FaultCode, Hello, TaskKind, UpdateReport
+from fedcore.protocol.messages import FaultCode, Hello, OrderKind, UpdateReport
 from fedcore.protocol.reasons import EndReason, Phase, Rejection
 
 NO_INTERVAL = {"intervals": {"accuracy": "mean of sites"}}
@@ -23,10 +23,10 @@ def test_first_weights_are_asked_of_the_lowest_live_worker_once_quorum_is_there(
     job.register(1)
     job.wait(2)
     init = job.task(1)
-    assert init.kind is TaskKind.INIT
+    assert init.kind is OrderKind.INIT
     assert waiting not in job.answers
     assert job.submit(1, 0, base="").result == "accepted"
-    assert job.answers[waiting].kind is TaskKind.TRAIN
+    assert job.answers[waiting].kind is OrderKind.TRAIN
     assert job.answers[waiting].base.version == 0
 
 
@@ -54,12 +54,12 @@ def test_first_weights_pass_to_the_next_worker_when_the_first_is_lost(bottle):
     job = bottle(2, quorum=FULL)
     job.register(0)
     job.register(1)
-    assert job.task(0).kind is TaskKind.INIT
+    assert job.task(0).kind is OrderKind.INIT
     for _ in range(4):
         job.wait(4)
         job.ask(1)
     assert job.events("worker_lost")[0]["worker"] == "worker-0"
-    assert job.task(1).kind is TaskKind.INIT
+    assert job.task(1).kind is OrderKind.INIT
 
 
 def refuse_body(job, index, round_number=0):
@@ -75,7 +75,7 @@ def test_first_weights_that_are_refused_twice_end_the_job(bottle):
     job.register(1)
     for index in (0, 1):
         assert job.engine.end is None
-        assert job.task(index).kind is TaskKind.INIT
+        assert job.task(index).kind is OrderKind.INIT
         refuse_body(job, index)
     assert job.engine.end.reason is EndReason.NON_RETRYABLE_EXIT
     assert job.engine.end.message == "invalid initial weights: non_finite: tensor 'w'"
@@ -86,7 +86,7 @@ def test_first_weights_nobody_wants_end_nothing(bottle):
     job.register(0)
     refuse_body(job, 0)  # nobody has been asked yet
     job.register(1)
-    assert job.task(0).kind is TaskKind.INIT
+    assert job.task(0).kind is OrderKind.INIT
     refuse_body(job, 1)  # another one was asked
     refuse_body(job, 0, round_number=1)
     assert job.engine.end is None
@@ -95,7 +95,7 @@ def test_first_weights_nobody_wants_end_nothing(bottle):
     job.written(0)
     refuse_body(job, 0)  # a second body, on its way since before they were adopted
     assert job.engine.end is None
-    assert job.task(0).kind is TaskKind.TRAIN
+    assert job.task(0).kind is OrderKind.TRAIN
 
 
 def test_round_closes_full_when_everybody_has_answered(bottle):
@@ -197,7 +197,7 @@ def test_restarted_worker_joins_the_open_round_and_counts_once(bottle):
     job.submit(0, 1)
     assert job.register(1, attempt=2).index == 1
     task = job.task(1, attempt=2)
-    assert (task.kind, task.round) == (TaskKind.TRAIN, 1)
+    assert (task.kind, task.round) == (OrderKind.TRAIN, 1)
     assert job.submit(1, 1, attempt=1) == msg.Fault(
         FaultCode.REPLACED, "a later attempt of this worker has registered"
     )
@@ -397,7 +397,7 @@ def test_a_measurement_weighs_no_more_than_the_registered_held_out_data(bottle):
         }
     ]
     for index in range(3):
-        assert job.task(index).kind is TaskKind.EVALUATE
+        assert job.task(index).kind is OrderKind.EVALUATE
         job.measure(index, 2, samples=10**8, accuracy=[1.0, 0.5, 0.0][index])
     assert job.events("evaluated")[1]["samples"] == 40
 
@@ -409,11 +409,11 @@ def test_job_ends_after_the_final_evaluation_and_tells_everybody(bottle):
         job.submit(index, 1)
     for index in (0, 1):
         task = job.task(index)
-        assert (task.kind, task.round, task.base.id) == (TaskKind.EVALUATE, 1, "base1")
+        assert (task.kind, task.round, task.base.id) == (OrderKind.EVALUATE, 1, "base1")
         job.measure(index, 1, accuracy=0.9)
     assert job.engine.end.reason is EndReason.COMPLETED
     assert not any(isinstance(effect, msg.Shutdown) for effect in job.effects)
-    assert [job.task(index).kind for index in (0, 1)] == [TaskKind.STOP, TaskKind.STOP]
+    assert [job.task(index).kind for index in (0, 1)] == [OrderKind.STOP, OrderKind.STOP]
     assert isinstance(job.effects[-1], msg.Shutdown)
     assert job.register(0, attempt=2) == msg.Fault(FaultCode.FINISHED, "Completed")
 
@@ -546,7 +546,7 @@ def test_resume_after_the_last_round_measures_and_completes(bottle):
     saved = EngineState(version=3, base="base3", size_bytes=1000, attempts={"0": 1, "1": 1})
     job = bottle(2, rounds=3, saved=saved)
     job.register(0)
-    assert job.task(0).kind is TaskKind.EVALUATE
+    assert job.task(0).kind is OrderKind.EVALUATE
     job.measure(0, 3, accuracy=0.5)
     assert job.engine.end is None
     job.wait(16)
@@ -566,7 +566,7 @@ def test_scale_down_retires_and_keeps_what_was_accepted(bottle):
             )
         )
     )
-    assert (job.answers[parked].kind, job.answers[parked].reason) == (TaskKind.STOP, "Retired")
+    assert (job.answers[parked].kind, job.answers[parked].reason) == (OrderKind.STOP, "Retired")
     assert job.engine.required == 2
     job.submit(0, 1)
     job.wait(2)
@@ -749,31 +749,31 @@ def test_declined_round_is_not_waited_for(bottle):
 
 def test_foreign_worker_that_only_trains_gets_nothing_else(bottle):
     job = bottle(2, rounds=1, quorum=FULL)
-    job.register(0, kinds=frozenset({TaskKind.TRAIN}))
+    job.register(0, kinds=frozenset({OrderKind.TRAIN}))
     job.register(1)
     parked = job.ask(0)
-    assert job.task(1).kind is TaskKind.INIT
+    assert job.task(1).kind is OrderKind.INIT
     job.submit(1, 0, base="")
-    assert job.answers[parked].kind is TaskKind.TRAIN
-    assert job.task(1).kind is TaskKind.TRAIN
+    assert job.answers[parked].kind is OrderKind.TRAIN
+    assert job.task(1).kind is OrderKind.TRAIN
     job.submit(0, 1)
     job.submit(1, 1)
     parked = job.ask(0)
     assert parked not in job.answers
-    assert job.task(1).kind is TaskKind.EVALUATE
+    assert job.task(1).kind is OrderKind.EVALUATE
 
 
 def test_worker_that_still_loads_its_data_has_a_slot_and_takes_no_part(bottle):
     job = bottle(1, quorum=FULL)
     assert job.register(0, samples=0, instance="i", session="loading").index == 0
-    job.call(lambda ticket: msg.RequestTask("loading", ticket, 5.0))
+    job.call(lambda ticket: msg.RequestOrder("loading", ticket, 5.0))
     assert job.engine.phase is Phase.STARTING
     assert not job.events("worker_registered")
     job.register(0, samples=100, instance="i")
     assert job.events("worker_registered") == [
         {"worker": "worker-0", "attempt": 1, "kind": "new", "samples": 100}
     ]
-    assert job.task(0).kind is TaskKind.INIT
+    assert job.task(0).kind is OrderKind.INIT
 
 
 def test_late_joiner_is_not_waited_for(bottle):
@@ -844,7 +844,7 @@ def test_after_a_restart_only_workers_that_can_measure_are_waited_for(bottle):
     saved = EngineState(version=3, base="base3", size_bytes=1000, attempts={"0": 1, "1": 1})
     job = bottle(2, rounds=3, saved=saved)
     job.register(0)
-    job.register(1, kinds=frozenset({TaskKind.TRAIN}))
+    job.register(1, kinds=frozenset({OrderKind.TRAIN}))
     job.measure(0, 3, accuracy=0.5)
     assert job.engine.end.reason is EndReason.COMPLETED
 
@@ -876,11 +876,11 @@ def test_a_missed_deadline_asks_those_again_that_have_given_up(bottle):
             job.send(msg.SignOfLife(f"s{index}.1"))
         parked = [
             job.ask(index)
-            if job.answers.get(ticket) and job.answers[ticket].kind is TaskKind.WAIT
+            if job.answers.get(ticket) and job.answers[ticket].kind is OrderKind.WAIT
             else ticket
             for index, ticket in enumerate(parked)
         ]
-    assert [job.answers[ticket].kind for ticket in parked] == [TaskKind.TRAIN] * 2
+    assert [job.answers[ticket].kind for ticket in parked] == [OrderKind.TRAIN] * 2
     assert [job.submit(index, 1).result for index in (0, 1)] == ["accepted"] * 2
     assert job.engine.version == 1
 
@@ -889,23 +889,23 @@ def test_who_declines_the_first_weights_passes_them_on(bottle):
     job = bottle(2, quorum={"percent": 100, "roundTimeoutSeconds": 30})
     job.register(0)
     job.register(1)
-    assert job.task(0).kind is TaskKind.INIT
+    assert job.task(0).kind is OrderKind.INIT
     job.submit(0, 0, base="", declined="no initial weights here")
-    assert job.task(1).kind is TaskKind.INIT
+    assert job.task(1).kind is OrderKind.INIT
     job.submit(1, 0, base="", declined="nor here")
     assert job.task(0) is job.task(1) is None
     keep_alive(job, 31, [0, 1])
-    assert job.task(0).kind is TaskKind.INIT
+    assert job.task(0).kind is OrderKind.INIT
 
 
 def test_first_weights_are_asked_only_of_who_can_make_them(bottle):
     job = bottle(2, quorum=FULL)
     job.register(0)
     job.register(1)
-    assert job.task(0).kind is TaskKind.INIT
-    job.register(0, attempt=2, kinds=frozenset({TaskKind.TRAIN}))
+    assert job.task(0).kind is OrderKind.INIT
+    job.register(0, attempt=2, kinds=frozenset({OrderKind.TRAIN}))
     assert job.task(0, attempt=2) is None
-    assert job.task(1).kind is TaskKind.INIT
+    assert job.task(1).kind is OrderKind.INIT
 
 
 # -- numbers ---------------------------------------------------------------------------------------
@@ -1007,7 +1007,7 @@ def test_the_parked_calls_of_a_replaced_worker_are_answered_at_once(bottle):
     job.submit(0, 1)
     parked, beat = job.ask(0), job.beat(0, 1)
     job.register(0, attempt=2)
-    assert job.answers[parked].kind is TaskKind.WAIT
+    assert job.answers[parked].kind is OrderKind.WAIT
     assert job.answers[beat].superseded
 
 
@@ -1089,7 +1089,7 @@ def work_of(job, number):
     return {
         index
         for index, task in tasks.items()
-        if task is not None and task.kind is TaskKind.TRAIN and task.round == number
+        if task is not None and task.kind is OrderKind.TRAIN and task.round == number
     }
 
 

@@ -8,7 +8,7 @@ import pytest
 from pydantic import ValidationError
 
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import EndReason, Phase
 
 PARTS = {
@@ -20,7 +20,7 @@ PARTS = {
 
 def join(job, *indexes):
     for index in indexes:
-        job.register(index, samples=0, kinds=frozenset({TaskKind.EVALUATE}))
+        job.register(index, samples=0, kinds=frozenset({OrderKind.EVALUATE}))
 
 
 @pytest.fixture

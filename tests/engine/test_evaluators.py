@@ -4,8 +4,8 @@ import pytest
 from pydantic import ValidationError
 
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.engine.final_tasks import RETURN_SECONDS
-from fedcore.protocol.messages import TaskKind
+from fedcore.engine.final_orders import RETURN_SECONDS
+from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import EndReason
 
 WORKERS = {"replicas": 3, "evaluators": 1}
@@ -31,7 +31,7 @@ def job(bottle):
 def test_the_round_waits_for_the_evaluator_which_is_no_part_of_its_quorum(job):
     assert (job.engine.required, job.engine.members.live_count, job.engine.version) == (2, 2, 0)
     order = job.task(2)
-    assert (order.kind, order.round) == (TaskKind.EVALUATE, 0)
+    assert (order.kind, order.round) == (OrderKind.EVALUATE, 0)
     assert job.submit(2, 1, samples=1).result == "stale"
     assert job.measure(2, 0, loss=0.25).result == "accepted"
     [event] = job.events("evaluated")
@@ -84,7 +84,7 @@ def test_patience_counts_evaluations_that_have_the_metric(bottle):
         job.engine.state.early_success.message
         == "score did not improve in 3 evaluations; its best value was 3.8 after 6 rounds"
     )
-    assert (job.engine.version, job.task(0).kind) == (9, TaskKind.EVALUATE)
+    assert (job.engine.version, job.task(0).kind) == (9, OrderKind.EVALUATE)
 
 
 @pytest.mark.parametrize(
@@ -161,7 +161,7 @@ def test_the_wait_ends_when_the_validation_site_is_suspended(bottle):
     job = with_validation_site(bottle)
     job.register(0)
     job.send(msg.ChangeSpec(with_validation_site(bottle, suspended=True).engine.spec))
-    assert job.task(0).kind is TaskKind.INIT
+    assert job.task(0).kind is OrderKind.INIT
 
 
 def test_the_startup_deadline_names_the_validation_site(bottle):

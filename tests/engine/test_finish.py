@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.engine.final_tasks import RETURN_SECONDS
+from fedcore.engine.final_orders import RETURN_SECONDS
 from fedcore.engine.saved_state import EngineState
 from fedcore.engine.state import Stage
 from fedcore.protocol.causes import Departure
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import EndReason, Phase
 
 FULL = {"percent": 100}
-FINISHING = frozenset({TaskKind.INIT, TaskKind.TRAIN, TaskKind.EVALUATE, TaskKind.FINISH})
+FINISHING = frozenset({OrderKind.INIT, OrderKind.TRAIN, OrderKind.EVALUATE, OrderKind.FINISH})
 
 
 @pytest.fixture
@@ -24,12 +24,12 @@ def measured(bottle):
     for index in (0, 1):
         job.submit(index, 1)
     for index in (0, 1):
-        assert job.task(index).kind is TaskKind.EVALUATE
+        assert job.task(index).kind is OrderKind.EVALUATE
         job.measure(index, 1, accuracy=0.9)
     for index in (0, 1):
         order = job.task(index)
         assert (order.kind, order.round, order.base.id, order.evaluate) == (
-            TaskKind.FINISH,
+            OrderKind.FINISH,
             1,
             "base1",
             False,
@@ -52,7 +52,7 @@ def test_job_ends_when_all_workers_have_finished(measured):
     assert (measured.engine.end, parked in measured.answers) == (None, False)
     measured.finish(1, 1)
     assert measured.engine.end.reason is EndReason.COMPLETED
-    assert measured.answers[parked].kind is TaskKind.STOP
+    assert measured.answers[parked].kind is OrderKind.STOP
     assert not measured.events("finish_failed")
 
 
@@ -84,7 +84,7 @@ def test_a_worker_that_is_restarted_meanwhile_finishes_in_its_next_attempt(measu
         measured.call(lambda ticket: msg.LeaveJob("s1.1", ticket, Departure.from_wire("left")))
     stay(measured, 40, 0)
     measured.register(1, attempt=2, kinds=FINISHING)
-    assert measured.task(1, attempt=2).kind is TaskKind.FINISH
+    assert measured.task(1, attempt=2).kind is OrderKind.FINISH
     measured.finish(1, 1, attempt=2)
     assert measured.engine.end.reason is EndReason.COMPLETED
     assert not measured.events("finish_failed")
@@ -109,14 +109,14 @@ def test_a_worker_that_was_lost_before_the_others_finish_comes_back_in_time(bott
         job.submit(index, 1)
     job.call(lambda ticket: msg.LeaveJob("s1.1", ticket, Departure.from_wire("left")))
     job.measure(0, 1)
-    assert job.task(0).kind is TaskKind.FINISH, "nobody waits for its evaluation"
+    assert job.task(0).kind is OrderKind.FINISH, "nobody waits for its evaluation"
     job.finish(0, 1)
-    job.register(1, attempt=2, samples=0, kinds=frozenset({TaskKind.TRAIN}))
+    job.register(1, attempt=2, samples=0, kinds=frozenset({OrderKind.TRAIN}))
     for _ in range(20):  # it loads its data for longer than it may be away
         job.send(msg.SignOfLife("s1.2"))
         stay(job, 5, 0)
     job.register(1, attempt=2, kinds=FINISHING)
-    assert job.task(1, attempt=2).kind is TaskKind.FINISH
+    assert job.task(1, attempt=2).kind is OrderKind.FINISH
     assert job.engine.phase is Phase.RUNNING, "no quorum is needed any more"
     job.finish(1, 1, attempt=2)
     assert job.engine.end.reason is EndReason.COMPLETED
@@ -172,14 +172,14 @@ def test_a_late_evaluation_is_not_taken_for_the_answer_of_finish(bottle):
     job.begin(kinds=FINISHING)
     for index in (0, 1):
         job.submit(index, 1)
-    assert [job.task(index).kind for index in (0, 1)] == [TaskKind.EVALUATE] * 2
+    assert [job.task(index).kind for index in (0, 1)] == [OrderKind.EVALUATE] * 2
     job.measure(0, 1, accuracy=0.9)
     stay(job, 60, 0, 1)
     assert job.engine.stage is Stage.FINISHING
     assert job.answers[job.beat(1, 1)].superseded
     assert job.measure(1, 1, accuracy=0.1).result == "stale"
     for index in (0, 1):
-        assert job.task(index).kind is TaskKind.FINISH
+        assert job.task(index).kind is OrderKind.FINISH
         job.finish(index, 1)
     assert job.engine.end.reason is EndReason.COMPLETED
 
@@ -198,7 +198,7 @@ def test_after_a_restart_of_the_coordinator_all_finish_again(bottle):
         job.task(index)
         job.measure(index, 3)
     for index in (0, 1):
-        assert job.task(index).kind is TaskKind.FINISH
+        assert job.task(index).kind is OrderKind.FINISH
         job.finish(index, 3)
     assert job.engine.end.reason is EndReason.COMPLETED
 
@@ -216,11 +216,11 @@ def test_a_restart_of_the_coordinator_does_not_shorten_the_wait_for_a_lost_worke
     job.task(0)
     job.measure(0, 3)
     stay(job, 20, 0)
-    assert job.task(0).kind is TaskKind.FINISH
+    assert job.task(0).kind is OrderKind.FINISH
     job.finish(0, 3)
     stay(job, RETURN_SECONDS - 25, 0)
     job.register(1, kinds=FINISHING)
-    assert job.task(1).kind is TaskKind.FINISH
+    assert job.task(1).kind is OrderKind.FINISH
 
 
 def test_only_tasks_with_the_method_are_asked(bottle):
@@ -232,28 +232,28 @@ def test_only_tasks_with_the_method_are_asked(bottle):
     for index in (0, 1):
         job.measure(index, 1)
     parked = job.ask(0)
-    assert job.task(1).kind is TaskKind.FINISH
+    assert job.task(1).kind is OrderKind.FINISH
     assert parked not in job.answers
     job.finish(1, 1)
-    assert job.answers[parked].kind is TaskKind.STOP
+    assert job.answers[parked].kind is OrderKind.STOP
 
 
 def test_nobody_finishes_a_job_that_fails(bottle):
     job = bottle(2, rounds=2, quorum=FULL)
     job.begin(kinds=FINISHING)
     job.send(msg.EndJob(EndReason.NON_RETRYABLE_EXIT, "exit 2"))
-    assert [job.task(index).kind for index in (0, 1)] == [TaskKind.STOP] * 2
+    assert [job.task(index).kind for index in (0, 1)] == [OrderKind.STOP] * 2
 
 
 def test_more_rounds_that_come_while_workers_finish_are_trained(measured):
     measured.finish(0, 1)
     measured.send(msg.ChangeSpec(measured.spec.model_copy(update={"rounds": 2})))
-    assert [measured.task(index).kind for index in (0, 1)] == [TaskKind.TRAIN] * 2
+    assert [measured.task(index).kind for index in (0, 1)] == [OrderKind.TRAIN] * 2
     for index in (0, 1):
         measured.submit(index, 2)
     for index in (0, 1):
         measured.measure(index, 2)
-    assert [measured.task(index).kind for index in (0, 1)] == [TaskKind.FINISH] * 2
+    assert [measured.task(index).kind for index in (0, 1)] == [OrderKind.FINISH] * 2
 
 
 def test_the_final_evaluation_waits_for_a_restarted_worker_that_is_loading_its_data(bottle):
@@ -266,4 +266,4 @@ def test_the_final_evaluation_waits_for_a_restarted_worker_that_is_loading_its_d
     job.register(1, attempt=2, samples=0, eval_samples=0, session="loading")
     assert not job.events("evaluated")
     job.register(1, attempt=2)
-    assert job.task(1, attempt=2).kind is TaskKind.EVALUATE
+    assert job.task(1, attempt=2).kind is OrderKind.EVALUATE

@@ -4,7 +4,7 @@ from cProfile import Profile
 
 import pytest
 
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 
 
 def count_calls_of_an_update(job, kinds):
@@ -23,9 +23,9 @@ def count_calls_of_an_update(job, kinds):
 
 @pytest.mark.parametrize("evaluates", [False, True])
 def test_an_update_takes_as_many_calls_among_a_hundred_workers_as_among_ten(bottle, evaluates):
-    kinds = {TaskKind.INIT, TaskKind.TRAIN}
+    kinds = {OrderKind.INIT, OrderKind.TRAIN}
     if evaluates:
-        kinds.add(TaskKind.EVALUATE)
+        kinds.add(OrderKind.EVALUATE)
     among_ten = count_calls_of_an_update(bottle(10), kinds)
     among_a_hundred = count_calls_of_an_update(bottle(100), kinds)
     assert among_a_hundred == among_ten > 0

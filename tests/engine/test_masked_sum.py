@@ -19,12 +19,12 @@ from fedcore.protocol.auth.keys import sign
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.cohort import hash_share
 from fedcore.protocol.events import UpdateReceived, VersionEvaluated
-from fedcore.protocol.messages import FaultCode, SumAnswer, SumStep, TaskKind, UpdateReport
+from fedcore.protocol.messages import FaultCode, OrderKind, SumAnswer, SumStep, UpdateReport
 from fedcore.protocol.reasons import EndReason, Rejection
 from fedcore.protocol.seeds import shuffled_indexes
 from support.masked_sums import Members, masked
 
-KINDS = frozenset({TaskKind.TRAIN, TaskKind.INIT, TaskKind.EVALUATE, TaskKind.SUM})
+KINDS = frozenset({OrderKind.TRAIN, OrderKind.INIT, OrderKind.EVALUATE, OrderKind.SUM})
 WORDS = {
     index: np.random.default_rng(index).integers(0, 2**40, 50, np.uint64) for index in range(70)
 }
@@ -80,14 +80,14 @@ class Masked:
     def work(self, index, attempt=1, *, updates=True):
         """Do what the engine asks of a worker now; return the kind of task or step."""
         task, member = self.bottle.task(index, attempt), self.members.all[index]
-        if task is None or task.kind in {TaskKind.WAIT, TaskKind.STOP}:
+        if task is None or task.kind in {OrderKind.WAIT, OrderKind.STOP}:
             return None
         weights = {"train_loss": 100} | (
             {"metrics.index": index + 1} if index in self.evaluating else {}
         )
-        if task.kind in {TaskKind.TRAIN, TaskKind.EVALUATE}:
+        if task.kind in {OrderKind.TRAIN, OrderKind.EVALUATE}:
             context = self.protocol.context
-            demand = member.required_members(context) if task.kind is TaskKind.TRAIN else ()
+            demand = member.required_members(context) if task.kind is OrderKind.TRAIN else ()
             self.answer(
                 index,
                 SumAnswer(
@@ -96,7 +96,7 @@ class Masked:
                 attempt,
             )
             return task.kind
-        assert task.kind is TaskKind.SUM
+        assert task.kind is OrderKind.SUM
         order = task.sum
         match order.step:
             case SumStep.SHARE:

@@ -31,7 +31,7 @@ from fedcore.protocol.events import (
     RoundOpened,
     SpecChanged,
 )
-from fedcore.protocol.messages import Hello, TaskKind, UpdateReport, Welcome
+from fedcore.protocol.messages import Hello, OrderKind, UpdateReport, Welcome
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase, Rejection
 from fedcore.spec import Spec
 
@@ -42,8 +42,8 @@ WAITS = st.sampled_from([0.0, 0.5, 0.5, 3.0, 3.0, 16.0, 70.0])
 RARELY = st.sampled_from([True] + [False] * 5)
 ALMOST_NEVER = st.sampled_from([True] + [False] * 29)
 """For what ends a job: a history that ends early closes no rounds."""
-ALL = frozenset({TaskKind.TRAIN, TaskKind.EVALUATE, TaskKind.INIT})
-KINDS = st.sampled_from([frozenset({TaskKind.TRAIN}), ALL, ALL | {TaskKind.FINISH}])
+ALL = frozenset({OrderKind.TRAIN, OrderKind.EVALUATE, OrderKind.INIT})
+KINDS = st.sampled_from([frozenset({OrderKind.TRAIN}), ALL, ALL | {OrderKind.FINISH}])
 AFTER_THE_LAST_ROUND = {Stage.EVALUATING, Stage.FINISHING}
 
 
@@ -312,7 +312,7 @@ class Rounds(RuleBasedStateMachine):
             self.disk_answers(works=True)
 
     def _work(self, worker, times):
-        self._call(lambda ticket: msg.RequestTask(worker.session, ticket, 5.0))
+        self._call(lambda ticket: msg.RequestOrder(worker.session, ticket, 5.0))
         number, base = self.engine.current_round, self.base
         for _ in range(times):
             report = UpdateReport(
@@ -357,7 +357,7 @@ class Rounds(RuleBasedStateMachine):
 
     @rule(index=INDEXES, attempt=ATTEMPTS)
     def ask(self, index, attempt):
-        self._call(lambda ticket: msg.RequestTask(f"{index}.{attempt}", ticket, 5.0))
+        self._call(lambda ticket: msg.RequestOrder(f"{index}.{attempt}", ticket, 5.0))
 
     @rule(index=INDEXES, attempt=ATTEMPTS, number=st.integers(0, 5), done=st.floats(0, 1))
     def beat(self, index, attempt, number, done):

@@ -6,7 +6,7 @@ import pytest
 
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.state import Stage
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.seeds import shuffled_indexes
 from fedcore.simulation.assignment import among, assigned_clients, sample_clients
 from fedcore.spec import parse_indexes
@@ -22,7 +22,7 @@ def clients_of(job):
     return [
         parse_indexes(task.clients) if task.clients else frozenset()
         for task in tasks
-        if task is not None and task.kind is TaskKind.TRAIN
+        if task is not None and task.kind is OrderKind.TRAIN
     ]
 
 
@@ -36,7 +36,7 @@ def test_a_round_trains_the_clients_that_it_would_ask_as_workers(bottle):
         asked = {
             index
             for index, task in tasks.items()
-            if task is not None and task.kind is TaskKind.TRAIN and task.round == number
+            if task is not None and task.kind is OrderKind.TRAIN and task.round == number
         }
         parts = clients_of(simulated)
         assert all(

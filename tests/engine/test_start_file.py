@@ -3,7 +3,7 @@
 import pytest
 
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 
 
 @pytest.fixture
@@ -27,5 +27,5 @@ def test_workers_are_asked_for_the_layout_in_turn(job, declined, upload):
 
 
 def test_the_file_is_used_as_it_is_if_no_worker_can_initialize(job):
-    job.begin(kinds={TaskKind.TRAIN})
+    job.begin(kinds={OrderKind.TRAIN})
     assert (adopted(job), job.task(1).round) == ([""], 1)

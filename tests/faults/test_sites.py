@@ -125,9 +125,9 @@ def study(tmp_path):
 
 @pytest.mark.slow
 def test_nobody_else_gets_the_slot_of_a_site(study):
-    stranger = study.worker("bank", 1, key="hospital")
-    assert stranger.wait(timeout=HANG_SECONDS) == 2
-    assert "the job does not let bank take part as worker 1" in stranger.stderr.read()
+    impostor = study.worker("bank", 1, key="hospital")
+    assert impostor.wait(timeout=HANG_SECONDS) == 2
+    assert "the job does not let bank take part as worker 1" in impostor.stderr.read()
     with pytest.raises(xmlrpc.client.Fault, match="the token is wrong"):
         Worker(study.coordinator, 0).register()  # with a token that the organizer's key gives
 

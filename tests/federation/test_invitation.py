@@ -207,13 +207,13 @@ def test_bad_invitations_are_refused(replies):
 @pytest.mark.slow
 def test_bad_replies_are_refused(replies):
     fedcore(*ADMIT, replies[0])
-    fedcore(*JOIN, "a", folder="stranger")
-    assert "new key for a" in refused(*ADMIT, replies[1], "stranger/a.reply")
-    assert "different keys for a" in refused(*ADMIT, "--replace", replies[0], "stranger/a.reply")
-    fedcore(*ADMIT, "--replace", "stranger/a.reply")
+    fedcore(*JOIN, "a", folder="impostor")
+    assert "new key for a" in refused(*ADMIT, replies[1], "impostor/a.reply")
+    assert "different keys for a" in refused(*ADMIT, "--replace", replies[0], "impostor/a.reply")
+    fedcore(*ADMIT, "--replace", "impostor/a.reply")
     assert "a key that was replaced" in refused(*ADMIT, "--replace", replies[0])
     Path("twin").mkdir()
-    shutil.copy("stranger/a.key", "twin/b.key")
+    shutil.copy("impostor/a.key", "twin/b.key")
     fedcore(*JOIN, "b", folder="twin")
     assert "have the same key" in refused(*ADMIT, "twin/b.reply")
     edit(replies[1], publicKey=OTHER_KEY)

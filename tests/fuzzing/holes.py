@@ -21,9 +21,9 @@ HOLES = {
     "a second update gets the masks of the first": [
         (
             "worker/pipeline.py",
-            "and order.kind is not TaskKind.EVALUATE:\n",
+            "and order.kind is not OrderKind.EVALUATE:\n",
             (
-                "and order.kind is not TaskKind.EVALUATE:\n"
+                "and order.kind is not OrderKind.EVALUATE:\n"
                 "            if answer.sealed is not None:\n"
                 "                self._protection._hold_back(order, answer)\n"
             ),
@@ -80,7 +80,7 @@ class PolicyHole(NamedTuple):
 _ANALYSIS = "analyses/base/site.py"
 _GATE = "federation/site/gate/gate.py"
 _POLICY = "federation/site/worker_policy.py"
-_REPETITION = "if kind is not TaskKind.FINISH and not counts.allows(kind, ticket):"
+_REPETITION = "if kind is not OrderKind.FINISH and not counts.allows(kind, ticket):"
 POLICY_HOLES = {
     "all members are only those of the sample": PolicyHole(
         "task",
@@ -105,7 +105,7 @@ POLICY_HOLES = {
             (
                 _GATE,
                 _REPETITION,
-                _REPETITION.replace("is not TaskKind.FINISH", "is TaskKind.EVALUATE"),
+                _REPETITION.replace("is not OrderKind.FINISH", "is OrderKind.EVALUATE"),
             )
         ],
     ),
@@ -117,7 +117,13 @@ POLICY_HOLES = {
     "evaluations are not counted": PolicyHole(
         "validation of a task",
         "a second evaluation",
-        [(_GATE, _REPETITION, _REPETITION.replace("is not TaskKind.FINISH", "is TaskKind.TRAIN"))],
+        [
+            (
+                _GATE,
+                _REPETITION,
+                _REPETITION.replace("is not OrderKind.FINISH", "is OrderKind.TRAIN"),
+            )
+        ],
     ),
     "a new run renews the approval": PolicyHole(
         "task", "a second training", [(_GATE, '}.requests"', '}.{self._welcome.run_id}.requests"')]

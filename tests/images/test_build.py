@@ -79,7 +79,7 @@ def test_help_names_every_image_and_option():
         pytest.param(["--torch-from=conda"], "invalid choice", id="another torch"),
     ],
 )
-def test_what_cannot_be_meant_is_refused(arguments, words):
+def test_rejects_invalid_arguments(arguments, words):
     done = images(*arguments)
     assert done.returncode == 2, done.stdout
     assert words in done.stderr

@@ -263,7 +263,7 @@ def test_a_sum_that_was_ordered_before_a_restart_does_not_count(tmp_path):
         return next(effect.reply.result for effect in effects if isinstance(effect, msg.Answer))
 
     assert submit() == "stale"
-    engine.handle(msg.RequestTask("session", 3, 1.0), 0.0)
+    engine.handle(msg.RequestOrder("session", 3, 1.0), 0.0)
     assert submit() == "accepted"
 
 

@@ -8,7 +8,7 @@ from fedcore._util.files.checksums import dump_checked
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger, read_ledger
 
-BOOKING = Charge(
+CHARGE = Charge(
     sampling_rate=0.1,
     noise_multiplier=2,
     steps=10,
@@ -18,7 +18,7 @@ BOOKING = Charge(
     index=0,
     round=1,
 )
-LINE = dump_checked(BOOKING.model_dump(mode="json")) + b"\n"
+LINE = dump_checked(CHARGE.model_dump(mode="json")) + b"\n"
 
 
 @pytest.mark.parametrize(
@@ -26,13 +26,13 @@ LINE = dump_checked(BOOKING.model_dump(mode="json")) + b"\n"
     [b"", LINE[:3], LINE[:-2], LINE[:40] + bytes(500)],
     ids=["nothing", "start", "most", "zeros"],
 )
-def test_a_booking_that_was_cut_off_is_replaced(tmp_path, torn):
+def test_a_charge_that_was_cut_off_is_replaced(tmp_path, torn):
     path = tmp_path / "ledger"
     path.write_bytes(LINE + torn)
     with open_ledger(path) as ledger:
-        ledger.charge(BOOKING)
+        ledger.charge(CHARGE)
     assert path.read_bytes() == 2 * LINE
-    assert read_ledger(path) == [BOOKING, BOOKING]
+    assert read_ledger(path) == [CHARGE, CHARGE]
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_any_changed_character_is_noticed(tmp_path):
 
 
 def test_a_charge_without_a_checksum_is_damage(tmp_path):
-    (tmp_path / "ledger").write_bytes(BOOKING.model_dump_json().encode() + b"\n" + LINE)
+    (tmp_path / "ledger").write_bytes(CHARGE.model_dump_json().encode() + b"\n" + LINE)
     with pytest.raises(AccountingError, match="ledger:1: this line"):
         read_ledger(tmp_path / "ledger")
 

@@ -15,7 +15,7 @@ from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.budget import open_budget
 from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.task_runner import PrivateTaskRunner, budget_options, runner_class
-from fedcore.protocol.messages import Base, MetricBounds, PrivacyPlan, TaskOrder, Welcome
+from fedcore.protocol.messages import Base, MetricBounds, Order, PrivacyPlan, Welcome
 from fedcore.tasks import Context, Trained
 from fedcore.tasks.mnist import numpy_task
 from fedcore.worker import trial
@@ -68,9 +68,9 @@ def test_jobs_at_once_fill_the_ceiling_and_do_not_pass_it(tmp_path):
                 budgets,
             )
         )
-    bookings = read_ledger(tmp_path / "ledger")
-    assert [sum(one.run == run for one in bookings) for run in "abcdef"] == trained
-    assert compute_epsilon(bookings, 1e-5) <= 0.7 < compute_epsilon([*bookings, bookings[0]], 1e-5)
+    charges = read_ledger(tmp_path / "ledger")
+    assert [sum(one.run == run for one in charges) for run in "abcdef"] == trained
+    assert compute_epsilon(charges, 1e-5) <= 0.7 < compute_epsilon([*charges, charges[0]], 1e-5)
 
 
 @pytest.mark.slow
@@ -123,9 +123,9 @@ def test_the_plan_tells_no_more_of_the_count_than_the_site_does(tmp_path):
 
 def test_loss_metrics_and_the_exact_count_stay_with_the_worker(tmp_path):
     runner = PrivateTaskRunner(numpy_task, welcome(), options(state_dir=tmp_path), tmp_path)
-    file, first = runner.initialize(TaskOrder(kind="init"))
-    trained = runner.train(TaskOrder(kind="train", round=1, evaluate=True), file, Activity(1))
-    for report in (first, trained, runner.evaluate(TaskOrder(kind="evaluate"), file)):
+    file, first = runner.initialize(Order(kind="init"))
+    trained = runner.train(Order(kind="train", round=1, evaluate=True), file, Activity(1))
+    for report in (first, trained, runner.evaluate(Order(kind="evaluate"), file)):
         assert (report.samples, report.train_loss, report.metrics, report.eval_samples) == (
             130,
             None,
@@ -196,7 +196,7 @@ class Visits:
 
 
 def evaluate(runner, version, model="m"):
-    order = TaskOrder(
+    order = Order(
         kind="evaluate", round=version, base=Base(id=model, version=version, href="", bytes=0)
     )
     return runner.evaluate(order, WeightsFile.encode({"rate": np.zeros(1)}))
@@ -204,9 +204,9 @@ def evaluate(runner, version, model="m"):
 
 def train(runner, number):
     file = WeightsFile.encode({"rate": np.zeros(1)})
-    return runner.train(
-        TaskOrder(kind="train", round=number), file, Activity(number)
-    ), file.tensors()["rate"][0]
+    return runner.train(Order(kind="train", round=number), file, Activity(number)), file.tensors()[
+        "rate"
+    ][0]
 
 
 @pytest.mark.slow
@@ -335,12 +335,12 @@ def test_the_error_of_a_skipped_record_stays_in_the_log_and_fails_a_trial(
 @pytest.mark.parametrize("rounds_in_ledger", [0, 1])
 def test_a_ledger_that_lacks_a_reported_round_is_refused(tmp_path, rounds_in_ledger):
     runner = PrivateTaskRunner(numpy_task, welcome(), options(state_dir=tmp_path), tmp_path)
-    file, _ = runner.initialize(TaskOrder(kind="init"))
+    file, _ = runner.initialize(Order(kind="init"))
     for number in range(1, rounds_in_ledger + 1):
-        runner.train(TaskOrder(kind="train", round=number), file, Activity(1))
-    runner.evaluate(TaskOrder(kind="evaluate", charged=rounds_in_ledger or None), file)
+        runner.train(Order(kind="train", round=number), file, Activity(1))
+    runner.evaluate(Order(kind="evaluate", charged=rounds_in_ledger or None), file)
     with pytest.raises(WorkerExitError, match=r"lacks round 2.*restore"):
-        runner.train(TaskOrder(kind="train", round=3, charged=2), file, Activity(1))
+        runner.train(Order(kind="train", round=3, charged=2), file, Activity(1))
     (ledger,) = tmp_path.glob("*.ledger")
     assert len(read_ledger(ledger)) == rounds_in_ledger
 

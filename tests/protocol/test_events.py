@@ -33,7 +33,7 @@ def test_unknown_keys_and_events_of_a_newer_version_are_ignored():
 
 
 @pytest.mark.parametrize("line", [b'{"event":"round_op', b"", b"\x00\x00\n", b"[1]\n", b"{}\n"])
-def test_what_is_not_an_event_is_none(line):
+def test_an_invalid_line_is_parsed_as_none(line):
     assert parse_event(line) is None
 
 
@@ -42,7 +42,7 @@ def test_a_known_event_that_lacks_a_key_is_an_error():
         parse_event({"event": "round_opened", "round": 1})
 
 
-def test_what_is_not_known_is_left_out_or_null():
+def test_unknown_values_are_omitted_or_null():
     assert "linger_s" not in make_event("run_finished").to_json()
     assert make_event("run_finished", linger_s=3).to_json()["linger_s"] == 3
     assert isinstance(parse_event(make_event("run_finished", seq=1).to_line()), RunFinished)

@@ -37,7 +37,7 @@ MUTATIONS = {
     ),
     "a simulation process evaluates only if its first client does": (
         "simulation/runner.py",
-        "first.tasks | {TaskKind.EVALUATE}",
+        "first.tasks | {OrderKind.EVALUATE}",
         "first.tasks",
     ),
     "an empty simulated client ends its process": (

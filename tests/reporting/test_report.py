@@ -219,7 +219,7 @@ def test_no_text_of_a_plot_is_cut_off(tmp_path, log, monkeypatch):
     assert [name for name, fit in drawn.items() if not fit] == []
 
 
-def test_what_a_page_would_fetch_is_found():
+def test_finds_the_external_resources_of_a_page():
     assert references(
         '<img src="https://example.com/a.png"><style>a { background: url(b.png) }</style>'
     ) == [

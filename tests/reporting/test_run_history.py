@@ -34,7 +34,7 @@ def test_each_worker_in_each_round(two_rounds):
     assert (history.declared, history.restarts) == (2, {"worker-1": 1})
 
 
-def test_what_went_wrong_is_told_with_its_round(two_rounds):
+def test_incidents_are_listed_with_their_round(two_rounds):
     told_of = [(one.round, one.kind, one.text) for one in told(two_rounds).incidents]
     assert told_of == [
         (1, "update_rejected", "worker-1: an update was rejected (non_finite)"),

@@ -23,7 +23,7 @@ def names(events):
     return [event.worker for event in events]
 
 
-def test_what_was_there_before_is_left_out(tmp_path):
+def test_skips_earlier_events(tmp_path):
     (tmp_path / EVENTS).write_bytes(line("old"))
     tail = EventTail(tmp_path)
     with (tmp_path / EVENTS).open("ab") as file:

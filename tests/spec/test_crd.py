@@ -156,7 +156,7 @@ def test_the_status_has_only_a_default_generation_and_its_lists_are_atomic_but_c
     } == {"job.status.conditions": "map"}
 
 
-def test_what_the_columns_show_is_there():
+def test_printer_columns_refer_to_existing_fields():
     fields = {path.removeprefix("job") for path, _ in FIELDS}
     for column in definition()["spec"]["versions"][0]["additionalPrinterColumns"]:
         path = re.sub(r"\[\?\(.*?\)\]", "[]", column["jsonPath"])

@@ -149,7 +149,7 @@ def job_of(write, text, overrides=()):
         ),
     ],
 )
-def test_what_is_no_job_is_one_problem(write, content, expected):
+def test_a_file_without_a_job_gives_one_error(write, content, expected):
     (problem,) = problems_of(write(content))
     assert problem.startswith(expected)
 

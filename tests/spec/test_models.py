@@ -254,7 +254,7 @@ def test_entrypoints(entrypoint):
     "entrypoint",
     ["", "m", "m:", ":a", "m.py:a b", "my/task.py:make", "m:a:b", "m..n:a", "m:a()", "m:a\n"],
 )
-def test_what_is_no_entrypoint(entrypoint):
+def test_rejects_invalid_entrypoints(entrypoint):
     ((field, message),) = errors(job({"task.entrypoint": entrypoint}))
     assert field == "spec.task.entrypoint"
     assert "allowed: module:attribute" in message

@@ -19,7 +19,7 @@ def test_who_tells_it_to_end_or_closes_its_terminal_interrupts_it(number):
         signal.signal(number, before)
 
 
-def test_what_is_ignored_stays_so():
+def test_ignored_signals_stay_ignored():
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup starts it
     try:
         with interruptible():

@@ -3,7 +3,7 @@
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Activity
 from fedcore.client.options import WorkerOptions
-from fedcore.protocol.messages import TaskOrder, Welcome
+from fedcore.protocol.messages import Order, Welcome
 
 
 def welcome(**changes):
@@ -29,7 +29,7 @@ def options(folder, **changes):
 
 def train(client, weights, number=1, **order):
     return client.train(
-        TaskOrder(kind="train", round=number, **order),
+        Order(kind="train", round=number, **order),
         WeightsFile.encode(weights),
         Activity(number),
     )

@@ -217,7 +217,7 @@ def model(value=0.0, values=500_000, **more):
     }
 
 
-def start_coordinator(tmp_path, job=JOB, *more, files=None, program=(FEDCORE,)):
+def start_coordinator(tmp_path, job=JOB, *more, files=None):
     """Start ``fedcore coordinator`` on free ports and wait until it listens; with ``files`` of
     certificates it speaks TLS.
     """
@@ -225,7 +225,7 @@ def start_coordinator(tmp_path, job=JOB, *more, files=None, program=(FEDCORE,)):
     (tmp_path / "token.key").write_text(KEY)
     run_dir = tmp_path / "run"
     command = [
-        *program,
+        FEDCORE,
         "coordinator",
         "--job",
         tmp_path / "job.yaml",

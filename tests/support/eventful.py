@@ -1,5 +1,5 @@
 """A run in which all that metrics, boards and alerts speak of happens: one worker is slow, one is
-killed and comes back, dies again and is given up, and a stranger and a client of a test do what
+killed and comes back, dies again and is given up, and an outsider and a client of a test do what
 they should not. The digits are real, and so is everything else.
 """
 

@@ -6,15 +6,15 @@ from functools import partial
 from fedcore.client.activity import Activity
 from fedcore.client.options import WorkerOptions
 from fedcore.privacy.task_runner import runner_class
-from fedcore.protocol.messages import Base, TaskKind, TaskOrder, Welcome, WorkOrder
+from fedcore.protocol.messages import Base, Order, OrderKind, Welcome, WorkOrder
 from fedcore.sandbox.settings import SandboxSettings
 from fedcore.sandbox.task import start_task
 from fedcore.worker.entrypoint import import_entrypoint
 from support.programs import program
 
 BASE = Base(id="", version=0, href="", bytes=1)
-EVALUATE = TaskOrder(kind=TaskKind.EVALUATE, round=2, base=BASE)
-FINISH = TaskOrder(kind=TaskKind.FINISH, round=2, base=BASE)
+EVALUATE = Order(kind=OrderKind.EVALUATE, round=2, base=BASE)
+FINISH = Order(kind=OrderKind.FINISH, round=2, base=BASE)
 
 
 class ProjectRun:
@@ -47,12 +47,12 @@ class ProjectRun:
             self.create_task = import_entrypoint(self.options)
         create_runner = runner_class(self.welcome)
         self.runner = create_runner(self.create_task, self.welcome, self.options, self.state_dir)
-        self.model, _ = self.runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=1))
+        self.model, _ = self.runner.initialize(Order(kind=OrderKind.INIT, seed=1))
 
     def train(self, number, request=None, **partial_work):
         """Train a round, which has to change the model, and return the report."""
         work = WorkOrder(epochs=1, deadline_seconds=0, **partial_work)
-        order = TaskOrder(kind=TaskKind.TRAIN, round=number, base=BASE, work=work, seed=number)
+        order = Order(kind=OrderKind.TRAIN, round=number, base=BASE, work=work, seed=number)
         before = bytes(self.model.body)
         report = self.runner.train(order, self.model, Activity(number), request)
         assert bytes(self.model.body) != before

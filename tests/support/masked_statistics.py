@@ -14,7 +14,7 @@ from fedcore.engine.welcome import make_welcome
 from fedcore.privacy.secure_aggregation.client import SecureAggregationClient
 from fedcore.privacy.secure_aggregation.secure_sum import SecureSum
 from fedcore.protocol.cohort import SumContext
-from fedcore.protocol.messages import Base, SumAnswer, TaskKind, TaskOrder, UpdateReport
+from fedcore.protocol.messages import Base, Order, OrderKind, SumAnswer, UpdateReport
 from fedcore.spec import Spec
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def sum_at_sites(
     ``lie`` returns changes to the order for an index.
     """
     spec = Spec.model_validate(_SECURE | {"workers": {"replicas": len(sites)}})
-    welcome, order = make_welcome(spec, "run"), TaskOrder(kind=TaskKind.EVALUATE, base=_BASE)
+    welcome, order = make_welcome(spec, "run"), Order(kind=OrderKind.EVALUATE, base=_BASE)
     options = WorkerOptions.model_validate(
         {"coordinator": "http://127.0.0.1:1", "entrypoint": "task:Task"}
     ).with_dataset(rules)
@@ -72,7 +72,7 @@ def sum_at_sites(
             step = masked.order(index)
             assert step is not None
             answer = client.answer(
-                TaskOrder(kind=TaskKind.SUM, base=_BASE, sum=step.model_copy(update=lie(index)))
+                Order(kind=OrderKind.SUM, base=_BASE, sum=step.model_copy(update=lie(index)))
             )
             masked.take(index, answer.report.sum or SumAnswer())
     return next((statistic for _, _, statistic in masked.unmask_statistics()), None)

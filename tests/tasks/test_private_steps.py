@@ -30,7 +30,7 @@ def full_batch(samples, **changes):
 
 
 @pytest.mark.slow
-def test_each_record_is_drawn_by_itself_and_only_for_the_booked_steps():
+def test_each_record_is_drawn_by_itself_and_only_for_the_charged_steps():
     """It uses the operating system's randomness.
 
     Each bound is missed by chance less than once in a billion runs.

@@ -24,7 +24,7 @@ class Observer:
     def transferred(self, direction: str, size_bytes: int) -> None:
         """Record bytes of weights that were ``sent`` or ``received``."""
 
-    def task_ended(
+    def training_ended(
         self,
         result: str,
         *,
@@ -32,7 +32,7 @@ class Observer:
         seconds: float | None = None,
         loss: float | None = None,
     ) -> None:
-        """Record a training task: ``submitted``, ``superseded`` or ``failed``.
+        """Record a training order: ``submitted``, ``superseded`` or ``failed``.
 
         Parameters
         ----------

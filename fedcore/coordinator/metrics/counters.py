@@ -60,8 +60,8 @@ class WorkerHistory:
     accepted_round: int | None = None
     """Last round with an accepted update."""
     epochs: float | None = None
-    """Epochs of its last task."""
-    task_round: int = 0
+    """Epochs of its last order."""
+    order_round: int = 0
 
 
 @dataclass(slots=True)
@@ -167,13 +167,13 @@ class MetricsState:
         if event.epochs is None:  # the job counts steps
             return []
         added = [Increment(m.ASSIGNED_EPOCHS, value=event.epochs)]
-        # A task that is sent again within a round is no adjustment.
-        is_new_round = worker.task_round < event.round
+        # An order that is sent again within a round is no adjustment.
+        is_new_round = worker.order_round < event.round
         if is_new_round and worker.epochs is not None and worker.epochs != event.epochs:
             direction = "increase" if event.epochs > worker.epochs else "decrease"
             added.append(Increment(m.ADJUSTMENTS, (direction,)))
         worker.epochs = event.epochs
-        worker.task_round = event.round
+        worker.order_round = event.round
         return added
 
     def _on_update_received(self, event: UpdateReceived) -> list[Increment]:

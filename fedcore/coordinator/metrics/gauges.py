@@ -247,7 +247,7 @@ def _count_states(engine: Engine, workers: Sequence[Worker]) -> list[Series]:
 
 
 def _training(engine: Engine) -> frozenset[int]:
-    """Return the indexes of the workers that have the open round's task and have not answered."""
+    """Return the indexes of the workers that have the open round's order and have not answered."""
     if not engine.round_open or engine.round is None:
         return frozenset()
     participants = engine.round.participants.items()

@@ -94,7 +94,7 @@ class Application(Protocol):
         """Return the status and response for a complete body with this checksum."""
 
     async def next_task(self, session: str, request: NextRequest, waiting: Waiting) -> NextReply:
-        """Wait briefly for the next task of a worker whose update was accepted.
+        """Wait briefly for the next order of a worker whose update was accepted.
 
         Count any attached weights as sent.
         """

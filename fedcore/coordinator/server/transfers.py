@@ -126,14 +126,14 @@ class TransferEndpoint:
         if status == HTTPStatus.NO_CONTENT:  # the upload is incomplete, and `bytes` is its offset
             return _offset_response(reply.bytes)
 
-        # The worker may ask for its next task in the same request. That is a long poll, which has
+        # The worker may ask for its next order in the same request. That is a long poll, which has
         # no slot and is not timed. `watched` cancels the poll if the worker disconnects.
         if reply.result == "accepted" and NEXT_HEADER in request.headers:
             next_request = NextRequest.parse(header_text(request, NEXT_HEADER))
             next_reply = await self._app.next_task(
                 caller.session, next_request, caller.connection.watched
             )
-            # Add the next task, and any attached model, to the reply to the upload.
+            # Add the next order, and any attached model, to the reply to the upload.
             reply = reply.model_copy(update=vars(next_reply))
         content_type = _BINARY if reply.attached else _JSON
         return await send_response(request, reply.to_body(), content_type, status=status)

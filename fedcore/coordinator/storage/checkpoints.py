@@ -78,8 +78,8 @@ class StoredVersion:
     """Tensors of the algorithm's state; None if it has none."""
 
     @property
-    def optimizer_path(self) -> Path:
-        """File with the algorithm's state."""
+    def algorithm_state_path(self) -> Path:
+        """File with the state of the server optimizer or of the strategy."""
         return self.path.with_suffix(".optimizer")
 
 

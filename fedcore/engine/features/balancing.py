@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore.engine.feature import Feature
 from fedcore.engine.state import rounded
 from fedcore.engine.workload import Flexibility, Pace, median_training, plan_round
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import FullWork
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
     from fedcore.engine.round import Participant, Round
     from fedcore.engine.state import SharedState
-    from fedcore.protocol.messages import ReportContent, TaskOrder
+    from fedcore.protocol.messages import Order, ReportContent
     from fedcore.spec import Spec
 
 _CLEARLY_LESS = 0.6
@@ -67,10 +67,10 @@ class Balancing(Feature):
         for index, plan in plan_round(paces, flexibility).items():
             current.participants[index].plan = plan
 
-    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+    def on_order(self, worker: Worker, order: Order) -> Order:
         """Tell a worker that can stop early when to do so."""
         current = self.state.round
-        if order.kind is not TaskKind.TRAIN or not worker.partial_work:
+        if order.kind is not OrderKind.TRAIN or not worker.partial_work:
             return order
         assert current is not None
         assert order.work is not None
@@ -80,9 +80,9 @@ class Balancing(Feature):
         }
         return order.model_copy(update={"work": order.work.model_copy(update=stopping)})
 
-    def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:
+    def on_accept(self, worker: Worker, kind: OrderKind, content: ReportContent) -> None:
         """Measure the worker's pace."""
-        if task is not TaskKind.TRAIN:
+        if kind is not OrderKind.TRAIN:
             return
         assert self.state.round is not None
         participant = self.state.round.participants[worker.index]
@@ -140,9 +140,9 @@ class BalancingAdvice(Feature):
         """Forget the previous round."""
         self._paces = {}
 
-    def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:
+    def on_accept(self, worker: Worker, kind: OrderKind, content: ReportContent) -> None:
         """Measure the worker's pace."""
-        if task is not TaskKind.TRAIN:
+        if kind is not OrderKind.TRAIN:
             return
         assert self.state.round is not None
         pace = _measure(self.state.round.participants[worker.index], content)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from fedcore.engine.membership import Worker
     from fedcore.engine.state import SharedState
-    from fedcore.protocol.messages import ReportContent, TaskOrder
+    from fedcore.protocol.messages import Order, ReportContent
 
 
 class ClientStates(Feature):
@@ -39,7 +39,7 @@ class ClientStates(Feature):
             self._recorded_losses.add(loss)
             self.state.record(EpochCutShort(worker=worker.name, round=last_counted))
 
-    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:
+    def on_order(self, worker: Worker, order: Order) -> Order:
         """Set ``has_state`` if the worker saved a client state with its last aggregated update."""
         first_round = self._first_rounds.get(worker.index)
         last_counted = self.state.counted.get(worker.index, 0)

@@ -9,7 +9,7 @@ from pydantic import BaseModel
 from fedcore._util.text import count, first_names
 from fedcore.engine.feature import RETAINED, Feature
 from fedcore.engine.state import EndRequest
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import EndReason
 from fedcore.spec.indexes import parse_indexes
 from fedcore.spec.main_metric import MODES, TEST_PREFIX, Mode, default_metric
@@ -267,7 +267,7 @@ class ModelSelection(Feature):
         # A worker that has yet to register may be able to evaluate.
         if state.members.live_count < state.spec.workers.replicas:
             return None
-        if any(TaskKind.EVALUATE in worker.kinds for worker in state.members.live()):
+        if any(OrderKind.EVALUATE in worker.kinds for worker in state.members.live()):
             return None
         return self._fail_without_metric(
             "no worker evaluates; a task needs evaluate() and validation samples, a private job "

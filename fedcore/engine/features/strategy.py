@@ -13,7 +13,7 @@ from fedcore.engine.feature import Feature
 from fedcore.engine.round import Answered
 from fedcore.engine.state import EndRequest
 from fedcore.protocol.causes import REDACTED_PERMANENT_DECLINE, DeclineCause
-from fedcore.protocol.messages import TaskKind
+from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.strategy import NOTES, ORDER, RoundNotes
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
@@ -91,9 +91,9 @@ class StrategyRounds(Feature):
         self._simulated_replies = 0
         self._left_out = 0
 
-    def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:  # noqa: ARG002 - as above
+    def on_accept(self, worker: Worker, kind: OrderKind, content: ReportContent) -> None:  # noqa: ARG002 - as above
         """Count the simulated clients behind an update."""
-        if task is TaskKind.TRAIN:
+        if kind is OrderKind.TRAIN:
             self._simulated_replies += content.clients
             self._left_out += content.clients_rejected + content.clients_spent
 

@@ -30,7 +30,7 @@ from fedcore.federation.site.trials import EXIT_STORAGE, OFFER, OUTCOME, TRIAL
 from fedcore.federation.site.verdicts import Finding, list_mismatches
 from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.privacy.task_runner import runner_class
-from fedcore.protocol.messages import TaskKind, TaskOrder, Welcome
+from fedcore.protocol.messages import Order, OrderKind, Welcome
 from fedcore.protocol.seeds import init_seed
 from fedcore.sandbox.model_caches import find_cached_model
 from fedcore.shipping.requirements import missing_requirements
@@ -199,7 +199,7 @@ class _SiteTrial:
             )
             return
         has_few_held_out = validation is not None and validation < self._rules.min_count
-        if TaskKind.EVALUATE in abilities.tasks and has_few_held_out:
+        if OrderKind.EVALUATE in abilities.tasks and has_few_held_out:
             self._warn(
                 "No validation metric will leave this site: it has fewer than "
                 f"{self._rules.min_count} validation records.",
@@ -208,7 +208,7 @@ class _SiteTrial:
 
         # 3. Train briefly, unless only the hub has the inputs.
         needs_hub = welcome.methods is not None or self._offer.initial_weights is not None
-        if TaskKind.INIT in abilities.tasks and not needs_hub:
+        if OrderKind.INIT in abilities.tasks and not needs_hub:
             self._train(runner, welcome)
 
     def _warn_of_uncached_models(self) -> None:
@@ -224,9 +224,9 @@ class _SiteTrial:
                 )
 
     def _train(self, runner: TaskRunner, welcome: Welcome) -> None:
-        file, _ = runner.initialize(TaskOrder(kind=TaskKind.INIT, seed=init_seed(welcome.seed)))
+        file, _ = runner.initialize(Order(kind=OrderKind.INIT, seed=init_seed(welcome.seed)))
         train_briefly(runner, welcome, 1.0, file)
-        report = runner.evaluate(TaskOrder(kind=TaskKind.EVALUATE, round=1), file)
+        report = runner.evaluate(Order(kind=OrderKind.EVALUATE, round=1), file)
         self._outcome.metrics = tuple({**report.metrics, **report.statistics})
         needed = self._offer.main_metric
         if needed and needed not in self._outcome.metrics and self._offer.privacy is None:

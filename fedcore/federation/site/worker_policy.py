@@ -17,7 +17,7 @@ from fedcore.federation.offers import list_settings
 from fedcore.federation.site.admission import find_source, grant_data, refuse, required_members
 from fedcore.federation.site.policy import SitePolicy
 from fedcore.federation.site.rows_per_person import has_one_row_per_person
-from fedcore.protocol.messages import PrivacyPlan, TaskKind
+from fedcore.protocol.messages import OrderKind, PrivacyPlan
 from fedcore.sandbox.settings import SandboxSettings  # noqa: TC001 - as above
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks.project_lookup import is_script
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from fedcore.federation.offers import Offer
     from fedcore.federation.site.admission import Grant
     from fedcore.federation.site.policy import Reveal
-    from fedcore.protocol.messages import TaskOrder, Welcome
+    from fedcore.protocol.messages import Order, Welcome
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
 
@@ -171,11 +171,11 @@ class WorkerPolicy(SitePolicy):
             yield "it was approved for training, but would make this site a validation site"
 
     def check_request(
-        self, grant: Grant, order: TaskOrder, request: RequestFile | None, model_bytes: int
+        self, grant: Grant, order: Order, request: RequestFile | None, model_bytes: int
     ) -> Iterator[str]:
         """Yield the violations in a single request."""
         limits = self.limits
-        trains = order.kind is TaskKind.TRAIN
+        trains = order.kind is OrderKind.TRAIN
         first_round = 1 if trains else 0
         if order.round < first_round or (trains and order.work is None):
             yield f"a malformed request to {order.kind}"
@@ -195,10 +195,10 @@ class WorkerPolicy(SitePolicy):
                 yield f"replies that are reduced with {name} need the level detailed"
         yield from limits.check_reply(request.call.method, request.reply_layout.data_bytes)
 
-    def _check_amount_of_work(self, order: TaskOrder) -> Iterator[str]:
+    def _check_amount_of_work(self, order: Order) -> Iterator[str]:
         """Yield how the epochs or the rounds of a request violate the limits."""
         limits = self.limits
-        work = order.work if order.kind is TaskKind.TRAIN else None
+        work = order.work if order.kind is OrderKind.TRAIN else None
         # A request without training has only its round to check.
         yield from limits.check_work(work.epochs if work else limits.epochs, order.round)
         # A training that may stop early must still reach the minimum.

@@ -12,7 +12,7 @@ from fedcore.engine.round_protocol import PlainRounds
 from fedcore.metrics.statistic import reveals_scores
 from fedcore.privacy.client_level.curator import expected_clients
 from fedcore.privacy.rounds import out_of_budget
-from fedcore.protocol.messages import ReportContent, TaskKind, TaskOrder
+from fedcore.protocol.messages import Order, OrderKind, ReportContent
 from fedcore.protocol.reasons import Result
 
 if TYPE_CHECKING:
@@ -78,10 +78,10 @@ class ClientPrivateRounds(PlainRounds):
         if not self._reveals_metrics:
             current.evaluate_base = False
 
-    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:  # noqa: ARG002 - the signature of the hook
+    def on_order(self, worker: Worker, order: Order) -> Order:  # noqa: ARG002 - the signature of the hook
         """Let no one train for a round that `check_open` is about to end."""
-        if order.kind is TaskKind.TRAIN and not self._curator.has_budget:
-            return TaskOrder(kind=TaskKind.WAIT)
+        if order.kind is OrderKind.TRAIN and not self._curator.has_budget:
+            return Order(kind=OrderKind.WAIT)
         return order
 
     def judge(self, worker: Worker, kind: ReportKind | None) -> Result | None:  # noqa: ARG002 - as above

@@ -37,7 +37,7 @@ from fedcore.privacy.secure_aggregation.metrics import (
 from fedcore.privacy.secure_aggregation.trust import decide_trust, log_trust
 from fedcore.protocol.auth.keys import create_site_key, read_site_key
 from fedcore.protocol.cohort import SUM_FORMAT, SumContext, hash_share
-from fedcore.protocol.messages import SumAnswer, SumStep, TaskKind, UpdateReport
+from fedcore.protocol.messages import OrderKind, SumAnswer, SumStep, UpdateReport
 from fedcore.protocol.seeds import task_seed
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.client.options import WorkerOptions
-    from fedcore.protocol.messages import SecureAggregationTerms, SumOrder, TaskOrder, Welcome
+    from fedcore.protocol.messages import Order, SecureAggregationTerms, SumOrder, Welcome
 
 _FOLDER = ".fedcore"
 """Folder in the task's state directory."""
@@ -80,7 +80,7 @@ class SecureAggregationClient(Protection):
         lack a required member.
     """
 
-    kinds = frozenset({TaskKind.SUM})
+    kinds = frozenset({OrderKind.SUM})
     hides_metrics = True
 
     def __init__(self, options: WorkerOptions, welcome: Welcome, state_dir: Path) -> None:
@@ -132,7 +132,7 @@ class SecureAggregationClient(Protection):
 
     # -- before the task runs ----------------------------------------------------------------------
 
-    def begin(self, order: TaskOrder, model: memoryview | None) -> TaskOrder:
+    def begin(self, order: Order, model: memoryview | None) -> Order:
         """Check the order, and hash the model, to which the keys are bound.
 
         A coordinator could isolate this worker's update by varying only its training between two
@@ -144,7 +144,7 @@ class SecureAggregationClient(Protection):
             self._check_order(order, model)
         self._follow_rollback(order)
         self._model_sha256 = "" if model is None else hashlib.sha256(model).hexdigest()
-        if order.kind is not TaskKind.TRAIN:
+        if order.kind is not OrderKind.TRAIN:
             return order
 
         assert order.work is not None, "it has been checked"
@@ -157,7 +157,7 @@ class SecureAggregationClient(Protection):
         seed = task_seed(self._job_seed, self._index, order.round)
         return order.model_copy(update={"work": work, "seed": seed})
 
-    def _check_order(self, order: TaskOrder, model: memoryview | None) -> None:
+    def _check_order(self, order: Order, model: memoryview | None) -> None:
         """Raise `ProtocolViolationError` if following the order could expose an update."""
         # Initial weights are not masked, and ``initial_weights`` could now return a trained model.
         if model is None and self._has_trained:
@@ -170,18 +170,18 @@ class SecureAggregationClient(Protection):
         highest = self._max_epochs
         work = order.work
         is_agreed = work is not None and work.epochs == highest and work.min_epochs >= lowest
-        if order.kind is TaskKind.TRAIN and not is_agreed:
+        if order.kind is OrderKind.TRAIN and not is_agreed:
             raise ProtocolViolationError(
                 Violation.OTHER_WORK,
                 f"the order is not for {lowest:g} to {highest:g} epochs, as the job says",
             )
 
-    def _follow_rollback(self, order: TaskOrder) -> None:
+    def _follow_rollback(self, order: Order) -> None:
         """Agree to repeat rounds after a rollback.
 
         A worker that distrusts the coordinator needs an approval for exactly this one.
         """
-        if order.kind not in {TaskKind.TRAIN, TaskKind.EVALUATE}:
+        if order.kind not in {OrderKind.TRAIN, OrderKind.EVALUATE}:
             return
         number = _round_of_sum(order)
         rollbacks = order.rollbacks or 0
@@ -195,7 +195,7 @@ class SecureAggregationClient(Protection):
 
     # -- after the task has run --------------------------------------------------------------------
 
-    def seal(self, order: TaskOrder, contribution: Contribution) -> Contribution:
+    def seal(self, order: Order, contribution: Contribution) -> Contribution:
         """Replace the result of training or evaluation with an offer of new keys.
 
         An update stays in this object until the coordinator asks for it under its masks. An
@@ -228,7 +228,7 @@ class SecureAggregationClient(Protection):
         )
         return Contribution(contribution.report.model_copy(update={"sum": answer}))
 
-    def _hold_back(self, order: TaskOrder, contribution: Contribution) -> EncodedUpdate | None:
+    def _hold_back(self, order: Order, contribution: Contribution) -> EncodedUpdate | None:
         """Keep an answer's update for the next keys, and return it; None for an evaluation."""
         assert order.base is not None
         update = contribution.sealed
@@ -261,7 +261,7 @@ class SecureAggregationClient(Protection):
 
     # -- the steps of a sum ------------------------------------------------------------------------
 
-    def answer(self, order: TaskOrder) -> Contribution:
+    def answer(self, order: Order) -> Contribution:
         """Carry out a step of the protocol."""
         step = order.sum
         lacks_members = step is not None and step.step is SumStep.SHARE and step.cohort is None
@@ -382,9 +382,9 @@ class SecureAggregationClient(Protection):
         self._state_file.write(state.model_dump_json().encode())
 
 
-def _round_of_sum(order: TaskOrder) -> int:
+def _round_of_sum(order: Order) -> int:
     """Return the number of an order's sum. The final evaluation is the round after the last."""
-    return order.round + 1 if order.kind is TaskKind.EVALUATE else order.round
+    return order.round + 1 if order.kind is OrderKind.EVALUATE else order.round
 
 
 def _create_identity(folder: Path) -> Path:

@@ -26,7 +26,7 @@ from fedcore.privacy.secure_aggregation.metrics import (
 from fedcore.privacy.secure_aggregation.secure_sum import FailedMetric, SecureSum, SumProgress
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.events import RolledBack, UpdateReceived
-from fedcore.protocol.messages import SumStep, TaskKind, TaskOrder
+from fedcore.protocol.messages import Order, OrderKind, SumStep
 from fedcore.protocol.reasons import EndReason, Outcome, Result
 
 if TYPE_CHECKING:
@@ -79,7 +79,7 @@ class MaskedExchange(WorkerExchange):
     outcome : Outcome
         How the round ends if all members deliver.
     rollbacks : int
-        How often the run has gone back, see `TaskOrder.rollbacks`.
+        How often the run has gone back, see `Order.rollbacks`.
     """
 
     def __init__(
@@ -113,14 +113,14 @@ class MaskedExchange(WorkerExchange):
         """Whether a masked update has arrived."""
         return bool(self.sum.uploaded)
 
-    def order_for(self, index: int) -> TaskOrder | None:
+    def order_for(self, index: int) -> Order | None:
         """Return a member's order for the current step."""
         state = self._state
         order = self.sum.order(index)
         if order is None or state.model is None:
             return None
-        return TaskOrder(
-            kind=TaskKind.SUM, round=state.current_round, base=state.model.to_wire(), sum=order
+        return Order(
+            kind=OrderKind.SUM, round=state.current_round, base=state.model.to_wire(), sum=order
         )
 
     def describe_waiting(self) -> dict[int, str]:

@@ -25,7 +25,7 @@ from fedcore.privacy.secure_aggregation.secure_sum import SecureSum
 from fedcore.protocol.auth.keys import is_signed
 from fedcore.protocol.cohort import SUM_FORMAT, SumContext
 from fedcore.protocol.events import SumBlocked
-from fedcore.protocol.messages import SumStep, TaskKind
+from fedcore.protocol.messages import OrderKind, SumStep
 from fedcore.protocol.reasons import Outcome, Result
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from fedcore.privacy.secure_aggregation.exchange import HeldSum
     from fedcore.protocol.cohort import KeyOffer
     from fedcore.protocol.groups import WorkerGroup
-    from fedcore.protocol.messages import Hello, SumAnswer, TaskOrder
+    from fedcore.protocol.messages import Hello, Order, SumAnswer
     from fedcore.spec import Spec
 
 _MAX_NAMES = 5
@@ -57,7 +57,7 @@ class SecureRounds(RoundProtocol):
     held : HeldSum, optional
         The stored sum of the round that a restart has interrupted.
     rollbacks : int
-        How often the run has gone back, see `TaskOrder.rollbacks`.
+        How often the run has gone back, see `Order.rollbacks`.
     """
 
     def __init__(self, state: SharedState, held: HeldSum | None = None, rollbacks: int = 0) -> None:
@@ -114,7 +114,7 @@ class SecureRounds(RoundProtocol):
         """Refuse a worker that cannot mask its updates, or has another format."""
         # A worker knows what its task can do only once it has loaded it.
         is_loaded = hello.samples > 0 or hello.eval_samples > 0
-        if is_loaded and TaskKind.SUM not in hello.tasks:
+        if is_loaded and OrderKind.SUM not in hello.tasks:
             return refuse("the job needs secure aggregation, which this worker cannot do")
         if hello.sum_format != SUM_FORMAT:
             older = "worker" if hello.sum_format < SUM_FORMAT else "coordinator"
@@ -163,7 +163,7 @@ class SecureRounds(RoundProtocol):
             usable += len(largest_valid_sum)
         return sampled
 
-    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:  # noqa: ARG002 - the signature of the hook
+    def on_order(self, worker: Worker, order: Order) -> Order:  # noqa: ARG002 - the signature of the hook
         """Add the number of rollbacks, since the worker may have unmasked this round before."""
         if not self._rollbacks:
             return order

@@ -2,7 +2,7 @@
 
 In the first half, the round is open and workers send keys once they have trained. The round then
 starts a `SecureSum`, which goes through the steps below. When a step completes, all members receive
-the task for the next one.
+the order for the next one.
 
 ====== ============================================= ==============================================
 step   completes                                     if members drop out

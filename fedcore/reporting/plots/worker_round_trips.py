@@ -95,10 +95,10 @@ def _heatmap(history: RunHistory, quantity: _Quantity) -> Figure | None:
 
     Above the heatmap's cells is the band: a plot of the quantity's spread over all workers.
     """
-    rounds_with_tasks: set[int] = set()
+    rounds_with_orders: set[int] = set()
     for entries_by_round in history.entries.values():
-        rounds_with_tasks.update(entries_by_round.keys())
-    round_numbers = sorted(rounds_with_tasks)
+        rounds_with_orders.update(entries_by_round.keys())
+    round_numbers = sorted(rounds_with_orders)
     everyone = list(history.entries)
     values = _values(history, everyone, round_numbers, quantity.value)
     if not round_numbers or np.isnan(values).all():
@@ -230,8 +230,8 @@ def _draw_cells(
 ) -> mpl.cm.ScalarMappable:
     """Draw a cell for each shown worker and round, and return the image for the color bar.
 
-    A cell is colored by its value. It is gray if the worker had a task but the value is unknown,
-    and white if the worker had no task.
+    A cell is colored by its value. It is gray if the worker had an order but the value is unknown,
+    and white if the worker had no order.
     """
     # In a long run, several rounds share a column, which shows their maximum.
     rounds_per_column = math.ceil(len(round_numbers) / _MAX_COLUMNS)
@@ -251,11 +251,11 @@ def _draw_cells(
     bottom = len(shown) - 0.5
     extent = (left, right, bottom, top)
 
-    # Paint the cells of all tasks gray, and then paint the values over them. NaN is transparent, so
-    # the gray remains wherever a task has no value.
-    task_cells = cells_of(lambda _entry: 1.0)
+    # Paint the cells of all orders gray, then paint the values over them. NaN is transparent, so
+    # the gray remains wherever an order has no value.
+    order_cells = cells_of(lambda _entry: 1.0)
     axes.imshow(
-        task_cells,
+        order_cells,
         aspect="auto",
         interpolation="nearest",
         extent=extent,

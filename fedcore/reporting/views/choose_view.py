@@ -46,7 +46,7 @@ def open_view(
         )
         return nullcontext(view)
 
-    # The status of a job on a cluster does not say which workers have a task.
+    # The status of a job on a cluster does not say which workers have an order.
     registered = WorkerState.READY if on_cluster else WorkerState.IDLE
     workers = spec.workers
     state = LiveState.begin(

@@ -87,7 +87,7 @@ class LiveState:
     deadlines_missed: int = 0
     """In the current round."""
     registered: WorkerState = WorkerState.IDLE
-    """State of a registered worker without a task. On a cluster it is READY, because tasks are
+    """State of a registered worker without an order. On a cluster it is READY, because orders are
     unknown there."""
     notes: dict[str, str] = field(default_factory=dict)
     """The latest note of each site."""

@@ -34,7 +34,7 @@ _BARS = "▂▃▄▅▆▇█"
 _SPARKS = 24
 _MIN_NAME_WIDTH = 11
 _WORK_WIDTHS = (8, 12, 13)
-"""Of a task's duration, its epochs, and the privacy budget spent."""
+"""Of an order's duration, its epochs, and the privacy budget spent."""
 
 
 class LiveView:

@@ -72,7 +72,7 @@ class WorkerStatus:
 
     @property
     def is_missing(self) -> bool:
-        """Whether it cannot take a task, because it is gone, lost, or has not started yet."""
+        """Whether it cannot take an order, because it is gone, lost, or has not started yet."""
         return self.state <= WorkerState.WAITING
 
     @property
@@ -90,7 +90,7 @@ class WorkerStatus:
         self.note = note
 
     def work(self, now: datetime) -> list[str]:
-        """Return the duration and size of the latest task and the privacy budget spent, if known.
+        """Return the duration and size of the latest order and the privacy budget spent, if known.
 
         Empty if the worker is missing.
         """

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.engine.feature import RETAINED, Feature
 from fedcore.protocol.events import BaselineMissing, SiteEvaluated
-from fedcore.protocol.messages import Base, BaselineOrder, TaskKind
+from fedcore.protocol.messages import Base, BaselineOrder, OrderKind
 from fedcore.protocol.strategy import NOTES, RoundNotes
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
     from fedcore.engine.round import Round
     from fedcore.engine.state import SharedState
-    from fedcore.protocol.messages import ModelScore, ReportContent, TaskOrder
+    from fedcore.protocol.messages import ModelScore, Order, ReportContent
 
 _NOT_SENT = (
     "the site has not revealed it (reveal.comparison in its policy), or its worker cannot train "
@@ -75,25 +75,25 @@ class BaselineComparison(Feature):
         """Restore the time limit, in case rounds were added during the baselines."""
         self.state.time_limit = None
 
-    def on_final(self, kind: TaskKind) -> None:
+    def on_final(self, kind: OrderKind) -> None:
         """Set the time limit for training alone, and record the workers that cannot do that."""
         state = self.state
-        if kind is not TaskKind.FINISH:
+        if kind is not OrderKind.FINISH:
             state.time_limit = None
             return
         # Allow as much time as all rounds and the final evaluation could have taken.
         state.time_limit = state.spec.quorum.timeout_seconds * (state.current_round + 1)
         for worker in state.members.live():
-            if worker.trains and TaskKind.FINISH not in worker.kinds:
+            if worker.trains and OrderKind.FINISH not in worker.kinds:
                 site = state.display_name(worker.index)
                 self._record_missing(site, "its worker cannot train alone")
 
-    def on_order(self, worker: Worker, order: TaskOrder) -> TaskOrder:  # noqa: ARG002 - the signature of the hook
+    def on_order(self, worker: Worker, order: Order) -> Order:  # noqa: ARG002 - the signature of the hook
         """Add the `BaselineOrder` to the ``finish`` order."""
         # The baselines start from the initial model. If the job ends in round 0, because that model
         # has already reached the target, it is the model of this very order.
         start = order.base if order.round == 0 else self._start
-        if order.kind is not TaskKind.FINISH or start is None or self._configs is None:
+        if order.kind is not OrderKind.FINISH or start is None or self._configs is None:
             return order
         spec = self.state.spec
         baseline = BaselineOrder(
@@ -106,9 +106,9 @@ class BaselineComparison(Feature):
         )
         return order.model_copy(update={"baseline": baseline})
 
-    def on_accept(self, worker: Worker, task: TaskKind, content: ReportContent) -> None:
-        """Record the scores in the report of a ``finish`` task."""
-        if task is not TaskKind.FINISH:
+    def on_accept(self, worker: Worker, kind: OrderKind, content: ReportContent) -> None:
+        """Record the scores in the report of a ``finish`` order."""
+        if kind is not OrderKind.FINISH:
             return
         simulates = self.state.spec.simulation is not None
         site = None if simulates else self.state.display_name(worker.index)

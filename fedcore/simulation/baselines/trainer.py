@@ -24,8 +24,8 @@ from fedcore.protocol.messages import (
     MAX_METRICS,
     MAX_REASON_CHARS,
     ModelScore,
-    TaskKind,
-    TaskOrder,
+    Order,
+    OrderKind,
     WorkOrder,
 )
 from fedcore.protocol.seeds import task_seed
@@ -62,7 +62,7 @@ class FederatedScores(NamedTuple):
 
 
 class BaselineTrainer:
-    """Answers `fedcore.protocol.messages.TaskOrder.baseline`.
+    """Answers `fedcore.protocol.messages.Order.baseline`.
 
     Parameters
     ----------
@@ -82,7 +82,7 @@ class BaselineTrainer:
         create_task: Callable[[Context], Task],
         welcome: Welcome,
         options: WorkerOptions,
-        evaluate: Callable[[TaskOrder, WeightsFile], Mapping[int, UpdateReport]],
+        evaluate: Callable[[Order, WeightsFile], Mapping[int, UpdateReport]],
         state_dir: Path | None = None,
         write_comparison: ComparisonWriter | None = None,
     ) -> None:
@@ -95,7 +95,7 @@ class BaselineTrainer:
         self._final_statistics: dict[int, Mapping[str, Statistic]] = {}
         """Each client's statistics of the global model, for the paired bootstrap."""
 
-    def evaluate_final(self, order: TaskOrder, final: WeightsFile) -> FederatedScores:
+    def evaluate_final(self, order: Order, final: WeightsFile) -> FederatedScores:
         """Let each client evaluate the final global model.
 
         Call this before the task finishes, because a script ends then, and would have to start
@@ -113,7 +113,7 @@ class BaselineTrainer:
 
     def compare(
         self,
-        order: TaskOrder,
+        order: Order,
         report: UpdateReport,
         initial_model: WeightsFile,
         federated: FederatedScores,
@@ -155,7 +155,7 @@ class BaselineTrainer:
 
     def _score_models(
         self,
-        order: TaskOrder,
+        order: Order,
         initial_model: WeightsFile,
         federated: Mapping[int, ClientMetrics],
         activity: Activity,
@@ -246,7 +246,7 @@ class BaselineTrainer:
         self,
         runner: TaskRunner,
         index: int,
-        order: TaskOrder,
+        order: Order,
         initial_model: WeightsFile,
         activity: Activity,
     ) -> WeightsFile:
@@ -266,7 +266,7 @@ class BaselineTrainer:
                 config = _parse_config(configs[str(number)])
             request = RequestFile.for_training(model, config) if config else None
             seed = task_seed(self._welcome.seed, index, number)
-            round_order = TaskOrder(kind=TaskKind.TRAIN, round=number, work=work, seed=seed)
+            round_order = Order(kind=OrderKind.TRAIN, round=number, work=work, seed=seed)
             round_activity = Activity(number, superseded=activity.superseded)
             runner.train(round_order, model, round_activity, request)  # updates `model` in place
             # A client that trains alone has no coordinator that could reject its update, so a task
@@ -283,7 +283,7 @@ class BaselineTrainer:
         model: WeightsFile,
         state: Weights,
         runners: Mapping[int, TaskRunner],
-        order: TaskOrder,
+        order: Order,
     ) -> list[ModelScore]:
         """Score a model, with the personal state that belongs to it, on each client's data.
 
@@ -319,8 +319,8 @@ class BaselineTrainer:
         return scores
 
 
-def _as_evaluation(order: TaskOrder) -> TaskOrder:
-    return order.model_copy(update={"kind": TaskKind.EVALUATE, "baseline": None})
+def _as_evaluation(order: Order) -> Order:
+    return order.model_copy(update={"kind": OrderKind.EVALUATE, "baseline": None})
 
 
 def _parse_config(text: str) -> dict[str, Any]:

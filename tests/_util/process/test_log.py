@@ -60,7 +60,7 @@ def test_a_failure_has_its_traceback(text, capsys):
     ("wanted", "written"),
     [("debug", "abcd"), ("", "bcd"), ("nonsense", "bcd"), ("warning", "cd"), ("error", "d")],
 )
-def test_what_is_less_severe_than_wanted_is_left_out(text, monkeypatch, capsys, wanted, written):
+def test_omits_lines_below_the_log_level(text, monkeypatch, capsys, wanted, written):
     monkeypatch.setenv("FEDCORE_LOG_LEVEL", wanted)
     log_event("a", at="debug")
     log_event("b")

@@ -66,7 +66,7 @@ def test_the_coordinator_gets_the_weights_but_for_a_rounded_difference(files):
     st.lists(st.floats(-1, 1, width=32), min_size=1, max_size=20),
     st.integers(1, 50),
 )
-def test_what_rounding_takes_away_comes_with_a_later_update(files, steps, rounds):
+def test_rounding_errors_carry_over_to_later_updates(files, steps, rounds):
     weights, state, wanted = np.zeros(len(steps), np.float32), {}, np.zeros(len(steps))
     for _ in range(rounds):
         base, update = files.pack({"w": weights}), files.pack({"w": weights + np.float32(steps)})
@@ -79,7 +79,7 @@ def test_what_rounding_takes_away_comes_with_a_later_update(files, steps, rounds
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf])
-def test_what_is_not_finite_stays_so(files, value):
+def test_non_finite_values_stay_non_finite(files, value):
     base, update = (
         files.pack({"w": np.zeros(2, np.float32)}),
         files.pack({"w": np.float32([1, value])}),

@@ -94,7 +94,7 @@ def with_cells(cells, separator=";"):
     ],
     ids=str,
 )
-def test_what_has_one_reading_needs_no_format(tmp_path, cells, expected):
+def test_unambiguous_values_need_no_format(tmp_path, cells, expected):
     assert read(tmp_path, with_cells(cells))["x"] == expected
 
 

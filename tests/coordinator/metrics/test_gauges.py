@@ -23,7 +23,7 @@ from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.state import GlobalModel
 from fedcore.privacy.rounds import PrivateRounds
 from fedcore.protocol.causes import Departure
-from fedcore.protocol.messages import Hello, TaskKind
+from fedcore.protocol.messages import Hello, OrderKind
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import EVENTS, SUMMARY
 from fedcore.runs.event_log import EventLog
@@ -53,7 +53,7 @@ class Job:
     def register(self, index, now, samples=100, name=None, attempt=1):
         name = name or f"worker-{index}"
         instance = f"{name}.{attempt}"
-        kinds = frozenset({TaskKind.TRAIN, TaskKind.INIT} if samples else {TaskKind.EVALUATE})
+        kinds = frozenset({OrderKind.TRAIN, OrderKind.INIT} if samples else {OrderKind.EVALUATE})
         sizes = {"samples": samples, "eval_samples": 0 if samples else 10}
         hello = Hello(
             protocol="1",

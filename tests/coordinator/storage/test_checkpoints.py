@@ -64,13 +64,13 @@ def test_state_of_the_algorithm_is_stored_and_pruned_with_its_version(versions, 
         created = versions.commit(number, bodies.body(bodies.weights(), bodies.weights(number)), {})
     assert versions.newest() == created
     assert created.optimizer == bodies.checked(bodies.weights(4))
-    assert created.optimizer_path.read_bytes() == bodies.weights(4)
+    assert created.algorithm_state_path.read_bytes() == bodies.weights(4)
     assert names(folder) == [
         f"{number:06d}{suffix}"
         for number in (2, 3, 4)
         for suffix in (".json", ".optimizer", ".safetensors")
     ]
-    flip(created.optimizer_path)
+    flip(created.algorithm_state_path)
     assert versions.newest().version == 3
 
 

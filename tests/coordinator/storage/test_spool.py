@@ -77,7 +77,7 @@ def test_bytes_of_an_earlier_longer_body_never_show(tmp_path):
 # -- the pool --------------------------------------------------------------------------------------
 
 
-def test_what_was_written_is_read_at_any_place(spool):
+def test_reads_written_bytes_at_any_offset(spool):
     file = spool.take(FILE_BYTES)
     file.write(memoryview(b"abc"))
     file.write(memoryview(b"defg"))

@@ -39,7 +39,7 @@ def test_no_route_answers_without_the_secret(site):
         )
         for key in "", "/" + "0" * 32, urlsplit(site.url).path[:-2], "/%C3%A9%FF":
             answer = fetch(
-                site.url, key + path or "/", {"by": "Stranger"} if method == "POST" else None
+                site.url, key + path or "/", {"by": "Outsider"} if method == "POST" else None
             )
             assert (answer.status, "full address" in answer.text) == (403, True), (key, route)
     assert site.steward.store.read_decisions() == []
@@ -50,7 +50,7 @@ def test_no_route_answers_without_the_secret(site):
 )
 def test_a_form_from_another_origin_is_refused_even_with_the_secret(site, origin):
     site.ask()
-    assert fetch(site.url, DECLINE, {"by": "Stranger"}, Origin=origin).status == 403
+    assert fetch(site.url, DECLINE, {"by": "Outsider"}, Origin=origin).status == 403
     assert not site.decisions.declined
 
 
@@ -272,10 +272,10 @@ def test_behind_a_proxy_only_the_name_from_the_proxy_counts(site):
 
 def test_nobody_else_can_listen_where_a_browser_looks_first(site):
     try:
-        stranger = socket.create_server(("::1", 0), family=socket.AF_INET6)
+        outsider = socket.create_server(("::1", 0), family=socket.AF_INET6)
     except OSError:
         pytest.skip("this machine has no IPv6")
-    with stranger, pytest.raises(ValueError, match="choose another"):
-        start_console(site.state_dir, site.folder / "site.yaml", stranger.getsockname()[1])
+    with outsider, pytest.raises(ValueError, match="choose another"):
+        start_console(site.state_dir, site.folder / "site.yaml", outsider.getsockname()[1])
     with pytest.raises(OSError, match="in use"):
         socket.create_server(("::1", urlsplit(site.url).port), family=socket.AF_INET6)

@@ -145,14 +145,14 @@ def test_a_new_secret_escapes_a_service_worker_from_when_the_port_was_free(site,
     (site.folder / "worker.js").write_text("onfetch = e => e.respondWith(new Response('planted'))")
     site.console.close()
     handler = partial(SimpleHTTPRequestHandler, directory=site.folder)
-    with ThreadingHTTPServer(("127.0.0.1", port), handler) as stranger:
-        Thread(target=stranger.serve_forever, daemon=True).start()
+    with ThreadingHTTPServer(("127.0.0.1", port), handler) as outsider:
+        Thread(target=outsider.serve_forever, daemon=True).start()
         tab.visit(site.url)
         tab.page.evaluate(
             "navigator.serviceWorker.register('/worker.js')"
             ".then(() => navigator.serviceWorker.ready).then(() => true)"
         )
-        stranger.shutdown()
+        outsider.shutdown()
 
     (site.steward.store.folder / "console.secret").unlink()
     # The console cannot start its event loop in this thread, where Playwright's is running.

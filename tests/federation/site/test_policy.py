@@ -16,7 +16,7 @@ from fedcore.federation.site.admission import admit_offer
 from fedcore.federation.site.policy import SitePolicy
 from fedcore.federation.site.worker_policy import WorkerPolicy, narrow
 from fedcore.protocol.auth.keys import Challenger
-from fedcore.protocol.messages import PrivacyPlan, TaskOrder, Welcome
+from fedcore.protocol.messages import Order, PrivacyPlan, Welcome
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.tasks import DatasetRules
 from tests.federation.site.organizer import SECURE
@@ -312,7 +312,7 @@ def test_a_worker_checks_a_statistics_job_itself(worker_policy):
         announced = welcome(parameters=parameters(names), methods=["sums"], **terms)
         return policy, policy.admit(BUILT_IN_ANALYSES["statistics"].task, announced)
 
-    order = TaskOrder(kind="train", round=1, work={"epochs": 1, "deadline_seconds": 1})
+    order = Order(kind="train", round=1, work={"epochs": 1, "deadline_seconds": 1})
     request = RequestFile.for_training(WeightsFile.encode({"a": np.zeros(1)}), {})
     policy, grant = admit("age", "dose")
     assert "reduced with mean" in next(policy.check_request(grant, order, request, 8))

@@ -227,7 +227,7 @@ def test_advice_that_is_part_of_other_advice_is_given_too():
         ),
     ],
 )
-def test_what_is_said(raw, words):
+def test_explains_the_state_of_a_job(raw, words):
     text = told(raw)
     for word in words:
         assert word in text, text

@@ -32,7 +32,7 @@ def test_a_pod_as_it_is_seen(raw, fields):
     assert {name: getattr(seen, name) for name in fields} == fields
 
 
-def test_what_is_not_the_jobs_is_not_seen():
+def test_ignores_pods_of_other_owners():
     strange = pod(0)
     strange["metadata"]["labels"] = {}
     assert summarize_pods([strange, up(uid="another")], UID) == ()

@@ -25,7 +25,6 @@ from fedcore.reporting.views.explanations import paragraphs
 from support.cluster_model import START, Cluster, Operator
 from support.messenger import Transcript
 
-URL = ("spec.coordinator.checkpoint.url", "s3://bucket/run")
 REFUSED = ("spec.workers.template.spec.hostname", "mine")
 
 

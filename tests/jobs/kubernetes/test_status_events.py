@@ -176,7 +176,7 @@ def test_workers_that_wait_are_told_once_and_together():
     [(job(), "NotSeen"), (running(reason="Unschedulable"), "Unschedulable"), (running(), "Enough")],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_a_job_is_at(raw, reason):
+def test_derives_the_reason_from_the_status(raw, reason):
     assert story(None, snapshot(raw))[-1]["reason"] == reason
 
 

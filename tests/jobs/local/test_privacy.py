@@ -20,7 +20,7 @@ def _task(runs):
     shutil.copy(REPOSITORY / "tests/support/private_task.py", runs.folder)
 
 
-def booked(runs, index):
+def charged(runs, index):
     return [one.round for one in read_ledger(runs.run_dir / f"state/worker-{index}.ledger")]
 
 
@@ -53,18 +53,18 @@ def test_a_training_that_was_killed_is_spent_and_the_job_succeeds_a_round_early(
         2,
     ), done.stderr
     assert "round 3 would exceed the privacy budget of worker-0" in done.stdout + done.stderr
-    assert booked(runs, 0) == [1, 2, 2]
+    assert charged(runs, 0) == [1, 2, 2]
     assert [float(path.read_text()) for path in runs.run_dir.glob("state/*/final")] == [
         final_mean(runs)
     ] * 3
 
 
-def test_each_training_is_booked_when_the_coordinator_is_killed(runs):
+def test_each_training_is_charged_when_the_coordinator_is_killed(runs):
     done = runs.run(*PRIVATE, "--rounds=6", "--kill=coordinator@2")
     assert (done.exit_code, done.summary["coordinator_restarts"]) == (0, 1), done.stderr
     assert done.summary["epsilon"] <= 1
     for index in range(3):
-        assert booked(runs, index) == list(
+        assert charged(runs, index) == list(
             map(int, (runs.run_dir / f"state/worker-{index}/trainings").read_text().split())
         )
 

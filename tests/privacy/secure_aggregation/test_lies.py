@@ -128,11 +128,11 @@ def test_an_invented_member(members):
     careful = Member(
         0, members.keys[0], Trust(5, roster=roster), members.states[0], lambda _: None, SumHistory()
     )
-    stranger = Members(5, seed=1)
+    outsider = Members(5, seed=1)
     offers = [
         careful.offer(context(), bytes(32)),
         *members.offers(context(), range(1, 4)),
-        *stranger.offers(context(), [4]),
+        *outsider.offers(context(), [4]),
     ]
     refuses(Violation.UNKNOWN_KEY, careful.share, make_cohort(context(), offers, members.trust))
 

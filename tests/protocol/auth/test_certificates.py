@@ -122,7 +122,7 @@ def test_a_certificate_is_checked_against_the_time(signer):
         b"\xff\xfe",
     ],
 )
-def test_what_is_no_certificate_is_named(content):
+def test_rejects_an_invalid_certificate(content):
     with pytest.raises(CertificateError, match="has no certificate"):
         check_certificate(content, NOW)
 
@@ -144,7 +144,7 @@ def encrypted():
         ),
     ],
 )
-def test_what_is_no_key_of_it_is_named(signer, key, said):
+def test_rejects_an_invalid_or_mismatched_key(signer, key, said):
     pair = server(signer)
     with pytest.raises(CertificateError, match=said):
         check_pair(Pair(pair.certificate, key(pair)))

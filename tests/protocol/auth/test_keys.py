@@ -128,7 +128,7 @@ def test_a_private_key_is_for_its_owner_and_never_replaced(tmp_path):
     assert path.read_bytes() == before
 
 
-def test_what_is_no_key_is_named(tmp_path):
+def test_rejects_an_invalid_key(tmp_path):
     (tmp_path / "a.key").write_text("hello")
     with pytest.raises(ValueError, match="is not the private key of a site"):
         read_site_key(tmp_path / "a.key")

@@ -229,7 +229,7 @@ def test_the_queue_is_bounded(gate):
     trackers.close(HANG_SECONDS)
 
 
-def test_what_is_not_taken_at_the_end_is_counted(gate, capfd):
+def test_counts_the_calls_that_remain_at_the_end(gate, capfd):
     blocked = Recorder(blocking(gate))
     trackers = Trackers({"one": lambda: blocked})
     trackers.on_run_start(RUN)

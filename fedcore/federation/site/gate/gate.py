@@ -37,7 +37,7 @@ from fedcore.federation.site.gate.request_record import RequestRecord, Ticket
 from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.metrics.pooling import without_histograms
 from fedcore.protocol.causes import is_permanently_declined
-from fedcore.protocol.messages import TaskKind, UpdateReport
+from fedcore.protocol.messages import OrderKind, UpdateReport
 from fedcore.worker import allowlist
 from fedcore.worker.gate import Gate
 
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
     from fedcore.client.protection import Protection
     from fedcore.federation.site.gate.audit import AuditEvent
-    from fedcore.protocol.messages import Hello, ModelScore, TaskOrder, Welcome
+    from fedcore.protocol.messages import Hello, ModelScore, Order, Welcome
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
 
@@ -182,8 +182,8 @@ class PolicyGate(Gate):
             raise WorkerExitError(OTHER_RUN)
 
     def admit(
-        self, order: TaskOrder, model: memoryview | None, request: RequestFile | None
-    ) -> tuple[TaskOrder, Contribution | None]:
+        self, order: Order, model: memoryview | None, request: RequestFile | None
+    ) -> tuple[Order, Contribution | None]:
         """Refuse a request that exceeds the approval, and charge any other durably.
 
         A repeated request gets the stored answer.
@@ -191,7 +191,7 @@ class PolicyGate(Gate):
         kind = order.kind
         model_facts = describe_bytes(model)
         self._method = ""
-        if kind is TaskKind.TRAIN:
+        if kind is OrderKind.TRAIN:
             self._method = "train" if request is None else request.call.method
         model_bytes = model_facts.get("bytes", 0)
         self._refuse(self._policy.check_request(self._grant, order, request, model_bytes))
@@ -199,7 +199,7 @@ class PolicyGate(Gate):
         # Charge the request, unless its answer is stored. An order to finish always reaches the
         # task, so that the site gets the model.
         self._ticket = self._make_ticket(order, model_facts.get("sha256"))
-        is_repeated = self._ticket == self._counts.latest.get(kind) and kind is not TaskKind.FINISH
+        is_repeated = self._ticket == self._counts.latest.get(kind) and kind is not OrderKind.FINISH
         stored = self._record.recall(kind, self._answer_key) if is_repeated else None
         if stored is None:
             order = self._charge(order)
@@ -211,18 +211,18 @@ class PolicyGate(Gate):
 
         if stored is not None:
             return order, stored
-        self._evaluates = kind is TaskKind.EVALUATE or (kind is TaskKind.TRAIN and order.evaluate)
+        self._evaluates = kind is OrderKind.EVALUATE or (kind is OrderKind.TRAIN and order.evaluate)
         self._has_run_task = True
         return order, None
 
-    def _make_ticket(self, order: TaskOrder, model_sha256: str | None) -> Ticket:
+    def _make_ticket(self, order: Order, model_sha256: str | None) -> Ticket:
         # The start and the end come once, whatever round they name.
-        fixed_numbers = {TaskKind.INIT: 0, TaskKind.FINISH: self._policy.limits.rounds}
+        fixed_numbers = {OrderKind.INIT: 0, OrderKind.FINISH: self._policy.limits.rounds}
         # A request for initial weights has no model.
         digest = model_sha256 or f"{order.seed} {order.layout_only}"
         return Ticket(fixed_numbers.get(order.kind, order.round), digest)
 
-    def _describe_request(self, order: TaskOrder, request: RequestFile | None) -> dict[str, Any]:
+    def _describe_request(self, order: Order, request: RequestFile | None) -> dict[str, Any]:
         """Return the settings of a request, for the audit log."""
         fields = order.model_dump(
             mode="json", exclude_defaults=True, exclude={"kind", "round", "base", "sum"}
@@ -233,62 +233,62 @@ class PolicyGate(Gate):
                 fields["config"] = request.call.config
         return fields
 
-    def _charge(self, order: TaskOrder) -> TaskOrder:
+    def _charge(self, order: Order) -> Order:
         """Charge a request durably. Return it without an evaluation or baseline that is used up."""
         kind = order.kind
         ticket = self._ticket
         counts = self._counts
 
         # 1. Stop the worker if the request is not allowed. It may always take the final model.
-        if kind is not TaskKind.FINISH:
+        if kind is not OrderKind.FINISH:
             self._check_failures()
         # As its initial weights, the task could return the model that it has trained.
         has_had_other_request = counts.latest not in ({}, {kind: ticket})
-        if kind is TaskKind.INIT and has_had_other_request:
+        if kind is OrderKind.INIT and has_had_other_request:
             raise self._refusal("a request for initial weights after another request")
-        if kind is not TaskKind.FINISH and not counts.allows(kind, ticket):
+        if kind is not OrderKind.FINISH and not counts.allows(kind, ticket):
             self._roll_back_or_stop(order)
 
         # 2. Charge it, and any further work that it includes.
         if counts.is_new(kind, ticket):
             counts.latest[kind] = ticket
-        if kind is TaskKind.TRAIN and order.evaluate:
+        if kind is OrderKind.TRAIN and order.evaluate:
             order = self._charge_evaluation(order)
-        if kind is TaskKind.FINISH and order.baseline is not None:
+        if kind is OrderKind.FINISH and order.baseline is not None:
             order = self._charge_baseline(order)
 
         # 3. Any other request may discard the client state of the stored update, which therefore
         #    cannot be sent again.
-        if kind is not TaskKind.TRAIN:
-            counts.forbid_repeat(TaskKind.TRAIN)
+        if kind is not OrderKind.TRAIN:
+            counts.forbid_repeat(OrderKind.TRAIN)
         self._record.save()
         return order
 
-    def _roll_back_or_stop(self, order: TaskOrder) -> None:
+    def _roll_back_or_stop(self, order: Order) -> None:
         """Allow earlier rounds once more if a person has approved that, or else stop the worker."""
-        first_round = order.round + 1 if order.kind is TaskKind.EVALUATE else order.round
+        first_round = order.round + 1 if order.kind is OrderKind.EVALUATE else order.round
         rollbacks = max(order.rollbacks or 0, self._counts.rollbacks + 1)
         if self._options.approve_rollback != f"{rollbacks}:{first_round}":
             self._log("refused", problem=f"a second request to {order.kind} in round {order.round}")
             raise WorkerExitError(needs_rollback(rollbacks, first_round))
         self._counts.roll_back(first_round, rollbacks)
 
-    def _charge_evaluation(self, order: TaskOrder) -> TaskOrder:
+    def _charge_evaluation(self, order: Order) -> Order:
         """Charge the evaluation of the model that a training starts from, or else leave it out."""
         evaluation = self._ticket._replace(number=order.round - 1)
-        if not self._counts.allows(TaskKind.EVALUATE, evaluation):
+        if not self._counts.allows(OrderKind.EVALUATE, evaluation):
             return order.model_copy(update={"evaluate": False})
-        self._counts.latest[TaskKind.EVALUATE] = evaluation
+        self._counts.latest[OrderKind.EVALUATE] = evaluation
         return order
 
     def _is_first_final_model(self) -> bool:
         # All orders to finish have the same number, so none replaces the ticket of the first.
-        return self._ticket == self._counts.latest[TaskKind.FINISH]
+        return self._ticket == self._counts.latest[OrderKind.FINISH]
 
-    def _has_answered(self, kind: TaskKind) -> bool:
+    def _has_answered(self, kind: OrderKind) -> bool:
         return self._record.recall(kind, self._answer_key) is not None
 
-    def _charge_baseline(self, order: TaskOrder) -> TaskOrder:
+    def _charge_baseline(self, order: Order) -> Order:
         """Charge an attempt to train the baseline, or return the order without it.
 
         An approval covers one comparison, with the first final model that the site is given.
@@ -340,7 +340,7 @@ class PolicyGate(Gate):
             return self._counts.samples.setdefault(method, self.rounded(max(samples, 1)))
         return self.rounded(samples)
 
-    def settle(self, order: TaskOrder, answer: Contribution) -> Contribution:
+    def settle(self, order: Order, answer: Contribution) -> Contribution:
         """Apply the thresholds, count a failure, and store the answer durably."""
         kind = order.kind
         report = answer.report
@@ -356,7 +356,7 @@ class PolicyGate(Gate):
         )
 
         # The site keeps each model that it is handed, but reports only on the first.
-        if kind is TaskKind.FINISH:
+        if kind is OrderKind.FINISH:
             if not self._is_first_final_model():
                 return Contribution(
                     UpdateReport(base=report.base, samples=self._registered.samples)
@@ -367,7 +367,7 @@ class PolicyGate(Gate):
 
         # A decline is not stored, so that the site can correct its data.
         declined = self._check_answer(order, answer)
-        if declined and kind is not TaskKind.FINISH:
+        if declined and kind is not OrderKind.FINISH:
             return Contribution(UpdateReport(base=report.base, declined=declined))
 
         answer = replace(answer, report=self._apply_thresholds(report))
@@ -376,7 +376,7 @@ class PolicyGate(Gate):
             self._record.store(kind, self._answer_key, answer)
         return answer
 
-    def _check_answer(self, order: TaskOrder, answer: Contribution) -> str:
+    def _check_answer(self, order: Order, answer: Contribution) -> str:
         """Count a failure if the task has failed, or if its reply breaks a rule.
 
         Return the reason for declining that the coordinator gets, or an empty string.
@@ -485,12 +485,12 @@ class PolicyGate(Gate):
         """
         return round(done, 1) if self._method else 0.0
 
-    def clear_report(self, order: TaskOrder, answer: Contribution) -> UpdateReport:
+    def clear_report(self, order: Order, answer: Contribution) -> UpdateReport:
         """Return the listed fields of a report, once the audit log has them on disk."""
         report = allowlist.only(super().clear_report(order, answer), allowlist.PLAIN_REPORT)
         if report.fraction < 1:
             report = report.model_copy(update={"fraction": self.clear_progress(report.fraction)})
-        is_protocol_step = order.kind is TaskKind.SUM and answer.body is None
+        is_protocol_step = order.kind is OrderKind.SUM and answer.body is None
         if is_protocol_step:
             self._log_sum(order, report)
             return report
@@ -498,9 +498,9 @@ class PolicyGate(Gate):
 
         # Receipts count the lines with `round` as updates, so other messages use other keys.
         sent = describe_bytes(answer.body)
-        if report.declined and order.kind is TaskKind.TRAIN:
+        if report.declined and order.kind is OrderKind.TRAIN:
             sent["declined_round"] = order.round
-        elif report.declined or order.kind in {TaskKind.EVALUATE, TaskKind.FINISH}:
+        elif report.declined or order.kind in {OrderKind.EVALUATE, OrderKind.FINISH}:
             sent["version"] = order.round
         else:
             sent["round"] = order.round
@@ -520,7 +520,7 @@ class PolicyGate(Gate):
             kind_of_reply, visible, "different metrics than before are missing or not finite"
         )
 
-    def _log_sum(self, order: TaskOrder, report: UpdateReport) -> None:
+    def _log_sum(self, order: Order, report: UpdateReport) -> None:
         """Record the members of the sums that a step of secure aggregation lets the coordinator
         unmask.
         """

@@ -19,7 +19,7 @@ from fedcore._util.files.sync import append_durably, sync_directory, write_atomi
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.lifecycle import Contribution
-from fedcore.protocol.messages import TaskKind, UpdateReport
+from fedcore.protocol.messages import OrderKind, UpdateReport
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -41,7 +41,7 @@ class Ticket(NamedTuple):
 class RequestCounts(BaseModel):
     """What a slot has spent of its approval."""
 
-    latest: dict[TaskKind, Ticket] = {}
+    latest: dict[OrderKind, Ticket] = {}
     baselines: list[int] = []
     """For each attempt to train a baseline, the number of rounds that was approved then."""
     rollbacks: int = 0
@@ -53,15 +53,15 @@ class RequestCounts(BaseModel):
     """Hashes of what should not change in a job, such as the registered counts and the names of the
     masked metrics."""
 
-    def is_new(self, kind: TaskKind, ticket: Ticket) -> bool:
+    def is_new(self, kind: OrderKind, ticket: Ticket) -> bool:
         """Return whether a request is later than all others of its kind."""
         return kind not in self.latest or ticket.number > self.latest[kind].number
 
-    def allows(self, kind: TaskKind, ticket: Ticket) -> bool:
+    def allows(self, kind: OrderKind, ticket: Ticket) -> bool:
         """Return whether a request is new, or repeats the latest one."""
         return self.is_new(kind, ticket) or ticket == self.latest[kind]
 
-    def forbid_repeat(self, kind: TaskKind) -> None:
+    def forbid_repeat(self, kind: OrderKind) -> None:
         """Keep the latest request of a kind charged, but do not allow it to be repeated."""
         if kind in self.latest:
             self.latest[kind] = Ticket(self.latest[kind].number)
@@ -73,9 +73,9 @@ class RequestCounts(BaseModel):
         # `last` is the highest number that stays charged. Round r starts from version r - 1, so
         # that version may be evaluated again too.
         for kind, last in (
-            (TaskKind.TRAIN, first_round - 1),
-            (TaskKind.EVALUATE, first_round - 2),
-            (TaskKind.FINISH, 0),
+            (OrderKind.TRAIN, first_round - 1),
+            (OrderKind.EVALUATE, first_round - 2),
+            (OrderKind.FINISH, 0),
         ):
             if kind in self.latest and self.latest[kind].number > last:
                 self.latest[kind] = Ticket(last)
@@ -123,7 +123,7 @@ class RequestRecord:
             append_durably(self._file, line)
             self._saved = line
 
-    def store(self, kind: TaskKind, key: str, answer: Contribution) -> None:
+    def store(self, kind: OrderKind, key: str, answer: Contribution) -> None:
         """Store an answer durably, in place of the last one of its kind.
 
         An update that will be masked is stored without masks.
@@ -139,7 +139,7 @@ class RequestRecord:
         head = dump_checked({"key": key, "report": report, **form})
         write_atomically(self._folder / kind, chain([head, b"\n"], in_pieces(body)), mode=0o600)
 
-    def recall(self, kind: TaskKind, key: str) -> Contribution | None:
+    def recall(self, kind: OrderKind, key: str) -> Contribution | None:
         """Return the answer that was stored with this key.
 
         One that was sealed for secure aggregation has only ``weights``, and needs new masks.

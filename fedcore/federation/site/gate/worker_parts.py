@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.federation.site.gate.gate import PolicyGate
 from fedcore.federation.site.identity import prove_site
-from fedcore.protocol.messages import TaskKind, TaskOrder
+from fedcore.protocol.messages import Order, OrderKind
 from fedcore.worker.extensions import LateDelivery, SiteParts
 
 if TYPE_CHECKING:
@@ -20,8 +20,8 @@ def _download_late(options: WorkerOptions, stopping: Event) -> LateDelivery:
     from fedcore.federation.site.gate.download import download_final_model
 
     terms, file = download_final_model(options, stopping)
-    order = TaskOrder(
-        kind=TaskKind.FINISH, round=terms.base.version, base=terms.base, counted=terms.counted
+    order = Order(
+        kind=OrderKind.FINISH, round=terms.base.version, base=terms.base, counted=terms.counted
     )
     return LateDelivery(terms.welcome, order, file, terms.reason)
 

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 from fedcore.engine.evaluation import evaluation_of
 from fedcore.engine.feature import features_for
 from fedcore.engine.quorum import QuorumState
-from fedcore.engine.report_kinds import DeclinedTask, DeferredResult
+from fedcore.engine.report_kinds import DeclinedOrder, DeferredResult
 from fedcore.engine.slots import suspended_slots
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.metrics.pooling import find_problem
 from fedcore.protocol.causes import DepartureCause
 from fedcore.protocol.events import FinishFailed, WorkerWarned
-from fedcore.protocol.messages import SubmitReply, TaskKind, TaskOrder, WorkOrder
+from fedcore.protocol.messages import Order, OrderKind, SubmitReply, WorkOrder
 from fedcore.protocol.reasons import ModelWarning, Rejection, Result
 
 if TYPE_CHECKING:
@@ -37,8 +37,8 @@ NO_LONGER_NEEDED = SubmitReply(result=str(Result.STALE), reason="this answer is 
 INVALID_METRICS = SubmitReply(result=str(Result.REJECTED), reason=str(Rejection.METRICS))
 
 
-class FinalTasks:
-    """Gives all workers the same task, and waits for their answers without a quorum."""
+class FinalOrders:
+    """Gives all workers the same order, and waits for their answers without a quorum."""
 
     def __init__(
         self,
@@ -47,12 +47,12 @@ class FinalTasks:
         protocol: RoundProtocol,
         features: Sequence[Feature],
     ) -> None:
-        """Start without a task; `begin` resets the answers for each of the two stages."""
+        """Start without an order; `begin` resets the answers for each of the two stages."""
         self._state = state
         self._sessions = sessions
         self._protocol = protocol
         self._features = features
-        self._kind = TaskKind.EVALUATE
+        self._kind = OrderKind.EVALUATE
         self._unanswered: set[int] = set()
         self._order_sent_to: set[int] = set()
         self._deferred_offers: dict[int, SumAnswer] = {}
@@ -63,14 +63,14 @@ class FinalTasks:
         """Metrics from the round protocol's exchange, by index. They are aggregates, and say
         nothing about a single worker."""
         self._unfinished: dict[int, str] = {}
-        """Why a worker's ``finish`` task failed, by index."""
+        """Why a worker's ``finish`` order failed, by index."""
 
-    def begin(self, kind: TaskKind, indexes: Iterable[int], now: float) -> None:
+    def begin(self, kind: OrderKind, indexes: Iterable[int], now: float) -> None:
         """Order these workers to evaluate the current global model, or to finish with it."""
         state = self._state
         state.round = None
         state.exchange = None
-        stage = Stage.EVALUATING if kind is TaskKind.EVALUATE else Stage.FINISHING
+        stage = Stage.EVALUATING if kind is OrderKind.EVALUATE else Stage.FINISHING
         state.enter(stage, now)
         state.set_quorum(QuorumState(), now)  # these stages need no quorum, so it counts as met
 
@@ -86,7 +86,7 @@ class FinalTasks:
 
     @property
     def _pending_workers(self) -> Collection[int]:
-        """The workers that have yet to answer the task or, once it has begun, the exchange."""
+        """The workers that have yet to answer the order or, once it has begun, the exchange."""
         exchange = self._state.exchange
         return self._unanswered if exchange is None else exchange.members
 
@@ -104,7 +104,7 @@ class FinalTasks:
 
     @property
     def owing(self) -> set[int]:
-        """The workers that still owe an answer, except those known not to support the task."""
+        """The workers that still owe an answer, except those known not to support the order."""
         owing = set()
         for index in self._awaited_workers:
             worker = self._state.members.at(index)
@@ -112,8 +112,8 @@ class FinalTasks:
                 owing.add(index)
         return owing
 
-    def send_order(self, worker: Worker, now: float) -> TaskOrder | None:
-        """Return the order for a worker that asks for a task, or None if it has nothing to do."""
+    def send_order(self, worker: Worker, now: float) -> Order | None:
+        """Return the order for a worker that asks for one, or None if it has nothing to do."""
         state = self._state
         if worker.index not in self._pending_workers:
             return None
@@ -125,12 +125,12 @@ class FinalTasks:
         self._order_sent_to.add(worker.index)
         # Without an entry, the worker is to assume that all its updates were included.
         last_counted_round = state.counted.get(worker.index, state.model.version)
-        return TaskOrder(
+        return Order(
             kind=self._kind,
             round=state.model.version,
             base=state.model.to_wire(),
             work=WorkOrder(epochs=0, deadline_seconds=state.remaining_seconds(now)),
-            evaluate=self._kind is TaskKind.EVALUATE,
+            evaluate=self._kind is OrderKind.EVALUATE,
             counted=last_counted_round,
         )
 
@@ -144,18 +144,18 @@ class FinalTasks:
     def expects(self, worker: Worker) -> bool:
         """Return whether an answer from this worker belongs to the current stage."""
         # A worker that has not been ordered to finish yet may still be answering the evaluation.
-        if self._kind is TaskKind.FINISH and worker.index not in self._order_sent_to:
+        if self._kind is OrderKind.FINISH and worker.index not in self._order_sent_to:
             return False
         return worker.index in self._pending_workers
 
     def is_waiting_for(self, worker: Worker) -> bool:
-        """Return whether a live worker has yet to carry out the task of this stage."""
+        """Return whether a live worker has yet to carry out the order of this stage."""
         if self._state.exchange is not None:
             return False
         return worker.index in self._unanswered and self._kind in worker.kinds
 
     def accept(self, worker: Worker, submission: SubmitUpdate) -> SubmitReply:
-        """Accept a worker's answer to a final task, and return the reply."""
+        """Accept a worker's answer to a final order, and return the reply."""
         state = self._state
         content = submission.content
         # An answer is accepted only for the current model, and only until the exchange that sums
@@ -167,21 +167,21 @@ class FinalTasks:
 
         # There is no second attempt, not even after an invalid report.
         self._unanswered.discard(worker.index)
-        if self._kind is TaskKind.FINISH:
+        if self._kind is OrderKind.FINISH:
             for feature in features_for(self._features, state, worker.index):
-                feature.on_accept(worker, TaskKind.FINISH, content)
+                feature.on_accept(worker, OrderKind.FINISH, content)
             for warning in content.warnings:
                 names_buffers = warning is ModelWarning.REPLACED_BUFFERS
                 buffers = list(content.replaced_buffers) if names_buffers else None
                 state.record(WorkerWarned(worker=worker.name, warning=warning, buffers=buffers))
 
-        if isinstance(submission.kind, DeclinedTask):
-            if self._kind is TaskKind.FINISH:
+        if isinstance(submission.kind, DeclinedOrder):
+            if self._kind is OrderKind.FINISH:
                 self._unfinished[worker.index] = submission.kind.decline.text
             return SubmitReply(result=str(Result.ACCEPTED), reason="declined")
         if find_problem(content):
             return INVALID_METRICS
-        if self._kind is TaskKind.EVALUATE:
+        if self._kind is OrderKind.EVALUATE:
             self._take_evaluation(worker, submission)
         return SubmitReply(result=str(Result.ACCEPTED))
 
@@ -200,7 +200,7 @@ class FinalTasks:
         live_worker = state.members.live_at(index)
         if live_worker is not None:
             return math.inf if self._kind in live_worker.kinds else -math.inf
-        if self._kind is TaskKind.EVALUATE and index in state.validation_slots:
+        if self._kind is OrderKind.EVALUATE and index in state.validation_slots:
             return math.inf
         if index in state.given_up:
             return -math.inf
@@ -210,7 +210,7 @@ class FinalTasks:
     def _return_deadline(self, index: int) -> float:
         """Return until when it is worth waiting for an absent worker; ``-inf`` if it is not."""
         # If no worker has registered with a `finish` method, there is nothing to wait for.
-        if self._kind is TaskKind.FINISH and not self._sessions.can_finish:
+        if self._kind is OrderKind.FINISH and not self._sessions.can_finish:
             return -math.inf
 
         worker = self._state.members.at(index)
@@ -223,7 +223,7 @@ class FinalTasks:
         # stalled worker is known to be restarting.
         departure = self._sessions.departures.get(index)
         has_stalled = departure is not None and departure.cause == DepartureCause.STALLED
-        if self._kind is TaskKind.FINISH or has_stalled:
+        if self._kind is OrderKind.FINISH or has_stalled:
             restarted_by = self._sessions.lost_at.get(index, -math.inf) + RETURN_SECONDS
             return max(loaded_by, restarted_by)
 
@@ -249,7 +249,7 @@ class FinalTasks:
         has_time = not hurry and not state.is_overdue(now)
         if has_time and any(now < self._awaited_until(index) for index in self._awaited_workers):
             return False
-        if self._kind is TaskKind.FINISH:
+        if self._kind is OrderKind.FINISH:
             self._record_unfinished(now)
             return True
 
@@ -266,7 +266,7 @@ class FinalTasks:
         return True
 
     def _record_unfinished(self, now: float) -> None:
-        """Record each worker whose ``finish`` task has failed or got no answer."""
+        """Record each worker whose ``finish`` order has failed or got no answer."""
         state = self._state
         members = state.members
         # A missing answer is a failure only if the task has a `finish` method.
@@ -278,7 +278,7 @@ class FinalTasks:
                 worker = members.live_at(index)
                 if worker is None:
                     self._unfinished[index] = "the worker was lost"
-                elif TaskKind.FINISH in worker.kinds:
+                elif OrderKind.FINISH in worker.kinds:
                     self._unfinished[index] = f"no answer within {waited:.0f} s"
         for index, reason in sorted(self._unfinished.items()):
             state.record(
