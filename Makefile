@@ -163,8 +163,10 @@ imports: $(VENV)/.dev ## Check imports between packages with import-linter
 format: $(VENV)/.dev ## Apply ruff's fixes and format
 	$(BIN)/ruff check --fix-only . && $(BIN)/ruff format . && $(BIN)/ruff check .
 
-bench: $(VENV)/.base ## Run the benchmarks for docs/benchmarks.md, about 15 minutes
-	$(BIN)/python -m bench table
+bench: $(VENV)/.dev bytecode ## Measure the tables of docs/benchmarks.md again, in about an hour; SECTIONS="flower compression"
+	$(BIN)/uv venv --quiet --allow-existing $(VENV)/newest-flower
+	$(BIN)/uv pip install --quiet --compile-bytecode --python $(VENV)/newest-flower --upgrade flwr
+	$(BIN)/python -m bench page --flower $(VENV)/newest-flower/bin/python $(SECTIONS)
 
 crd: $(VENV)/.base ## Generate the CRDs and docs/reference/job.md from the models
 	for kind in federatedjobs federatedsites federatedstudies; do $(BIN)/fedcore crd $$kind > crds/$$kind.yaml || exit; done

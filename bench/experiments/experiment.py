@@ -124,14 +124,16 @@ def wrong_end(ended: EndedRun) -> str:
     """Describe how reason, exit code or rounds differ from the expectation, or return an empty
     string.
     """
-    wanted, summary = ended.run.expected, ended.summary
+    wanted = ended.run.expected
+    summary = ended.summary
     if ended.exit_code != EXIT_CODE[wanted] or summary.get("reason") != wanted:
         seen = summary.get("reason", "without a summary")
         return (
             f"ended with exit {ended.exit_code}, {seen}; expected exit {EXIT_CODE[wanted]}, "
             f"{wanted}"
         )
-    done, target = summary["rounds_completed"], summary["rounds_target"]
+    done = summary["rounds_completed"]
+    target = summary["rounds_target"]
     if wanted is EndReason.COMPLETED and done != target:
         return f"completed {done} of {target} rounds"
     return ""

@@ -38,7 +38,8 @@ if TYPE_CHECKING:
 
     from bench.experiments.experiment import Experiment, ExperimentRun, Row
 
-RESULTS, FIGURE = "results.csv", "figure"
+RESULTS = "results.csv"
+FIGURE = "figure"
 _INVALID = 2
 _LIMIT_SECONDS = 3 * 3600
 """Time limit of a run, in case it hangs. The job itself has a limit of two hours."""
@@ -139,7 +140,8 @@ def _take(experiment: Experiment, ended: EndedRun, done: ExperimentResult, secon
 
 
 def _make(run: ExperimentRun, job: Path, folder: Path) -> EndedRun:
-    run_dir, log = folder / "runs" / run.name, folder / "logs" / f"{run.name}.jsonl"
+    run_dir = folder / "runs" / run.name
+    log = folder / "logs" / f"{run.name}.jsonl"
     command = [
         *arguments(run, str(job), str(run_dir)),
         "--json",

@@ -1,1 +1,1 @@
-"""A hub with its sites as real processes on loopback. tests/federation/hub uses it too."""
+"""A hub and its sites, as real processes on loopback."""

@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
-from bench.figures import machine, tell
+from bench.harness.figures import tell
 from fedcore.analyses.cohort.files import mapping_file
 from fedcore.federation.hub.jobs import list_jobs
 from fedcore.federation.site.decisions import Approval
@@ -62,11 +62,9 @@ def measure_approvals(source: Path) -> dict[str, Any]:
             _complete(federation, "run", "--on=hub", str(_EXAMPLE / "regression"), formula)
         _complete(federation, "evaluate", "heart-regression", "--sites=hospital-d")
         return {
-            "bench": "approvals",
             "jobs": len(list_jobs(federation.hub.jobs)),
             "sites": {site: _count(federation.steward(site)) for site in _FILES},
             "seconds": round(time.monotonic() - began),
-            **machine(),
         }
 
 

@@ -10,9 +10,7 @@ so that a slow machine gets as many as a fast one.
 
 from __future__ import annotations
 
-import math
 import random
-import sys
 import time
 from collections import Counter
 from contextlib import closing
@@ -23,8 +21,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from safetensors.numpy import load_file
 
+from bench.harness.figures import tell
 from fedcore.protocol.events import (
     CheckpointWritten,
+    Event,
     ModelDelivered,
     RoundOpened,
     RunFinished,
@@ -37,7 +37,9 @@ from tests.support.local_federation import HUB, LocalFederation, write_project
 if TYPE_CHECKING:
     from fedcore.federation.hub.jobs import HubJob
 
-_SITES, _ROUNDS, _SIZE = ("a", "b", "c"), 4, 1000
+_SITES = ("a", "b", "c")
+_ROUNDS = 4
+_SIZE = 1000
 _STALL_SECONDS = 900
 _STEPS_PER_KILL = 4
 """On average. A step is an approval, a checkpoint or the end of a job."""
@@ -99,9 +101,7 @@ def measure_federation(count: int, seed: int, keep: Path | None) -> dict[str, An
             "held_for_approval": len(held_jobs),
             "kills": dict(sorted(kills.items())),
             "coordinator_restarts": sum(end.resume for end in ends.values()),
-            "late_deliveries": sum(
-                len(list(read_events(job.path / EVENTS, ModelDelivered))) for job in jobs
-            ),
+            "late_deliveries": sum(_count_events(job, ModelDelivered) for job in jobs),
             "largest_error": max(errors),
             "seconds": round(time.monotonic() - started),
         }
@@ -135,66 +135,87 @@ def _check_refused(federation: LocalFederation, excess: HubJob) -> None:
         )
 
 
+class RandomKiller:
+    """Kills the hub or a site every few steps, and starts it again after a pause."""
+
+    def __init__(self, federation: LocalFederation, draw: random.Random) -> None:
+        self.kills = Counter[str]()
+        self._federation = federation
+        self._draw = draw
+        self._start_at = dict.fromkeys((HUB, *_SITES), 0.0)
+        self._kill_at: float | None = None
+        self._next_step = 1.0
+
+    def advance(self, steps: int) -> None:
+        """Start and kill whatever is due, given the number of steps that the jobs have made."""
+        now = time.monotonic()
+        running = self._federation.processes
+        for name, process in running.items():
+            _require(process.poll() is None, f"{name} has exited by itself")
+        for name, start_at in self._start_at.items():
+            if name not in running and now >= start_at:
+                self._federation.start(name)
+
+        # A random delay lets a kill fall anywhere between two steps.
+        if self._kill_at is None and steps >= self._next_step:
+            self._kill_at = now + self._draw.uniform(0, 3)
+            self._next_step += self._draw.expovariate(1 / _STEPS_PER_KILL)
+
+        if self._kill_at is not None and now >= self._kill_at and running:
+            # The hub is twice as likely as a site.
+            victim = self._draw.choice([name for name in (HUB, HUB, *_SITES) if name in running])
+            self._federation.kill(victim, children=self._draw.random() < 0.5)
+            self.kills[victim] += 1
+            self._start_at[victim] = now + self._draw.uniform(0, 3)
+            self._kill_at = None
+
+
 def _work_through(
     federation: LocalFederation, jobs: list[HubJob], held_jobs: list[HubJob], draw: random.Random
 ) -> tuple[Counter[str], dict[str, RunFinished]]:
     """Return the number of kills by process, and each job's end as it was first seen."""
-    held = {job.id: draw.choice(_SITES) for job in held_jobs}
-    approvals = [(site, job) for job in (jobs[0], *held_jobs) for site in _SITES]
-    approved = 0
-    kills, ends, down = Counter[str](), dict[str, RunFinished](), dict.fromkeys((HUB, *_SITES), 0.0)
-    progressed, next_kill, kill_step = time.monotonic(), math.inf, 1.0
-    while not all(
-        job.id in ends and federation.delivered(site, job) and (job.path / REPORT).exists()
-        for job in jobs
-        for site in _SITES
-    ):
+    killer = RandomKiller(federation, draw)
+    late_site = {job.id: draw.choice(_SITES) for job in held_jobs}
+    pending = [(site, job) for job in (jobs[0], *held_jobs) for site in _SITES]
+    approvals = 0
+    ends: dict[str, RunFinished] = {}
+    deadline = time.monotonic() + _STALL_SECONDS
+    while len(ends) < len(jobs) or not all(_is_delivered(federation, job) for job in jobs):
         time.sleep(0.5)
-        now = time.monotonic()
-        _require(now < progressed + _STALL_SECONDS, f"no job has ended for {_STALL_SECONDS} s")
-        _require(
-            all(process.poll() is None for process in federation.processes.values()),
-            "a process has exited by itself",
-        )
-        for name in [name for name, until in down.items() if now >= until]:
-            federation.start(name)
-            del down[name]
-        steps = (
-            approved
-            + len(ends)
-            + sum(1 for job in jobs for _ in read_events(job.path / EVENTS, CheckpointWritten))
-        )
-        if steps >= kill_step and next_kill == math.inf:
-            next_kill, kill_step = (
-                now + draw.uniform(0, 3),
-                kill_step + draw.expovariate(1 / _STEPS_PER_KILL),
-            )
-        if now >= next_kill and federation.processes:
-            name = draw.choice(
-                [name for name in (HUB, HUB, *_SITES) if name in federation.processes]
-            )
-            federation.kill(name, children=draw.random() < 0.5)
-            kills[name] += 1
-            down[name], next_kill = now + draw.uniform(0, 3), math.inf
-        is_late = len(ends) >= len(jobs) - len(held)
-        due = next(
-            ((site, job) for site, job in approvals if is_late or held.get(job.id) != site), None
-        )
-        if due is not None and federation.approve(*due):
-            approvals.remove(due)
-            approved += 1
+        _require(time.monotonic() < deadline, f"no job has ended for {_STALL_SECONDS} s")
+
+        # 1. Kill and restart processes.
+        checkpoints = sum(_count_events(job, CheckpointWritten) for job in jobs)
+        killer.advance(approvals + checkpoints + len(ends))
+
+        # 2. Give one approval. Each held job lacks one until the large study is over.
+        due = pending
+        is_study_over = len(ends) >= len(jobs) - len(held_jobs)
+        if not is_study_over:
+            due = [(site, job) for site, job in pending if site != late_site.get(job.id)]
+            for job in held_jobs:
+                has_started = (job.path / EVENTS).stat().st_size > 0
+                _require(not has_started, f"{job.id} has started without approval")
+        if due and federation.approve(*due[0]):
+            pending.remove(due[0])
+            approvals += 1
+
+        # 3. Note the jobs that have ended.
         for job in [job for job in jobs if job.id not in ends]:
-            _require(
-                is_late or job.id not in held or not (job.path / EVENTS).stat().st_size,
-                f"{job.id} has started without approval",
-            )
             for end in read_events(job.path / EVENTS, RunFinished):
-                ends[job.id], progressed = end, now
-                print(
-                    f"{job.id}: {end.phase} ({len(ends)} of {len(jobs)}, {kills.total()} kills)",
-                    file=sys.stderr,
-                )
-    return kills, ends
+                ends[job.id] = end
+                deadline = time.monotonic() + _STALL_SECONDS
+                tell(f"{job.id}: {end.phase} after {killer.kills.total()} kills")
+    return killer.kills, ends
+
+
+def _is_delivered(federation: LocalFederation, job: HubJob) -> bool:
+    has_report = (job.path / REPORT).exists()
+    return has_report and all(federation.delivered(site, job) for site in _SITES)
+
+
+def _count_events(job: HubJob, kind: type[Event]) -> int:
+    return len(list(read_events(job.path / EVENTS, kind)))
 
 
 def _check(federation: LocalFederation, job: HubJob, number: int, end: RunFinished) -> float:
@@ -213,7 +234,8 @@ def _check(federation: LocalFederation, job: HubJob, number: int, end: RunFinish
     targets = np.array(
         [np.random.default_rng([number, index]).random(_SIZE, "f4") for index in range(len(_SITES))]
     )
-    model, expected = load_file(job.path / MODEL)["w"], np.zeros(_SIZE)
+    model = load_file(job.path / MODEL)["w"]
+    expected = np.zeros(_SIZE)
     for _ in range(_ROUNDS):
         expected = np.average((expected + targets) / 2, axis=0, weights=[100, 200, 300])
     error = float(np.abs(model - expected).max())
@@ -221,13 +243,8 @@ def _check(federation: LocalFederation, job: HubJob, number: int, end: RunFinish
     for site in _SITES:
         folder = federation.delivered(site, job)
         assert folder is not None
-        _require(
-            all(
-                file.exists()
-                for file in (folder / MODEL, folder / RESULTS / REPORT, folder / RESULTS / SUMMARY)
-            ),
-            f"{folder} lacks files",
-        )
+        for file in folder / MODEL, folder / RESULTS / REPORT, folder / RESULTS / SUMMARY:
+            _require(file.exists(), f"{file} is missing")
         _require(
             np.array_equal(load_file(folder / MODEL)["w"], model), f"{folder} has another model"
         )

@@ -3,62 +3,42 @@
 from __future__ import annotations
 
 import json
-import math
-import os
 import shutil
-import subprocess
-import tempfile
 from dataclasses import dataclass
 from datetime import datetime
-from pathlib import Path
+from typing import TYPE_CHECKING
 
-from bench.job import FEDCORE
+from bench.harness.job import run_job, temporary_folder
 from bench.stragglers import sites
 from bench.stragglers.curves import Curve
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 
 @dataclass(frozen=True)
 class RealJob:
-    """A job for ``fedcore run``, that of ``checkout`` if there is one."""
+    """A job for ``fedcore run``."""
 
     scenario: str
     policy: str
     rounds: int
     epoch_seconds: float
-    checkout: Path | None = None
 
     def run(self, seed: int) -> Curve:
         """Run the job to its end."""
         parameters = {"scenario": self.scenario, "epochSeconds": str(self.epoch_seconds)}
-        job = {
-            "apiVersion": "fedcore.dev/v1alpha1",
-            "kind": "FederatedJob",
-            "metadata": {"name": "stragglers"},
-            "spec": {
-                "rounds": self.rounds,
-                "seed": seed,
-                "task": {"entrypoint": "sites:task", "parameters": parameters},
-                "workers": {"replicas": sites.SITES},
-                "workload": {"policy": self.policy},
-            },
+        spec = {
+            "rounds": self.rounds,
+            "seed": seed,
+            "task": {"entrypoint": "sites:task", "parameters": parameters},
+            "workers": {"replicas": sites.SITES},
+            "workload": {"policy": self.policy},
         }
-        command = FEDCORE
-        if self.checkout is not None:
-            command = [str(self.checkout.absolute() / ".venv" / "bin" / "fedcore")]
-        with tempfile.TemporaryDirectory(prefix="fedcore-bench-") as folder:
+        with temporary_folder() as folder:
             shutil.copy(sites.__file__, folder)
-            Path(folder, "job.yaml").write_text(json.dumps(job), "utf-8")
-            done = subprocess.run(
-                [*command, "run", "job.yaml", "--run-dir", "run", "--quiet", "--no-report"],
-                cwd=folder,
-                env={**os.environ, "OMP_NUM_THREADS": "1"},
-                capture_output=True,
-                text=True,
-                check=False,
-            )
-            if done.returncode != 0:
-                raise SystemExit(f"{self} ended with {done.returncode}:\n{done.stderr}")
-            return _read_curve(Path(folder, "run"))
+            run_job(folder, spec, OMP_NUM_THREADS="1")
+            return _read_curve(folder / "run")
 
 
 def _read_curve(run_dir: Path) -> Curve:
@@ -72,7 +52,7 @@ def _read_curve(run_dir: Path) -> Curve:
             scores[event["version"]] = event["metrics"]
 
     summary = json.loads((run_dir / "summary.json").read_text("utf-8"))
-    curve = Curve(goodput=summary.get("goodput", math.nan))
+    curve = Curve(goodput=summary["goodput"])
     for version in range(1, len(written_at)):
         curve.seconds.append((written_at[version] - written_at[0]).total_seconds())
         curve.scores.append(scores[version])

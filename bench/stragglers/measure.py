@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
-from bench.figures import machine, tell
+from bench.harness.figures import tell
 from bench.stragglers.curves import Curve, compare
 from bench.stragglers.jobs import RealJob
 from bench.stragglers.sites import SCENARIOS
@@ -38,7 +38,6 @@ class Comparison:
     seeds: int
     epoch_seconds: float
     virtual_rules: Sequence[str] | None
-    against: Path | None
 
     def run(self, scenario: str) -> Curves:
         """Run the control and its rivals."""
@@ -62,8 +61,6 @@ class Comparison:
             RealJob(scenario, "fixed", self.rounds, self.epoch_seconds),
             RealJob(scenario, "balanced", many_rounds, self.epoch_seconds),
         ]
-        if self.against is not None:
-            jobs.append(RealJob(scenario, "aimd", many_rounds, self.epoch_seconds, self.against))
         # The workers mostly sleep, so the seeds can run side by side.
         with ThreadPoolExecutor(3) as pool:
             return {job.policy: list(pool.map(job.run, range(self.seeds))) for job in jobs}
@@ -90,11 +87,9 @@ def measure_stragglers(
     if plot is not None:
         _draw(curves, plot)
     return {
-        "bench": "stragglers",
         "clock": "real" if comparison.virtual_rules is None else "virtual",
         "ratio": _for_json(max(ratios, default=math.nan)),
         "scenarios": results,
-        **machine(),
     }
 
 

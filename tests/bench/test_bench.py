@@ -13,8 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.slow_link import run_over_links
-from bench.table import render
+from bench.network.slow_link import run_over_links
 from support.limits import HANG_SECONDS
 from support.programs import leave_out
 
@@ -57,17 +56,14 @@ def test_round(tls):
 
 @pytest.mark.long
 def test_a_secure_round_over_slow_links_takes_a_round_trip_for_each_step():
-    found = bench(
-        "latency", ROOT, "--workers", 3, "--round-trip-ms", 20, "--rounds", 2, "--pairs", 1
-    )
-    assert min(found["round_s"], found["other_s"]) >= 5 * 0.02
-    assert found["ratio"] > 0
+    found = bench("latency", "--workers", 3, "--round-trip-ms", 20, "--rounds", 2, "--repeats", 1)
+    assert found["round_s"] >= 5 * 0.02
 
 
 @pytest.mark.long
 def test_a_compressed_masked_round_takes_two_bytes_a_value_up_and_one_down():
     values = 2_000_000  # the delta of a small model would travel as base64
-    cost = run_over_links(ROOT, {"compression": True}, "transformer", megabytes=8, rounds=2)
+    cost = run_over_links("transformer", megabytes=8, rounds=2, compression=True)
     assert cost.first.down_bytes == pytest.approx(4 * values, rel=0.1)
     assert cost.later.down_bytes == pytest.approx(values, rel=0.1)
     assert cost.later.up_bytes == pytest.approx(2 * values, rel=0.1)
@@ -77,14 +73,14 @@ def test_a_compressed_masked_round_takes_two_bytes_a_value_up_and_one_down():
 
 @pytest.mark.long
 def test_a_compressed_masked_job_learns_from_small_uploads():
-    digits = bench("compression", "--cases", "digits-4", "--seeds", 1)["digits-4"]
+    digits = bench("compression", "digits-4", "--seeds", 1)
     assert digits["upload_ratio"] < 0.1
     assert digits["compressed"]["accuracy"] > 0.85
 
 
 @pytest.mark.long
 def test_against_another_checkout():
-    found = bench("against", ROOT, "--workers", 2, "--rounds", 3, "--pairs", 2)
+    found = bench("against", ROOT, "--workers", 2, "--rounds", 3, "--repeats", 2)
     assert 0 < found["cpu_ratio_min"] <= found["cpu_ratio"] <= found["cpu_ratio_max"]
 
 
@@ -127,12 +123,11 @@ def test_a_breaking_link_or_a_proxy_s_limit_costs_at_most_a_tenth_more_bytes(opt
 
 
 @pytest.mark.slow
-def test_memory_costs_two_models():
-    found = bench("memory", "--workers", 2, 17, "--mb", 20)
-    assert [row["workers"] for row in found["rows"]] == [2, 17]
-    for row in found["rows"]:
-        assert row["models"] > 1.5, "the accumulator alone has eight bytes for four of the model's"
-        assert row["below_bound_mb"] > 0
+@pytest.mark.parametrize("workers", [2, 17], ids=["real workers", "simulated workers"])
+def test_memory_costs_two_models(workers):
+    found = bench("memory", "--workers", workers, "--mb", 20)
+    assert found["models"] > 1.5, "the accumulator alone has eight bytes for four of the model's"
+    assert found["peak_mb"] < found["base_mb"] + 2 * 20 + 64
 
 
 @pytest.mark.slow
@@ -159,51 +154,16 @@ def test_start():
 
 
 @pytest.mark.long
-def test_soak_says_what_grew():
-    found = bench("memory", "--workers", 2, "--minutes", 0.1)
+def test_memory_growth_says_what_grew():
+    found = bench("memory-growth", "--workers", 2, "--minutes", 0.1)
     assert found["rounds"] > 3
     assert {"rss_mb_growth", "descriptors_growth", "threads_growth"} <= found.keys()
 
 
-def ones(*keys):
-    return {f"{key}{end}": 1.0 for key in keys for end in ("", "_min", "_max")}
-
-
-def test_table_has_a_row_for_each_result():
-    row = {
-        **ones("ratio", "ratio_durable", "cpu_ratio", "round_s", "control_s", "fsync_s"),
-        "workers": 8,
-        "mb": 0.1,
-        "tls": False,
-        "peak_rss_mb": 60.0,
-    }
-    few = ones("cost_ratio", "round_s", "registration_s", "start_s", "ratio")
-    results = {
-        "small": row,
-        "rounds": [{**row, "mb": 10.0, "tls": True}],
-        "wire": [{"tls": True, "up_ratio": 1.001, "down_ratio": 1.0}],
-        "memory": {
-            "rows": [
-                {
-                    "workers": 4,
-                    "peak_mb": 1.0,
-                    "base_mb": 1.0,
-                    "models": 2.0,
-                    "below_bound_mb": 50.0,
-                }
-            ]
-        },
-        "scale": {
-            **few,
-            "workers": 1000,
-            "control_workers": 100,
-            "threads": 3,
-            "descriptors": 2000,
-            "peak_rss_mb": 80.0,
-        },
-        "start": {**few, "workers": 4},
-    }
-    page = render(results)
-    assert "| 8 x 0.1 MB | 1.00 (1.00 to 1.00) |" in page
-    assert "| 8 x 10 MB, TLS |" in page
-    assert "up 1.001, down 1.0" in page
+@pytest.mark.long
+def test_against_runs_the_code_of_the_other_checkout(tmp_path):
+    (tmp_path / "fedcore").mkdir()
+    (tmp_path / "fedcore/_kernels.so").touch()
+    (tmp_path / "fedcore/__init__.py").write_text("raise SystemExit('marker')")
+    with pytest.raises(AssertionError, match="marker"):
+        bench("against", tmp_path)

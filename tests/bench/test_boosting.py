@@ -6,7 +6,7 @@ import pytest
 @pytest.mark.linux
 @pytest.mark.long
 def test_fifty_trees_of_a_job_with_processes_equal_those_of_xgboost():
-    from bench.boosting import measure_boosting  # XGBoost is installed only on Linux
+    from bench.analyses.boosting import measure_boosting  # XGBoost is installed only on Linux
 
     figures = measure_boosting("binary", 20_000, 50)
     assert figures["binned_largest_difference"] < 1e-4

@@ -2,7 +2,7 @@ import sys
 
 import pytest
 
-from bench.line_coverage import measure_coverage
+from bench.project.line_coverage import measure_coverage
 
 pytestmark = [pytest.mark.linux, pytest.mark.long]
 

@@ -79,9 +79,7 @@ def test_accuracy_by_workers_on_the_whole_set(tmp_path):
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_balancing_reaches_the_accuracy_of_waiting_sooner_and_is_fair_to_slow_sites():
-    found = bench(
-        "stragglers", "--virtual", "balanced", "--scenarios", "own-digits", "--seeds", "1"
-    )
+    found = bench("stragglers", "--virtual", "balanced", "--scenario", "own-digits", "--seeds", "1")
     assert found["ratio"] <= 0.35
     waiting, balanced = found["scenarios"]["own-digits"].values()
     assert balanced["slow_same_rounds"] >= waiting["slow_same_rounds"] - 0.02
@@ -89,7 +87,7 @@ def test_balancing_reaches_the_accuracy_of_waiting_sooner_and_is_fair_to_slow_si
 
 @pytest.mark.long
 def test_stragglers_runs_real_jobs():
-    options = ["--scenarios", "iid", "--seeds", "1", "--rounds", "3", "--epoch-seconds", "0.3"]
+    options = ["--scenario", "iid", "--seeds", "1", "--rounds", "3", "--epoch-seconds", "0.3"]
     found = bench("stragglers", *options)["scenarios"]["iid"]
     assert found["balanced"]["slow_same_rounds"] > 0.5
 

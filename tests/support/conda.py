@@ -16,7 +16,8 @@ def install_from_conda_forge(name: str, packages: list[str]) -> Path | None:
     None if there is neither.
     """
     cache = Path(os.environ.get("FEDCORE_CACHE") or Path.home() / ".cache" / "fedcore").absolute()
-    folder, micromamba = cache / name, shutil.which("micromamba")
+    folder = cache / name
+    micromamba = shutil.which("micromamba")
     cache.mkdir(parents=True, exist_ok=True)
     lock = lock_file(cache / f"{name}.lock", 600)
     try:

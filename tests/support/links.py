@@ -75,10 +75,12 @@ class BreakingLink(Relay):
             while data := source.recv(PIECE):
                 with self._counting:
                     self.up += len(data)
-                    passed, self._left = int(min(len(data), self._left)), self._left - len(data)
+                    passed = int(min(len(data), self._left))
+                    self._left = self._left - len(data)
                     broken = self._left <= 0
                     if broken:
-                        self._left, self.breaks = self._every_bytes, self.breaks + 1
+                        self._left = self._every_bytes
+                        self.breaks = self.breaks + 1
                 method, _, path = data[:20].partition(b" ")
                 if path.startswith(b"/v1/uploads/"):
                     self.requests.append(method.decode())

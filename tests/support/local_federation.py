@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from fedcore.federation.hub.jobs import HubJob
     from fedcore.federation.site.records import JobRecord
 
-HUB, STEWARD = "hub", "Data Steward"
+HUB = "hub"
+STEWARD = "Data Steward"
 
 
 def write_project(folder: Path, spec: Mapping[str, Any], files: Mapping[str, str]) -> Path:
@@ -56,7 +57,9 @@ class LocalFederation:
     """A hub and its sites, each with a generated table. Nothing runs until it is started."""
 
     def __init__(self, folder: Path, sites: Sequence[str]) -> None:
-        self.folder, self.sites, self.hub = folder, sites, HubDirectory(folder / HUB)
+        self.folder = folder
+        self.sites = sites
+        self.hub = HubDirectory(folder / HUB)
         self.invitation = self.hub.create(
             f"https://127.0.0.1:{free_port()}", sites, folder / "federation.invitation"
         )
@@ -96,7 +99,8 @@ class LocalFederation:
 
     def kill(self, name: str, *, children: bool = True) -> None:
         """Send SIGKILL to the hub or a site, and by default to all that it has started."""
-        process, others = self.processes.pop(name), []
+        process = self.processes.pop(name)
+        others = []
         with suppress(psutil.Error):
             others = psutil.Process(process.pid).children(recursive=True) if children else []
         process.kill()
@@ -121,7 +125,8 @@ class LocalFederation:
 
     def approve(self, site: str, job: HubJob, *, metrics: bool = True) -> bool:
         """Review and approve a job or its study. Return False if the site is not asking."""
-        record, steward = self.record(site, job), self.steward(site)
+        record = self.record(site, job)
+        steward = self.steward(site)
         if record is None or "archive" in record.needs:
             return False
         if {"study", "approval"}.isdisjoint(record.needs):
@@ -136,7 +141,8 @@ class LocalFederation:
 
     def delivered(self, site: str, job: HubJob) -> Path | None:
         """Return a site's folder of a job, once the hub knows that it is done."""
-        answer, record = job.current_status().answers.get(site), self.record(site, job)
+        answer = job.current_status().answers.get(site)
+        record = self.record(site, job)
         return (
             self.steward(site).state_dir / record.id
             if record and answer and answer.state == "done"

@@ -40,7 +40,6 @@ def measure_leverage(fits: int, first_seed: int = 0) -> dict[str, Any]:
         with suppress(DeclinedError, StrategyError):
             results[f"{seed} {parameters['model']}"] = _compare(tables, parameters)
     return {
-        "bench": "leverage",
         "fits": fits,
         "declined": {name: result for name, result in results.items() if isinstance(result, str)},
         "largest_change": max(result for result in results.values() if isinstance(result, float)),
@@ -87,7 +86,8 @@ def _compare(tables: list[pl.DataFrame], parameters: dict[str, str]) -> float | 
 
 
 def _generate(seed: int) -> tuple[list[pl.DataFrame], dict[str, str]]:
-    random, model = np.random.default_rng(seed), _MODELS[seed % len(_MODELS)]
+    random = np.random.default_rng(seed)
+    model = _MODELS[seed % len(_MODELS)]
     sizes = np.exp(random.uniform(np.log(40), np.log(400), 3)).astype(int)
     rows = int(sizes.sum())
     skewed = [
@@ -125,7 +125,8 @@ def _generate(seed: int) -> tuple[list[pl.DataFrame], dict[str, str]]:
         columns["y"] = random.poisson(np.exp(score) * columns["years"])
         terms.append("offset(log(years))")
     else:
-        event, censoring = random.exponential(300 / np.exp(score)), random.exponential(500, rows)
+        event = random.exponential(300 / np.exp(score))
+        censoring = random.exponential(500, rows)
         columns |= {"days": np.ceil(np.minimum(event, censoring)), "y": event < censoring}
     tables = pl.DataFrame(columns | {"site": np.repeat(range(3), sizes)}).partition_by("site")
     return tables, {

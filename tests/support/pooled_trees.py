@@ -17,7 +17,8 @@ from sklearn.metrics import r2_score, roc_auc_score
 if TYPE_CHECKING:
     from pathlib import Path
 
-SITES, DEPTH = 3, 5
+SITES = 3
+DEPTH = 5
 NUMBERS = ["age", "income", "dose", "visits", "time", "noise"]
 CATEGORIES = {
     "ward": [f"ward {number}" for number in range(7)],
@@ -40,11 +41,9 @@ def generate(rows: int, objective: str, *, bins: int = 0) -> Any:
     random = np.random.default_rng(0)
     site = random.choice(SITES, rows, p=[0.6, 0.3, 0.1])
     x = random.standard_normal((len(NUMBERS), rows)) + (site - 1) / 2
-    ward, sex, code = (
-        random.integers(0, 5, rows) + site,
-        random.integers(0, 2, rows),
-        random.integers(0, 12, rows),
-    )
+    ward = random.integers(0, 5, rows) + site
+    sex = random.integers(0, 2, rows)
+    code = random.integers(0, 12, rows)
     signal = (
         np.sin(2 * x[0])
         + x[1] * (sex - 0.5) * 2
@@ -73,7 +72,8 @@ def generate(rows: int, objective: str, *, bins: int = 0) -> Any:
         .mask(random.random(rows) < 0.05)
         .astype("category")
     )
-    table["sex"], table["code"] = pd.Categorical(np.array(["f", "m"])[sex]), pd.Categorical(code)
+    table["sex"] = pd.Categorical(np.array(["f", "m"])[sex])
+    table["code"] = pd.Categorical(code)
     table["y"] = {
         "regression": y,
         "binary": (y > 0).astype(int),
@@ -126,7 +126,8 @@ def predict(model: Any, table: Any) -> Any:
     """Return the predictions of a booster, or of the content of a model.json."""
     if not isinstance(model, bytes):
         return model.predict(xgboost.DMatrix(table[FEATURES], enable_categorical=True))
-    booster, rows = xgboost.Booster(model_file=bytearray(model)), table[FEATURES].copy()
+    booster = xgboost.Booster(model_file=bytearray(model))
+    rows = table[FEATURES].copy()
     for name, categories in json.loads(booster.attr("categories") or "").items():
         rows[name] = (
             rows[name].astype(str).map({category: code for code, category in enumerate(categories)})

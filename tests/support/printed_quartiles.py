@@ -52,7 +52,7 @@ def measure_quartiles(tables: int, first_seed: int = 0) -> dict[str, Any]:
             errors[kind, "all"].append(error)
             errors[kind, variable].append(error)
 
-    figures: dict[str, Any] = {"bench": "quartiles", "tables": tables}
+    figures: dict[str, Any] = {"tables": tables}
     for (kind, variable), found in errors.items():
         printed = [error for error in found if error is not None]
         figures.setdefault(kind, {})[variable] = {

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-_RATE, _STEPS = 0.75, 4
+_RATE = 0.75
+_STEPS = 4
 """The audited training. With few steps and large batches an attack comes closest to the bound."""
 _CANARIES = 25
 """Number of records or patients that are planted in one training, and of those that are left
@@ -148,7 +149,8 @@ def _lower_bound(
     """Return the epsilon that follows from Clopper-Pearson intervals of the rates of right and
     wrong alarms.
     """
-    right, wrong = int((planted > threshold).sum()), int((without > threshold).sum())
+    right = int((planted > threshold).sum())
+    wrong = int((without > threshold).sum())
     least_right = beta.ppf(risk / 2, right, len(planted) - right + 1) if right else 0.0
     most_wrong = (
         beta.ppf(1 - risk / 2, wrong + 1, len(without) - wrong) if wrong < len(without) else 1.0

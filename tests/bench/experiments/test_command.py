@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from typer.testing import CliRunner
 
-from bench.__main__ import main
-from bench.experiments import command
+from bench.__main__ import app
+from bench.experiments import commands
 from fedcore.reporting.write_report import INSTALL_HINT
 
 
@@ -14,7 +14,7 @@ from fedcore.reporting.write_report import INSTALL_HINT
 def invoke(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     return lambda *arguments: CliRunner().invoke(
-        command.app, arguments, env={"TERM": "dumb", "COLUMNS": "200"}
+        commands.app, arguments, env={"TERM": "dumb", "COLUMNS": "200"}
     )
 
 
@@ -44,7 +44,7 @@ def test_usage_errors(invoke, tmp_path, arguments, said):
 
 
 def test_without_the_report_extra_nothing_starts(invoke, tmp_path, monkeypatch):
-    monkeypatch.setattr(command, "find_spec", lambda name: None)
+    monkeypatch.setattr(commands, "find_spec", lambda name: None)
     result = invoke("failures")
     assert result.exit_code == 2
     assert result.stderr == f"error: matplotlib not installed; {INSTALL_HINT}\n"
@@ -53,6 +53,6 @@ def test_without_the_report_extra_nothing_starts(invoke, tmp_path, monkeypatch):
 
 def test_it_is_a_command_of_the_benchmarks(capsys):
     with pytest.raises(SystemExit) as end:
-        main(["experiment", "failures", "--help"])
+        app(["experiment", "failures", "--help"], prog_name="python -m bench")
     assert end.value.code == 0
     assert "python -m bench experiment failures" in capsys.readouterr().out

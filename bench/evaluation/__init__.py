@@ -1,0 +1,1 @@
+"""The accuracy of pooled metrics, confidence intervals and baselines."""

@@ -1,0 +1,1 @@
+"""What the benchmarks share: starting jobs, summarizing figures, and common options."""

@@ -1,0 +1,68 @@
+"""The commands that measure memory."""
+
+from typing import Annotated, Literal
+
+import typer
+
+from bench.harness.figures import report
+from bench.harness.options import (
+    Megabytes,
+    Workers,
+)
+
+app = typer.Typer()
+
+
+@app.command()
+def memory(workers: Workers = 4, mb: Megabytes = 100) -> None:
+    """Compare the coordinator's peak memory with that for a model of 1 kB."""
+    from bench.memory.coordinator import measure_memory
+
+    report(measure_memory(workers, mb))
+
+
+@app.command()
+def memory_growth(
+    workers: Workers = 16,
+    mb: Megabytes = 1,
+    minutes: Annotated[float, typer.Option(min=0.1, help="Duration of the job.")] = 30,
+) -> None:
+    """Compare the coordinator's memory early and late in a long job."""
+    from bench.memory.coordinator import measure_growth
+
+    report(measure_growth(workers, mb, minutes))
+
+
+@app.command()
+def torch_memory(mb: Megabytes = 200) -> None:
+    """Compare a TorchTask's peak memory with that of training without FedCore."""
+    from bench.memory.torch_worker import measure_torch_memory
+
+    report(measure_torch_memory(mb))
+
+
+@app.command()
+def numpy_memory(
+    kind: Annotated[
+        Literal["secure", "compressed", "secure-compressed"],
+        typer.Argument(help="Secure aggregation, compression with clipping, or both."),
+    ],
+    mb: Megabytes = 400,
+) -> None:
+    """Compare a worker's peak memory with and without masks or compression."""
+    from bench.memory.numpy_worker import measure_numpy_memory
+
+    report(measure_numpy_memory(kind, mb))
+
+
+@app.command()
+def script_memory(
+    optimizer: Annotated[
+        Literal["SGD", "AdamW"], typer.Option(help="The script's optimizer.")
+    ] = "SGD",
+    mb: Megabytes = 400,
+) -> None:
+    """Compare the peak memory of a script and its worker with that of the script alone."""
+    from bench.memory.script import measure_script_memory
+
+    report(measure_script_memory(optimizer, mb))

@@ -1,0 +1,1 @@
+"""Transferred bytes, slow or unreliable links, and compression."""

@@ -1,0 +1,96 @@
+"""The commands that measure transfers."""
+
+from typing import Annotated, Literal
+
+import typer
+
+from bench.harness.figures import report
+from bench.harness.options import (
+    MaskedWorkers,
+    Megabytes,
+    Repeats,
+    Rounds,
+    Secure,
+    Seeds,
+    Tls,
+    Workers,
+)
+
+app = typer.Typer()
+
+
+@app.command()
+def wire(*, workers: Workers = 2, mb: Megabytes = 10, tls: Tls = False) -> None:
+    """Compare the transferred bytes with the size of the weights."""
+    from bench.network.wire import measure_wire
+
+    report(measure_wire(workers, mb, tls=tls))
+
+
+@app.command()
+def lora(workers: Workers = 2) -> None:
+    """Count the transferred bytes of BERT with LoRA. Needs transformers and peft."""
+    from bench.network.lora import measure_lora
+
+    report(measure_lora(workers))
+
+
+@app.command()
+def resume(
+    *,
+    mb: Megabytes = 300,
+    break_mb: Annotated[float, typer.Option(min=0, help="MB between two breaks; 0 for none.")] = 20,
+    nginx: Annotated[
+        bool, typer.Option("--nginx", help="Upload through nginx, with its default limit of 1 MB.")
+    ] = False,
+) -> None:
+    """Compare the uploaded bytes over a breaking link with those over a reliable one."""
+    from bench.network.resume import measure_resume
+
+    report(measure_resume(mb, break_mb, nginx=nginx))
+
+
+@app.command()
+def latency(
+    *,
+    workers: MaskedWorkers = 4,
+    mb: Megabytes = 0.01,
+    round_trip_ms: Annotated[float, typer.Option(min=1, help="Round-trip time of the links.")] = 50,
+    secure: Secure = True,
+    rounds: Rounds = 8,
+    repeats: Repeats = 3,
+) -> None:
+    """Time a small round over links with and without a delay."""
+    from bench.network.latency import measure_latency
+
+    report(
+        measure_latency(workers, mb, round_trip_ms, secure=secure, rounds=rounds, repeats=repeats)
+    )
+
+
+@app.command()
+def slow_link(
+    model: Annotated[
+        Literal["transformer", "adapter"], typer.Option(help="The shapes of the tensors.")
+    ] = "transformer",
+    mb: Megabytes = 100,
+    rounds: Rounds = 3,
+) -> None:
+    """Time masked rounds at 100 Mbit/s, with and without compression."""
+    from bench.network.slow_link import measure_slow_link
+
+    report(measure_slow_link(model, mb, rounds))
+
+
+@app.command()
+def compression(
+    case: Annotated[
+        Literal["digits-4", "digits-30", "batchnorm", "lora"],
+        typer.Argument(help="What to train. lora needs transformers and peft."),
+    ],
+    seeds: Seeds = 3,
+) -> None:
+    """Compare the accuracy of a masked job with and without compression."""
+    from bench.network.compression import measure_compression
+
+    report(measure_compression(case, seeds))

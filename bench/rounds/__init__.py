@@ -1,0 +1,1 @@
+"""The overhead of a round, with workers that do not train."""

@@ -1,0 +1,1 @@
+"""The speed of simulated clients and of sweeps."""

@@ -1,1 +1,0 @@
-"""A long study with three sites, under random faults."""

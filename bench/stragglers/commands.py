@@ -1,0 +1,53 @@
+"""The commands that measure what slow workers cost."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from bench.harness.figures import report
+from bench.harness.options import (
+    Seeds,
+    require_known,
+)
+
+app = typer.Typer()
+
+
+@app.command()
+def stragglers(
+    *,
+    scenario: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="A scenario of bench/stragglers/sites.py. Repeatable.",
+            show_default="skewed and own-digits",
+        ),
+    ] = None,
+    virtual: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="RULE",
+            help="Try balanced, uncorrected or inverse on a virtual clock. Repeatable.",
+        ),
+    ] = None,
+    rounds: Annotated[int, typer.Option(min=3, help="Number of rounds of the control.")] = 20,
+    seeds: Seeds = 3,
+    epoch_seconds: Annotated[
+        float, typer.Option(min=0, help="Duration of an epoch at a fast site.")
+    ] = 1,
+    plot: Annotated[
+        Path | None,
+        typer.Option(dir_okay=False, help="Draw accuracy against time into this PNG file."),
+    ] = None,
+) -> None:
+    """Compare the time to reach an accuracy with that of waiting for every worker."""
+    from bench.stragglers.measure import Comparison, measure_stragglers
+    from bench.stragglers.sites import SCENARIOS
+    from bench.stragglers.virtual import RULES
+
+    scenarios = scenario or ["skewed", "own-digits"]
+    require_known("--scenario", scenarios, SCENARIOS)
+    require_known("--virtual", virtual or [], RULES)
+    comparison = Comparison(rounds, seeds, epoch_seconds, virtual)
+    report(measure_stragglers(comparison, scenarios, plot))
