@@ -22,10 +22,9 @@ def tables(
     *,
     rows: _Rows = 1_000_000,
     control: Annotated[
-        Literal["pooled", "no-policy", "tenth"],
+        Literal["pooled", "tenth"],
         typer.Option(
-            help="Compare with XGBoost or statsmodels on the pooled rows, with workers that have "
-            "no site policy, or with a tenth of the rows."
+            help="XGBoost or statsmodels on the pooled rows, or FedCore on a tenth of them."
         ),
     ] = "pooled",
     secure: Secure = True,

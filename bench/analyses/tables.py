@@ -3,30 +3,24 @@
 Both sides are whole commands, run in turn on the same cores. The control is one of these:
 
 - ``pooled``: XGBoost's ``hist`` or statsmodels on all rows, against ``fedcore run``
-- ``no-policy``: a coordinator and workers without policies, against the same with the policy and
-  audit log of a site
 - ``tenth``: ``fedcore run`` on a tenth of the rows. It also reports a worker's peak memory,
   relative to its columns as float64
 """
 
 from __future__ import annotations
 
-import json
-import os
 import subprocess
 import sys
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
-from unittest.mock import patch
 
 import numpy as np
 import polars as pl
 import psutil
 
 from bench.harness.figures import summarize, tell
-from bench.harness.job import FEDCORE, start_coordinator, start_workers, temporary_folder, write_job
-from fedcore.spec.loading import load_job
+from bench.harness.job import FEDCORE, temporary_folder, write_job
 from tests.support.memory import resident
 
 if TYPE_CHECKING:
@@ -108,9 +102,6 @@ def measure_tables(
             if control == "pooled":
                 ours = _time(folder, _RUN_JOB)
                 theirs = _time(folder, [sys.executable, "-c", _READ_POOLED + _FIT_POOLED[kind]])
-            elif control == "no-policy":
-                ours = _time_workers(folder, spec, has_policies=True)
-                theirs = _time_workers(folder, spec, has_policies=False)
             else:
                 ours, peak_bytes = _watch_job(folder)
                 theirs, _ = _watch_job(tenth)
@@ -142,31 +133,3 @@ def _watch_job(folder: Path) -> tuple[float, int]:
         if process.wait():
             raise SystemExit("the job did not succeed")
     return time.monotonic() - began, peak_bytes
-
-
-def _time_workers(folder: Path, spec: dict[str, Any], *, has_policies: bool) -> float:
-    """Return the seconds from starting a coordinator and its workers until the job has ended."""
-    task = load_job(folder / "job.yaml").spec.task
-    dataset = {
-        "path": str(folder),
-        "allow": "detailed" if task.analysis == "boosting" else "aggregate",
-    }
-    rules = {
-        "datasets": {"rows": dataset},
-        "limits": {"epochs": 1, "rounds": 1000},
-        "approved": {"parameters": task.worker_parameters},
-    }
-    policy = json.dumps(rules) if has_policies else ""
-    began = time.monotonic()
-    with (
-        patch.dict(
-            os.environ,
-            {} if has_policies else {"FEDCORE_DATA": str(folder)},
-            OMP_NUM_THREADS="1",
-            OPENBLAS_NUM_THREADS="1",
-        ),
-        start_coordinator(spec) as coordinator,
-        start_workers(coordinator, _SITES, entrypoint=task.worker_entrypoint, policy=policy),
-    ):
-        coordinator.finish()
-        return round(time.monotonic() - began, 2)

@@ -259,12 +259,8 @@ def start_workers(
     count: int,
     url: str = "",
     entrypoint: str = ECHO,
-    policy: str = "",
 ) -> Iterator[list[subprocess.Popen[bytes]]]:
-    """Run ``count`` more real workers inside a ``with`` block.
-
-    With the text of a ``policy``, each has that, a state directory and an audit log.
-    """
+    """Run ``count`` more real workers inside a ``with`` block."""
     processes = coordinator.workers
     environment = os.environ | {"FEDCORE_JOB_DIR": str(ROOT)}
     try:
@@ -278,8 +274,6 @@ def start_workers(
                 f"--entrypoint={entrypoint}",
                 f"--token-file={token_file}",
             ]
-            if policy:
-                command += _create_site(coordinator.run_dir / f"site-{index}", policy)
             if coordinator.certificate is not None:
                 command.append(f"--ca-file={coordinator.certificate.authority}")
             with (coordinator.run_dir / f"worker-{index}.log").open("wb") as log:
@@ -288,14 +282,6 @@ def start_workers(
     finally:
         for process in processes:
             _end(process)
-
-
-def _create_site(folder: Path, policy: str) -> list[str]:
-    """Write a site's policy into a new folder, and return the options for its worker."""
-    folder.mkdir()
-    file = folder / "site.yaml"
-    file.write_text(policy, "utf-8")
-    return [f"--policy={file}", "--job=bench", f"--state-dir={folder}", f"--site-dir={folder}"]
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
