@@ -1,7 +1,7 @@
 """Measure what the sandbox adds to a masked round: ``python -m bench sandbox``.
 
 Three sites run a task that hardly computes, so a round is all overhead. The control is the same job
-at sites that have turned the sandbox off.
+at sites that have turned the sandbox off, where the task still runs in a child process.
 """
 
 from __future__ import annotations
