@@ -126,10 +126,12 @@ def _watch_job(folder: Path) -> tuple[float, int]:
         while process.poll() is None:
             with suppress(psutil.Error, OSError, AssertionError):  # a process has just ended
                 for child in process.children(recursive=True):
-                    if child.name().startswith("fedcore worker"):
+                    if " worker " in " ".join(child.cmdline()):
                         peak_bytes = max(peak_bytes, resident("VmHWM", child.pid))
             with suppress(psutil.TimeoutExpired):
                 process.wait(0.1)
         if process.wait():
             raise SystemExit("the job did not succeed")
+    if not peak_bytes:
+        raise SystemExit("found no worker among the processes of the job")
     return time.monotonic() - began, peak_bytes
