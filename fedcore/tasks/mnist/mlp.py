@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 Floats = NDArray[np.float32]
 
+LEARNING_RATE = 0.1
+MOMENTUM = 0.9
+
 _INPUTS = 784
 _HIDDEN = 64
 _CLASSES = 10
@@ -51,7 +54,7 @@ def numpy_task(context: Context) -> DigitsPerceptron:
     InvalidParameterError
         A parameter is unknown or out of bounds, or the files of the full dataset are missing.
     """
-    settings = read_settings(context, learning_rate=0.1, momentum=0.9)
+    settings = read_settings(context, learning_rate=LEARNING_RATE, momentum=MOMENTUM)
     train, validation = load_shares(context, settings)
     return DigitsPerceptron(settings, train, validation, private=context.private)
 
