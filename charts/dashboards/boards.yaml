@@ -318,7 +318,7 @@ boards:
             description: >-
               State of the job. Good: Running or Succeeded. Degraded: too few live workers for a quorum. Failed: `kubectl fedjob why` and
               the summary of the run explain the reason.
-            options: {textMode: name}
+            options: {textMode: name, text: {valueSize: 30}}
             colors: {Succeeded: green, Degraded: red, Failed: red}
             queries:
               "{{phase}}": (last_over_time(fedcore_phase{<job>}[$__range]) == 1) <newest>
@@ -420,6 +420,7 @@ boards:
             description: >-
               Maximum privacy budget spent by any worker; "off" without spec.privacy. Good: it reaches spec.privacy.epsilon in the
               last round. If it does so earlier, training was repeated, and the job may end before its last round.
+            options: {text: {valueSize: 44}}
             defaults:
               decimals: 2
               mappings: [{type: value, options: {"-1": {text: "off"}}}]
@@ -432,9 +433,10 @@ boards:
             width: 7
             description: >-
               Participants and accepted updates at the end of each round. Good: accepted updates stay above the dashed line and close to the
-              participants. The gap between them is the number of stragglers.
+              participants. The gap between them is the number of stragglers. Restarted: workers whose new process has joined within the
+              window.
             defaults: {decimals: 0, custom: {lineInterpolation: stepAfter}}
-            colors: {declared: "#8e8e8e", participants: blue, accepted: green}
+            colors: {declared: "#8e8e8e", participants: blue, accepted: green, restarted: orange}
             overrides:
               required: {color: red, custom.lineStyle: {fill: dash, dash: [8, 6]}, custom.fillOpacity: 0, custom.lineWidth: 2}
             queries:
@@ -442,6 +444,7 @@ boards:
               participants: max(fedcore_last_round_participants{<job>})
               accepted: max(fedcore_last_round_accepted_updates{<job>})
               required: max(fedcore_quorum_required_updates{<job>})
+              restarted: round(sum(increase(fedcore_worker_registrations_total{<job>, kind="restart"}[$window])))
       - height: 8
         panels:
           - title: Worker round trip
@@ -518,6 +521,16 @@ boards:
             colors: {training: green, idle: blue, lost: red}
             queries:
               "{{state}}": sum by (state) (avg_over_time(fedcore_workers{<job>}[$window]))
+          - title: Least work
+            style: lines
+            description: >-
+              Epochs per round of the five workers that get the fewest in the time range; 0 or a gap while a worker is gone. Good: level
+              lines. With the policy balanced, slow workers lie below the others.
+            defaults: {custom: {lineInterpolation: stepAfter}}
+            queries:
+              "{{worker}}": >-
+                max by (worker) (fedcore_worker_assigned_epochs{<job>} * fedcore_worker_up{<job>}) and on (worker) bottomk(5, min by (worker)
+                (avg_over_time(fedcore_worker_assigned_epochs{<job>}[$__range] @ end()))) <running>
       - height: 8
         panels:
           - title: Payload

@@ -77,7 +77,8 @@ def test_no_panel_is_misleading(board):
         assert "fedcore_quorum_accepted_updates" not in query.expr
         if query.source is Source.PANEL and not query.instant:
             # Else other ten at every step, in broken lines.
-            assert ("topk" in query.expr) == ("@ end()" in query.expr)
+            is_ranked = "topk" in query.expr or "bottomk" in query.expr
+            assert is_ranked == ("@ end()" in query.expr)
 
 
 def test_every_selector_of_a_job_is_narrowed_by_the_menus(board):
