@@ -1,15 +1,16 @@
-"""Build FedCore's container images with buildah, and optionally push them (`make images`).
+"""Build FedCore's container images, and optionally push them (`make images`).
 
     python3 images/build.py [--registry REGISTRY [--push]] [options] [IMAGE ...]
 
 IMAGE is one of operator, coordinator, worker, worker-numpy, gateway; default: all. Images are for
 the architecture of this machine. The build uses this machine's pip configuration. `--values FILE`
-writes the digests of pushed images as values for the chart:
+writes values for the chart, with the digests of pushed images, or else with their tags:
 
     helm install fedcore charts/fedcore -n fedcore-system --create-namespace --values FILE
 
-Run `buildah login REGISTRY` before the first push. Each Dockerfile has a public base image. Another
-one must have Python 3.11 or newer with the venv module, and libstdc++.
+The builder is buildah, Podman or Docker. Log in with it before the first push, as in `buildah login
+REGISTRY`. Each Dockerfile has a public base image. Another one must have Python 3.11 or newer with
+the venv module, and libstdc++.
 
 Beside each image, its Python packages are listed in build/IMAGE.cdx.json (CycloneDX).
 """
@@ -27,6 +28,7 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -92,63 +94,178 @@ def labels(image: Image, tag: str) -> dict[str, str]:
     return {f"org.opencontainers.image.{name}": value for name, value in values.items()}
 
 
-def pin_base(image: Image, base: str, buildah: list[str]) -> tuple[str, str]:
-    """Return name and digest of the base image, and pull it unless it is here; without a name, it
-    is that of the Dockerfile.
-    """
-    if not base:
-        dockerfile = (ROOT / "images" / image.folder / "Dockerfile").read_text(encoding="utf-8")
-        base = re.findall(r"^ARG BASE_IMAGE=(\S+)$", dockerfile, re.MULTILINE)[0]
-    subprocess.run([*buildah, "pull", "--quiet", base], check=True, stdout=subprocess.DEVNULL)
-    digest = subprocess.check_output(
-        [*buildah, "inspect", "--type=image", "--format={{.FromImageDigest}}", base], text=True
-    ).strip()
-    return base, digest
+class Builder(ABC):
+    """A program that builds images. Methods raise `subprocess.CalledProcessError` if it fails."""
+
+    build_options: tuple[str, ...] = ()
+
+    def __init__(self, *command: str) -> None:
+        self.command = command
+
+    def run(self, *arguments: str) -> None:
+        """Run the program."""
+        subprocess.run([*self.command, *arguments], check=True)
+
+    def read(self, *arguments: str) -> str:
+        """Run the program, and return its output."""
+        return subprocess.check_output([*self.command, *arguments], text=True).strip()
+
+    def succeeds(self, *arguments: str) -> bool:
+        """Run the program silently, and return whether it has succeeded."""
+        done = subprocess.run([*self.command, *arguments], capture_output=True, check=False)
+        return done.returncode == 0
+
+    def find_problem(self) -> str | None:
+        """Return why the program cannot build here, if it cannot."""
+        program = self.command[0]
+        return None if shutil.which(program) else f"{program} is not installed"
+
+    @abstractmethod
+    def pull_base(self, name: str) -> str | None:
+        """Pull an image unless it is here, and return its digest if it has one."""
+
+    @abstractmethod
+    def copy_out(self, reference: str, source: str, target: Path) -> None:
+        """Copy a file out of an image."""
+
+    def push(self, reference: str, *, plain_http: bool) -> str:
+        """Push an image, and return the digest of its manifest."""
+        with tempfile.TemporaryDirectory() as folder:
+            digest = Path(folder) / "digest"
+            tls = ["--tls-verify=false"] if plain_http else []
+            self.run("push", *tls, f"--digestfile={digest}", reference)
+            return digest.read_text(encoding="utf-8").strip()
 
 
-def build(image: Image, reference: str, arguments: dict[str, str], buildah: list[str]) -> None:
-    """Build an image.
+class Buildah(Builder):
+    """buildah with chroot, which works in containers and without a service manager."""
 
-    ``buildah`` is the program with its global options. Arguments of the variant override
-    ``arguments``.
-    """
-    base, digest = pin_base(image, arguments.get("BASE_IMAGE", ""), buildah)
-    given = {
-        **arguments,
-        **image.arguments,
-        "BASE_IMAGE": f"{re.sub('(:[^/]*)?(@.*)?$', '', base)}@{digest}",
-    }
-    # chroot works in containers and without a service manager. pip needs the host's network.
-    command = [
-        *buildah,
-        "build",
-        "--isolation=chroot",
-        "--network=host",
-        "--layers",
-        f"--tag={reference}",
-    ]
-    command += [f"--build-arg={name}={value}" for name, value in given.items()]
-    command += [
-        f"--label={name}={value}"
-        for name, value in labels(image, reference.rpartition(":")[2]).items()
-    ]
-    command += [
-        f"--label=org.opencontainers.image.base.{key}={value}"
-        for key, value in (("name", base), ("digest", digest))
-    ]
+    build_options = ("--isolation=chroot", "--layers")
+
+    def pull_base(self, name: str) -> str | None:
+        """Pull an image unless it is here, and return its digest."""
+        self.read("pull", "--quiet", name)
+        return self.read("inspect", "--type=image", "--format={{.FromImageDigest}}", name)
+
+    def copy_out(self, reference: str, source: str, target: Path) -> None:
+        """Copy a text file out of an image."""
+        container = self.read("from", "--pull-never", reference)
+        try:
+            text = self.read("run", "--isolation=chroot", container, "cat", source)
+        finally:
+            self.read("rm", container)
+        target.write_text(text, encoding="utf-8")
+
+
+class ContainerEngine(Builder):
+    """Podman, and what Docker has in common with it."""
+
+    def find_problem(self) -> str | None:
+        """Return why the engine cannot build here, if it cannot."""
+        if problem := super().find_problem():
+            return problem
+        if not self.succeeds("info"):
+            return f"`{self.command[0]} info` fails (is it running, and may you use it?)"
+        return None
+
+    def pull_base(self, name: str) -> str | None:
+        """Pull an image unless it is here. Docker may have no digest for one that it has built."""
+        if not self.succeeds("image", "inspect", name):
+            self.run("pull", name)
+        return self._find_digest(name)
+
+    def copy_out(self, reference: str, source: str, target: Path) -> None:
+        """Copy a file out of an image, without running it."""
+        container = self.read("create", reference)
+        try:
+            self.read("cp", f"{container}:{source}", str(target))
+        finally:
+            self.read("rm", container)
+
+    def _find_digest(self, name: str) -> str | None:
+        """Return the digest that an image has in the repository of ``name``."""
+        listed = self.read("image", "inspect", "--format={{json .RepoDigests}}", name)
+        for entry in json.loads(listed) or ():
+            if _short_repository(entry) == _short_repository(name):
+                return str(entry.partition("@")[2])
+        return None
+
+
+class Docker(ContainerEngine):
+    """Docker with BuildKit, which the Dockerfiles need for their secrets."""
+
+    build_options = ("--load",)
+
+    def find_problem(self) -> str | None:
+        """Return why Docker cannot build here, if it cannot."""
+        if problem := super().find_problem():
+            return problem
+        if not self.read("--version").startswith("Docker"):
+            return "the command docker runs another engine, such as Podman"
+        if not self.succeeds("buildx", "version"):
+            return "Docker's plugin buildx is not installed"
+        return None
+
+    def push(self, reference: str, *, plain_http: bool) -> str:  # noqa: ARG002 - see below
+        """Push an image, and return its digest. Docker allows plain HTTP on loopback by itself."""
+        self.run("push", reference)
+        digest = self._find_digest(reference)
+        assert digest is not None
+        return digest
+
+
+BUILDERS = {
+    "buildah": Buildah("buildah"),
+    "podman": ContainerEngine("podman"),
+    "docker": Docker("docker"),
+}
+"""In the order of preference."""
+
+
+def _repository(name: str) -> str:
+    """Return the name of an image without its tag and digest."""
+    return re.sub("(:[^/]*)?(@.*)?$", "", name)
+
+
+def _short_repository(name: str) -> str:
+    """Return the repository of an image as Docker spells it."""
+    return _repository(name).removeprefix("docker.io/").removeprefix("library/")
+
+
+def _default_base(dockerfile: Path) -> str:
+    text = dockerfile.read_text(encoding="utf-8")
+    return str(re.findall(r"^ARG BASE_IMAGE=(\S+)$", text, re.MULTILINE)[0])
+
+
+def build(image: Image, reference: str, arguments: dict[str, str], builder: Builder) -> None:
+    """Build an image. The build arguments of its variant override ``arguments``."""
+    dockerfile = ROOT / "images" / image.folder / "Dockerfile"
+    base = arguments.get("BASE_IMAGE") or _default_base(dockerfile)
+    build_arguments = {**arguments, **image.arguments, "BASE_IMAGE": base}
+    image_labels = labels(image, reference.rpartition(":")[2])
+    image_labels["org.opencontainers.image.base.name"] = base
+
+    # Pin the base, so that the label says what the image was really built on.
+    if digest := builder.pull_base(base):
+        build_arguments["BASE_IMAGE"] = f"{_repository(base)}@{digest}"
+        image_labels["org.opencontainers.image.base.digest"] = digest
+
+    options = [*builder.build_options, f"--file={dockerfile}", f"--tag={reference}"]
+    options += [f"--build-arg={name}={value}" for name, value in build_arguments.items()]
+    options += [f"--label={name}={value}" for name, value in image_labels.items()]
+
+    # pip gets this machine's network, and its settings as secrets, which stay out of the image.
+    options.append("--network=host")
+    settings = pip_settings()
+    if "cert" in settings:
+        options.append(f"--secret=id=certificates,src={settings['cert']}")
+        settings["cert"] = "/run/secrets/certificates"
     with tempfile.NamedTemporaryFile("w", suffix=".conf") as pip:
-        settings = pip_settings()
         pip.write("[global]\n" + "".join(f"{name} = {value}\n" for name, value in settings.items()))
         pip.flush()
-        command += [f"--secret=id=pip,src={pip.name}"]
-        command += [
-            f"--volume={certificates}:{certificates}:ro"
-            for certificates in [settings.get("cert")]
-            if certificates
-        ]
-        subprocess.run(
-            [*command, f"--file={ROOT}/images/{image.folder}/Dockerfile", str(ROOT)], check=True
-        )
+        if settings:
+            options.append(f"--secret=id=pip,src={pip.name}")
+        builder.run("build", *options, str(ROOT))
 
 
 def describe_free_space() -> str:
@@ -160,51 +277,22 @@ def describe_free_space() -> str:
     return f'a "closed pipe" can mean that {folder} was full; it now has {free_gb:.1f} GB free'
 
 
-def write_package_list(reference: str, buildah: list[str]) -> Path:
-    """Copy the list of Python packages out of an image, and return its path here."""
-    path = ROOT / "build" / f"{reference.rpartition('/')[2].replace(':', '-')}.cdx.json"
-    path.parent.mkdir(exist_ok=True)
-    container = subprocess.check_output(
-        [*buildah, "from", "--pull-never", reference], text=True
-    ).strip()
-    try:
-        read = [
-            *buildah,
-            "run",
-            "--isolation=chroot",
-            container,
-            "cat",
-            "/opt/fedcore/sbom.cdx.json",
-        ]
-        path.write_bytes(subprocess.check_output(read))
-    finally:
-        subprocess.run([*buildah, "rm", container], check=True, stdout=subprocess.DEVNULL)
-    return path
+def package_list_path(reference: str) -> Path:
+    """Return where the list of an image's Python packages is written."""
+    return ROOT / "build" / f"{reference.rpartition('/')[2].replace(':', '-')}.cdx.json"
 
 
-def push(reference: str, buildah: list[str], *, plain_http: bool = False) -> str:
-    """Push an image and return the digest of its manifest."""
-    with tempfile.TemporaryDirectory() as folder:
-        digest = Path(folder) / "digest"
-        tls = ["--tls-verify=false"] if plain_http else []
-        subprocess.run([*buildah, "push", *tls, f"--digestfile={digest}", reference], check=True)
-        return digest.read_text(encoding="utf-8").strip()
-
-
-def chart_values(digests: dict[str, str], registry: str) -> dict[str, object]:
-    """Return values for the chart with the pushed images."""
+def chart_values(versions: dict[str, dict[str, str]], registry: str) -> dict[str, object]:
+    """Return values for the chart. ``versions`` has the ``digest`` or ``tag`` of each image."""
     values: dict[str, object] = {}
-    for name, (*way, last) in CHART_VALUES.items():
-        pushed = next((one for one in (name, f"{name}-numpy") if one in digests), None)
-        if pushed is None:
+    for name, (*parents, last) in CHART_VALUES.items():
+        built = next((one for one in (name, f"{name}-numpy") if one in versions), None)
+        if built is None:
             continue
-        around = values
-        for step in way:
-            around = around.setdefault(step, {})  # type: ignore[assignment]
-        around[last] = {
-            "repository": IMAGES[pushed].repository(registry),
-            "digest": digests[pushed],
-        }
+        section = values
+        for parent in parents:
+            section = section.setdefault(parent, {})  # type: ignore[assignment]
+        section[last] = {"repository": IMAGES[built].repository(registry), **versions[built]}
     return values
 
 
@@ -247,6 +335,7 @@ def _arguments() -> argparse.Namespace:
         default="localhost",
         help="prefix of the images, for example ACCOUNT.dkr.ecr.REGION.amazonaws.com",
     )
+    parser.add_argument("--builder", choices=BUILDERS, help="default: the first that works")
     parser.add_argument("--tag", default=version(), help="default: the version, %(default)s")
     parser.add_argument("--base-image", default="", help="default: that of each Dockerfile")
     parser.add_argument(
@@ -265,15 +354,13 @@ def _arguments() -> argparse.Namespace:
         "--values",
         type=Path,
         metavar="FILE",
-        help="write the digests of the pushed images as values for the chart",
+        help="write the images as values for the chart",
     )
     arguments = parser.parse_args()
     if unknown := set(arguments.images) - set(IMAGES):
         parser.error(f"unknown image {', '.join(sorted(unknown))}; choose from {', '.join(IMAGES)}")
     if arguments.push and arguments.registry == "localhost":
         parser.error("--push needs --registry")
-    if arguments.values and not arguments.push:
-        parser.error("--values needs --push, because digests are only known after a push")
     if arguments.plain_http and not _is_loopback(arguments.registry):
         parser.error(
             f"--plain-http requires a registry on localhost:PORT, not {arguments.registry}"
@@ -281,45 +368,65 @@ def _arguments() -> argparse.Namespace:
     return arguments
 
 
+def _choose_builder(requested: str | None) -> Builder:
+    """Return the requested builder, or the first that works. Exit if there is none."""
+    problems = []
+    for name in [requested] if requested else BUILDERS:
+        problem = BUILDERS[name].find_problem()
+        if problem is None:
+            return BUILDERS[name]
+        problems.append(problem)
+    sys.exit(f"cannot build images: {'; '.join(problems)}")
+
+
+def _build_and_push(
+    image: Image, reference: str, builder: Builder, arguments: argparse.Namespace
+) -> dict[str, str]:
+    """Do what the arguments ask for with one image, and return its ``digest`` or ``tag``."""
+    build_arguments = {"BASE_IMAGE": arguments.base_image}
+    if arguments.torch_from and image.folder == "worker":
+        build_arguments["TORCH_FROM"] = arguments.torch_from
+    build(image, reference, build_arguments, builder)
+
+    if arguments.push:
+        digest = builder.push(reference, plain_http=arguments.plain_http)
+        print(f"{reference}@{digest}", flush=True)
+        image_version = {"digest": digest}
+    else:
+        print(reference, flush=True)
+        image_version = {"tag": reference.rpartition(":")[2]}
+
+    if image.has_python:
+        package_list = package_list_path(reference)
+        package_list.parent.mkdir(exist_ok=True)
+        builder.copy_out(reference, "/opt/fedcore/sbom.cdx.json", package_list)
+        print(f"packages: {package_list.relative_to(ROOT)}", flush=True)
+    return image_version
+
+
 def main() -> int:
     """Build the images and return the exit code."""
     arguments = _arguments()
-    if not shutil.which("buildah"):
-        print(
-            "buildah is not installed; on Debian and Ubuntu: apt-get install buildah",
-            file=sys.stderr,
-        )
-        return 1
-    given = {"BASE_IMAGE": arguments.base_image, "TORCH_FROM": arguments.torch_from}
-    digests: dict[str, str] = {}
+    builder = _choose_builder(arguments.builder)
+    versions = {}
     for name in arguments.images or IMAGES:
-        image = IMAGES[name]
-        reference = image.reference(arguments.registry, arguments.tag)
-        used = {
-            key: value
-            for key, value in given.items()
-            if value and (key != "TORCH_FROM" or image.folder == "worker")
-        }
+        reference = IMAGES[name].reference(arguments.registry, arguments.tag)
         try:
-            build(image, reference, used, ["buildah"])
-            listed = write_package_list(reference, ["buildah"]) if image.has_python else None
-            if arguments.push:
-                digests[name] = push(reference, ["buildah"], plain_http=arguments.plain_http)
+            versions[name] = _build_and_push(IMAGES[name], reference, builder, arguments)
         except subprocess.CalledProcessError as error:
-            print(
-                f"{reference}: `buildah {error.cmd[1]}` ended with {error.returncode}",
-                file=sys.stderr,
-            )
-            print(describe_free_space(), file=sys.stderr)
+            command = " ".join(error.cmd[:2])
+            print(f"{reference}: `{command}` ended with {error.returncode}", file=sys.stderr)
+            if not isinstance(builder, Docker):
+                print(describe_free_space(), file=sys.stderr)
             return 1
-        print(f"{reference}@{digests[name]}" if name in digests else reference)
-        if listed is not None:
-            print(f"packages: {listed.relative_to(ROOT)}")
+        except KeyboardInterrupt:
+            return 130
     if arguments.values:
         arguments.values.parent.mkdir(parents=True, exist_ok=True)
         # JSON is valid YAML, and needs no further package.
         arguments.values.write_text(
-            json.dumps(chart_values(digests, arguments.registry), indent=2) + "\n", encoding="utf-8"
+            json.dumps(chart_values(versions, arguments.registry), indent=2) + "\n",
+            encoding="utf-8",
         )
         print(f"wrote {arguments.values} for helm install --values")
     return 0

@@ -7,9 +7,9 @@ WORKDIR /src
 # For float32 sums. Without a compiler, numpy is used, with the same results at half the speed.
 RUN command -v cc || { apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev; } || echo "no C compiler"
 COPY images/install.py pyproject.toml requirements.lock ./
-RUN --mount=type=secret,id=pip,target=/etc/pip.conf python3 install.py dependencies --extra s3
+RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=certificates python3 install.py dependencies --extra s3
 COPY . .
-RUN --mount=type=secret,id=pip,target=/etc/pip.conf python3 images/install.py package
+RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=certificates python3 images/install.py package
 
 FROM ${BASE_IMAGE}
 COPY --from=build /opt/fedcore /opt/fedcore

@@ -5,9 +5,9 @@ ARG BASE_IMAGE=docker.io/library/python:3.12-slim
 FROM ${BASE_IMAGE} AS build
 WORKDIR /src
 COPY images/install.py pyproject.toml requirements.lock ./
-RUN --mount=type=secret,id=pip,target=/etc/pip.conf python3 install.py dependencies --extra operator
+RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=certificates python3 install.py dependencies --extra operator
 COPY . .
-RUN --mount=type=secret,id=pip,target=/etc/pip.conf python3 images/install.py package
+RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=certificates python3 images/install.py package
 
 FROM ${BASE_IMAGE}
 COPY --from=build /opt/fedcore /opt/fedcore

@@ -9,7 +9,7 @@ FROM ${BASE_IMAGE} AS build
 ARG TORCH_FROM=pypi
 WORKDIR /src
 COPY images/install.py pyproject.toml requirements.lock ./
-RUN --mount=type=secret,id=pip,target=/etc/pip.conf \
+RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=certificates \
     case "${TORCH_FROM}" in \
       pypi) python3 install.py dependencies --extra torch privacy tables ;; \
       base) python3 install.py dependencies --extra torch privacy tables --from-base torch torchvision numpy ;; \
@@ -17,7 +17,7 @@ RUN --mount=type=secret,id=pip,target=/etc/pip.conf \
       *) echo "TORCH_FROM must be pypi, base or none" >&2; exit 2 ;; \
     esac
 COPY . .
-RUN --mount=type=secret,id=pip,target=/etc/pip.conf python3 images/install.py package
+RUN --mount=type=secret,id=pip,target=/etc/pip.conf --mount=type=secret,id=certificates python3 images/install.py package
 
 FROM ${BASE_IMAGE}
 ARG TORCH_FROM=pypi

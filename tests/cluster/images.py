@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from images.build import IMAGES, ROOT, Image, build, describe_free_space
+from images.build import IMAGES, ROOT, Buildah, Image, build, describe_free_space
 from tests.cluster import packages
 from tests.cluster.commands import run
 from tests.cluster.errors import ClusterError
@@ -128,7 +128,7 @@ def archive(name: str) -> Path:
             image, base = TEST_IMAGES[name]
             ensure_base(base, buildah)
             try:
-                build(image, reference(name), {"BASE_IMAGE": base.reference}, buildah)
+                build(image, reference(name), {"BASE_IMAGE": base.reference}, Buildah(*buildah))
             except subprocess.CalledProcessError as error:
                 problem = f"image {reference(name)} cannot be built"
                 raise ClusterError(f"{problem}; {describe_free_space()}") from error
@@ -225,6 +225,7 @@ def storage_environment(folder: Path) -> dict[str, str]:
     configuration.write_text(
         f'[storage]\ndriver = "overlay"\ngraphroot = "{_folder()}/storage"\n'
         f'runroot = "{_folder()}/run"\n'
+        '[storage.options.overlay]\nskip_mount_home = "true"\n'  # Podman would leave it mounted
     )
     return {**os.environ, "CONTAINERS_STORAGE_CONF": str(configuration)}
 

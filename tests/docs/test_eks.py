@@ -100,9 +100,10 @@ def test_the_chart_takes_the_values_and_keeps_coordinators_off_spot_nodes(
     apiserver, tmp_path, folder, label, on_demand, spot
 ):
     digests = {name: f"sha256:{place:064d}" for place, name in enumerate(IMAGES)}
+    versions = {name: {"digest": digest} for name, digest in digests.items()}
     registry = "111122223333.dkr.ecr.eu-west-1.amazonaws.com"
     (tmp_path / "images.yaml").write_text(
-        json.dumps(chart_values(digests, registry)), encoding="utf-8"
+        json.dumps(chart_values(versions, registry)), encoding="utf-8"
     )
     assert f"export EKS={folder}" in COMMANDS
     (install,) = [words for words in of("helm") if words[1:3] == ["install", "fedcore"]]

@@ -57,11 +57,6 @@ def test_help_names_every_image_and_option():
     [
         pytest.param(["--push"], "--push needs --registry", id="nowhere to push to"),
         pytest.param(
-            ["--registry=r.example.com", "--values=f"],
-            "--values needs --push",
-            id="no digest without a push",
-        ),
-        pytest.param(
             ["--registry=r.example.com", "--push", "--plain-http"],
             "--plain-http requires",
             id="another machine without TLS",
@@ -85,11 +80,11 @@ def test_rejects_invalid_arguments(arguments, words):
     assert words in done.stderr
 
 
-def test_without_buildah_it_says_what_to_install(monkeypatch, capsys):
+def test_names_the_builders_if_none_is_installed(monkeypatch):
     monkeypatch.setattr(sys, "argv", ["build.py"])
     monkeypatch.setattr(build.shutil, "which", lambda name: None)
-    assert build.main() == 1
-    assert "apt-get install buildah" in capsys.readouterr().err
+    with pytest.raises(SystemExit, match=r"buildah is not installed; podman .* docker"):
+        build.main()
 
 
 def test_a_build_that_fails_is_named(monkeypatch, capsys):
@@ -120,7 +115,8 @@ def test_a_build_that_fails_is_named(monkeypatch, capsys):
 )
 def test_the_charts_values_name_the_digests(pushed, worker):
     digests = {name: f"sha256:{place:064d}" for place, name in enumerate(pushed)}
-    values = build.chart_values(digests, "r.example.com/team")
+    versions = {name: {"digest": digest} for name, digest in digests.items()}
+    values = build.chart_values(versions, "r.example.com/team")
     assert values["image"] == {
         "repository": "r.example.com/team/fedcore-operator",
         "digest": digests["operator"],
@@ -136,7 +132,7 @@ def test_the_charts_values_name_the_digests(pushed, worker):
             "image": {"repository": "r.example.com/team/fedcore-worker", "digest": digests[worker]}
         },
     }
-    assert build.chart_values({"worker-numpy": DIGEST}, "r").keys() == {"profiles"}, (
+    assert build.chart_values({"worker-numpy": {"digest": DIGEST}}, "r").keys() == {"profiles"}, (
         "what was not pushed is left to the chart"
     )
 
