@@ -28,7 +28,7 @@ PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
-.PHONY: help run numpy bench test test-all lane-fast lane-installations lane-processes lane-cluster shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events golden metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
+.PHONY: help run numpy demo demo-down bench test test-all lane-fast lane-installations lane-processes lane-cluster shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events golden metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
 
 help: ## Show the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-19s %s\n", $$1, $$2 }'
@@ -66,6 +66,12 @@ run: $(VENV)/.torch ## Install FedCore and train examples/mnist.yaml on this mac
 
 numpy: $(VENV)/.report ## Same without PyTorch: examples/numpy.yaml
 	$(BIN)/fedcore run examples/numpy.yaml
+
+demo: ## Watch the operator run a job on a throwaway cluster; needs kind, kubectl, Helm, and Docker or Podman (ON=podman)
+	@$(PYTHON) -m demo up $(if $(ON),--on $(ON))
+
+demo-down: ## Remove the demo's cluster, images and files
+	@$(PYTHON) -m demo down
 
 test: $(VENV)/.dev bytecode ## Run the linter, the import rules and the fast lane (three minutes)
 	@$(MAKE) $(TOGETHER) lint imports lane-fast
@@ -141,8 +147,8 @@ cluster-down: $(VENV)/.base ## Remove that cluster and the remains of killed tes
 programs: $(VENV)/.base ## Prepare the programs and images for the test cluster; the first time takes 10 minutes
 	$(BIN)/python -m tests.cluster build
 
-images: ## Build the images with buildah; REGISTRY=... PUSH=1 pushes them; TAG, BASE_IMAGE, TORCH_FROM, IMAGES change what is built
-	$(PYTHON) images/build.py $(if $(REGISTRY),--registry $(REGISTRY)) $(if $(TAG),--tag $(TAG)) $(if $(BASE_IMAGE),--base-image $(BASE_IMAGE)) $(if $(TORCH_FROM),--torch-from $(TORCH_FROM)) $(if $(PUSH),--push --values $(or $(VALUES),build/images.yaml)) $(if $(PLAIN_HTTP),--plain-http) $(IMAGES)
+images: ## Build the images with buildah, Podman or Docker (BUILDER=...); REGISTRY=... PUSH=1 pushes them; TAG, BASE_IMAGE, TORCH_FROM, IMAGES change what is built
+	$(PYTHON) images/build.py $(if $(BUILDER),--builder $(BUILDER)) $(if $(REGISTRY),--registry $(REGISTRY)) $(if $(TAG),--tag $(TAG)) $(if $(BASE_IMAGE),--base-image $(BASE_IMAGE)) $(if $(TORCH_FROM),--torch-from $(TORCH_FROM)) $(if $(PUSH),--push) $(if $(PUSH)$(VALUES),--values $(or $(VALUES),build/images.yaml)) $(if $(PLAIN_HTTP),--plain-http) $(IMAGES)
 
 optional: ## Install optional programs for some tests, with apt
 	@tests/install_programs.sh
@@ -194,8 +200,8 @@ docs: $(VENV)/.dev ## Build the documentation site in build/site
 docs-serve: $(VENV)/.dev ## Serve the documentation locally, and rebuild it after changes
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs serve --no-strict
 
-dashboards-pictures: $(VENV)/.dev optional ## Draw the dashboard pictures for docs/reference/dashboards.md from a real run of two minutes
-	$(BIN)/python -m tests.dashboards.pictures
+dashboards-pictures: $(VENV)/.dev optional ## Draw the dashboard pictures of the docs from the job that `make demo` has run
+	PYTHONPATH=tests:operator $(BIN)/python -m tests.dashboards.pictures
 
 report-pictures: $(VENV)/.dev $(EXAMPLES)/.done ## Draw the report of examples/trial/network
 	mkdir -p build/trial && cd build/trial && $(abspath $(EXAMPLES))/bin/python ../../examples/trial/prepare.py

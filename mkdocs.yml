@@ -31,6 +31,7 @@ nav:
   - Home: README.md
   - Tutorials:
       - Run your first job: tutorials/quickstart.md
+      - Watch the operator at work: tutorials/demo.md
       - Train your own model: tutorials/your-model.md
       - A multi-center study, start to finish: tutorials/study.md
   - How-to guides:

@@ -196,7 +196,7 @@ def check_files(words, folder):
 def test_commands_of_transcripts_are_commands(block):
     assert transcript(block)
     for words in transcript(block):
-        assert words[0] in {"fedcore", "kubectl", "mv", "tar"}
+        assert words[0] in {"fedcore", "kubectl", "helm", "mv", "tar"}
         check_arguments(words)
 
 

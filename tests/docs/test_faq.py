@@ -12,7 +12,7 @@ LINES = (REPOSITORY / "README.md").read_text(encoding="utf-8").splitlines()
 
 
 @pytest.mark.parametrize(
-    "feature", ["client sampling", "sites that approve jobs", "compression of weights"]
+    "feature", ["slow workers", "sites that approve jobs", "compression of weights"]
 )
 def test_the_comparison_does_not_deny_a_feature(feature):
     (row,) = (line for line in LINES if line.startswith("|") and feature in line)

@@ -1,7 +1,6 @@
 """The pages for a cluster as a reader types them, and the commands in the chart's notes.
 
-The pages are the README, the quick start, the installation guide, and EKS as far as it goes without
-AWS.
+The pages are the quick start, the installation guide, and EKS as far as it goes without AWS.
 
 On a cluster of their own, as each makes a release that serves all namespaces; what cannot run there
 is rehearsed (tests/docs/session.py).
@@ -140,14 +139,13 @@ def assert_succeeds_and_leaves_no_unmet_budget(cluster, namespace):
     eventually(has_settled, "no running pod and no unmet disruption budget")
 
 
-def test_the_readme_and_the_quick_start_on_a_cluster(typed, cluster):
-    (readme,) = sections(PAGES["README.md"], ["## Run on Kubernetes"])
-    typed([readme])
+def test_the_quick_start_on_a_cluster(typed, cluster):
+    installation, start, *rest = sections(
+        PAGES["docs/tutorials/quickstart.md"], ["## On a cluster"]
+    )
+    typed([installation, start])
     assert_succeeds_and_leaves_no_unmet_budget(cluster, "default")
 
-    # The quick start goes on from there, because it installs with the same command.
-    installation, *rest = sections(PAGES["docs/tutorials/quickstart.md"], ["## On a cluster"])
-    assert installation.text.splitlines()[-1] in readme.text.splitlines()
     said = typed(rest)
     assert "✔ Succeeded: 3 rounds" in said
     assert "Job minimal" in said

@@ -74,7 +74,7 @@ SHARDS = [
     Group(
         "tools",
         "slow long",
-        "bench/ cluster/ dashboards/ images/ lanes/ operator/ test_",
+        "bench/ cluster/ dashboards/ demo/ images/ lanes/ operator/ test_",
         ".github/ charts/ fedcore/version.py fedcore/__init__.py",
     ),
     # On Kubernetes.
@@ -119,6 +119,7 @@ SHARDS = [
         "cluster/ e2e/test_registry.py e2e/test_release.py",
         "release/ images/",
     ),
+    Group("cluster-demo", "long-e2e", "e2e/test_demo.py", f"{_KUBERNETES} demo/"),
     Group("cluster-kueue", "long-e2e", "e2e/test_kueue.py", _KUBERNETES),
     Group("cluster-spot", "long-e2e", "e2e/test_spot_nodes.py", f"{_KUBERNETES} fedcore/worker/"),
     Group("cluster-contract", "e2e long-e2e", "e2e/test_contract.py", _KUBERNETES),

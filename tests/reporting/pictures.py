@@ -9,16 +9,12 @@ import sys
 import tempfile
 from pathlib import Path
 
-from PIL import Image
-
 ROOT = Path(__file__).parents[2]
 sys.path[:0] = [str(ROOT / "tests"), str(ROOT)]  # as pytest does
 
 from support.browser import Tab  # noqa: E402
 
 ASSETS = ROOT / "docs/assets"
-README_PART = (130, 0, 1270, 945)
-"""Left, top, right and bottom of the part that the README shows, in pixels."""
 
 
 def photograph(tab, stem):
@@ -52,8 +48,6 @@ def main(job, *options):
             tab.visit((folder / run_dir / "report.html").as_uri())
             tab.wait_for("Written by FedCore")
             photograph(tab, ASSETS / "reports/report")
-    with Image.open(ASSETS / "reports/report-1400-light.png") as whole:
-        whole.crop(README_PART).save(ASSETS / "reports/report-top.png")
 
 
 if __name__ == "__main__":

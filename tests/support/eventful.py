@@ -53,24 +53,16 @@ _PACE = (
 _KILL = ("--kill", f"worker-{DOOMED}@2")
 
 
-def run_eventfully(
-    folder: Path,
-    metrics_port: int,
-    changes: dict[str, object] | None = None,
-    *arguments: str,
-    limit: float = HANG_SECONDS,
-) -> Ended:
-    """Run the job, with fields set as given, to its end, and let everything happen in it."""
+def run_eventfully(folder: Path, metrics_port: int) -> Ended:
+    """Run the job to its end, and let everything happen in it."""
     runs = Runs(folder, job=JOB)
     try:
-        process = runs.start(
-            changes, "--metrics-port", str(metrics_port), *_PACE, *_KILL, *arguments
-        )
+        process = runs.start(None, "--metrics-port", str(metrics_port), *_PACE, *_KILL)
         runs.wait_for(process, "worker_registered", f"worker=worker-{DOOMED}", "attempt=2")
         children(process)[str(DOOMED)].kill()
         runs.wait_for(process, "worker_gave_up", f"worker=worker-{DOOMED}")
         _visit(runs.run_dir, metrics_port)
-        return runs.finish(process, limit)
+        return runs.finish(process, HANG_SECONDS)
     finally:
         runs.kill()
 
