@@ -46,7 +46,7 @@ def spread(name: str, values: Sequence[float], digits: int = 4) -> dict[str, flo
 
 def summarize(runs: Sequence[Mapping[str, float]]) -> dict[str, Any]:
     """Return the `spread` of each figure over the runs."""
-    figures = {}
+    figures: dict[str, Any] = {}
     for name in runs[0]:
         figures |= spread(name, [run[name] for run in runs], digits=5)
     return figures

@@ -8,12 +8,13 @@ import json
 import shutil
 import subprocess
 import tempfile
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .conda import install_from_conda_forge
+from .limits import HANG_SECONDS
 from .ports import free_port
+from .waiting import eventually
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -73,17 +74,15 @@ def start_seaweedfs(program: str, host: str = "127.0.0.1") -> Iterator[dict[str,
             (folder / "log").open("wb") as log,
             subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as server,
         ):
+
+            def is_ready() -> bool:
+                assert server.poll() is None, (folder / "log").read_text()[-2000:]
+                if not _request(host, ports["s3.port"], "GET", "/status"):
+                    return False
+                return _request(host, ports["filer.port"], "POST", f"/buckets/{BUCKET}/")
+
             try:
-                deadline = time.monotonic() + 120
-                steps = [("s3", "GET", "/status"), ("filer", "POST", f"/buckets/{BUCKET}/")]
-                while steps:
-                    if _request(host, ports[f"{steps[0][0]}.port"], *steps[0][1:]):
-                        del steps[0]
-                    if server.poll() is not None or time.monotonic() > deadline:
-                        raise RuntimeError(
-                            f"SeaweedFS does not start: {(folder / 'log').read_text()[-2000:]}"
-                        )
-                    time.sleep(0.05)
+                eventually(is_ready, "SeaweedFS", log=folder / "log")
                 variables = {
                     "AWS_ENDPOINT_URL": f"http://{host}:{ports['s3.port']}",
                     "AWS_ACCESS_KEY_ID": _KEYS["accessKey"],
@@ -120,7 +119,9 @@ def _wait_for_volumes(variables: Mapping[str, str]) -> None:
 def _request(host: str, port: int, method: str, path: str) -> bool:
     with (
         contextlib.suppress(OSError),
-        contextlib.closing(http.client.HTTPConnection(host, port, timeout=30)) as connection,
+        contextlib.closing(
+            http.client.HTTPConnection(host, port, timeout=HANG_SECONDS)
+        ) as connection,
     ):
         connection.request(method, path)
         return connection.getresponse().status < 300
