@@ -129,6 +129,27 @@ def test_a_withdrawal_on_a_full_disk_stops_the_workers_and_is_stored_later():
     assert world.steward.decisions(study_id).history[-1].by == "Data/Privacy, Officer"
 
 
+@pytest.mark.parametrize(
+    "actions", [("withdrew", "paused"), ("paused", "withdrew"), ("paused", "withdrew") * 6]
+)
+def test_decisions_on_a_full_disk_keep_their_order(actions):
+    world = approved()
+    study_id = world.record(FIRST).study_id
+    world.fail("before")
+    for action in actions:
+        if action == "paused":
+            world.steward.manage(study_id, action, "Steward")
+        else:
+            world.steward.decline(study_id, "Steward")
+
+    world.fail(None)
+    world.settle()
+    _approval, *later = world.steward.decisions(study_id).history
+    assert tuple(decision.action for decision in later) == actions
+    world.approve(FIRST)
+    assert world.runs(FIRST) == (actions[-1] != "paused")
+
+
 def test_workers_stop_if_a_withdrawal_could_not_be_recorded():
     world = approved()
     pending = world.steward.store.folder / "pending"

@@ -36,7 +36,7 @@ _KINDS: dict[type[BaseModel], str] = {
     PeopleSet: "people",
 }
 _MAX_SEQUENCE = 2**53
-_MAX_NAME_BYTES = 80
+_MAX_NAME_BYTES = 75
 """Keeps the name of a pending decision's file within 255 bytes."""
 
 
@@ -164,7 +164,9 @@ class SiteStore:
         [subject] = decision.subjects
         person = decision.by.encode()[:_MAX_NAME_BYTES].hex()
         with self.database.translating_errors():
-            (self._pending / f"{decision.action},{subject},{person}").touch()
+            # The order matters: a withdrawal ends an earlier pause, but not a later one.
+            position = max(map(_pending_position, self._list_pending()), default=0) + 1
+            (self._pending / f"{position},{decision.action},{subject},{person}").touch()
             sync_directory(self._pending)
 
     def check_withdrawals(self) -> None:
@@ -176,7 +178,7 @@ class SiteStore:
             probe.unlink()
 
     def _list_pending(self) -> list[Path]:
-        return sorted(self._pending.glob("*,*,*"))
+        return sorted(self._pending.glob("[0-9]*,*,*,*"), key=_pending_position)
 
     def set_stale(self, *, is_stale: bool) -> None:
         """Tell the console and the commands whether the agent fails to write, if possible."""
@@ -295,8 +297,12 @@ def _add_decision(connection: Connection, decision: SiteDecision) -> None:
         connection.execute("INSERT INTO subjects VALUES (?, ?)", (subject, decision.number))
 
 
+def _pending_position(file: Path) -> int:
+    return int(file.name.partition(",")[0])
+
+
 def _read_pending(file: Path) -> SiteDecision:
-    action, subject, person = file.name.split(",", 2)
+    _position, action, subject, person = file.name.split(",", 3)
     name = bytes.fromhex(person).decode(errors="ignore")
     fields = {"action": action, "subjects": [subject], "by": name, "at": time.time()}
     return SiteDecision.model_validate(fields)
