@@ -41,3 +41,8 @@ def test_only_the_time_differs(monkeypatch, index, seconds):
 def test_rejects_an_invalid_pace_of_any_worker(text):
     with pytest.raises(InvalidParameterError, match="epochSeconds"):
         paced_task(context(0, epochSeconds=text))
+
+
+def test_suggests_the_pace_after_a_typo():
+    with pytest.raises(InvalidParameterError, match='did you mean "epochSeconds"'):
+        paced_task(context(0, epochSecond="1"))

@@ -25,14 +25,9 @@ def _read_epoch_seconds(context: Context) -> float:
     return paces[context.index % len(paces)]
 
 
-def _without_pace(context: Context) -> Context:
-    others = {name: value for name, value in context.parameters.items() if name != _PACE}
-    return replace(context, parameters=others)
-
-
 def _check(context: Context) -> None:
     _read_epoch_seconds(context)
-    check(_without_pace(context))
+    check(context, extra_names=[_PACE])
 
 
 @checked_by(_check)
@@ -55,14 +50,16 @@ def paced_task(context: Context) -> PacedPerceptron:
     InvalidParameterError
         A parameter is unknown or out of bounds, or the files of the full dataset are missing.
     """
-    return PacedPerceptron(_without_pace(context), _read_epoch_seconds(context))
+    return PacedPerceptron(context, _read_epoch_seconds(context))
 
 
 class PacedPerceptron(DigitsPerceptron):
     """A perceptron whose epochs take at least ``epoch_seconds``."""
 
     def __init__(self, context: Context, epoch_seconds: float) -> None:
-        settings = read_settings(context, learning_rate=LEARNING_RATE, momentum=MOMENTUM)
+        settings = read_settings(
+            context, learning_rate=LEARNING_RATE, momentum=MOMENTUM, extra_names=[_PACE]
+        )
         train, validation = load_shares(context, settings)
         super().__init__(settings, train, validation, private=context.private)
         self._epoch_seconds = epoch_seconds

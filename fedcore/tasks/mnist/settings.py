@@ -14,7 +14,7 @@ from fedcore.tasks.parameters import Parameters
 from fedcore.tasks.partition import Partition, evaluation_share, parse_partition
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from fedcore.tasks.context import Context
 
@@ -33,10 +33,13 @@ class MnistSettings:
     """As in the job; checked when the size of the dataset is known."""
 
 
-def read_settings(context: Context, *, learning_rate: float, momentum: float) -> MnistSettings:
+def read_settings(
+    context: Context, *, learning_rate: float, momentum: float, extra_names: Sequence[str] = ()
+) -> MnistSettings:
     """Read the job's parameters, which `fedcore.tasks.mnist` lists.
 
-    ``learning_rate`` and ``momentum`` are the task's defaults.
+    ``learning_rate`` and ``momentum`` are the task's defaults. ``extra_names`` are further
+    parameters, which the task reads itself.
 
     Raises
     ------
@@ -53,6 +56,8 @@ def read_settings(context: Context, *, learning_rate: float, momentum: float) ->
         dataset=parameters.choice("dataset", "shipped", ("shipped", "full")),
         images=parameters.text("images", ""),
     )
+    for name in extra_names:
+        parameters.text(name, "")  # makes the name known
     parameters.finish()
     return settings
 
@@ -86,13 +91,13 @@ def load_shares(context: Context, settings: MnistSettings) -> tuple[Digits, Digi
     return mnist.train.take(share), mnist.test.take(validation)
 
 
-def check(context: Context) -> None:
+def check(context: Context, extra_names: Sequence[str] = ()) -> None:
     """Check the parameters and the folder of the full dataset without reading any image.
 
     It raises `InvalidParameterError` where `read_settings` or `load_shares` would.
     """
     # Any valid defaults will do, because the settings are not used for training.
-    settings = read_settings(context, learning_rate=0.1, momentum=0.0)
+    settings = read_settings(context, learning_rate=0.1, momentum=0.0, extra_names=extra_names)
     with _as_parameter_error(settings.dataset):
         total = count_training_images(settings.dataset, context.data_dir)
     _count_images(settings, context.replicas, total)
