@@ -169,7 +169,7 @@ imports: $(VENV)/.dev ## Check imports between packages with import-linter
 format: $(VENV)/.dev ## Apply ruff's fixes and format
 	$(BIN)/ruff check --fix-only . && $(BIN)/ruff format . && $(BIN)/ruff check .
 
-bench: $(VENV)/.dev bytecode ## Measure the tables of docs/benchmarks.md again, in about an hour; SECTIONS="flower compression"
+bench: $(VENV)/.dev bytecode ## Measure the tables of docs/benchmarks.md again, on an idle machine; SECTIONS="flower compression"
 	$(BIN)/uv venv --quiet --allow-existing $(VENV)/newest-flower
 	$(BIN)/uv pip install --quiet --compile-bytecode --python $(VENV)/newest-flower --upgrade flwr
 	$(BIN)/python -m bench page --flower $(VENV)/newest-flower/bin/python $(SECTIONS)

@@ -139,7 +139,7 @@ def test_a_subnormal_float64_mean_is_rounded_once(files):
 
 @pytest.mark.slow
 @given(rounds())
-def test_what_no_worker_changes_stays_as_it_is(files, one):
+def test_unchanged_weights_stay_the_same(files, one):
     code, (first, *_), samples = one
     assert (
         mean_of(files, first, [first] * len(samples), samples, code=code).tobytes()

@@ -258,7 +258,7 @@ def test_each_large_tensor_has_its_own_scale(files, terms, groups, error):
 
 
 @pytest.mark.parametrize("encoding", [FixedPointEncoding(), SCALED], ids=["exact", "scaled"])
-def test_what_no_worker_changes_stays_to_the_last_bit(files, encoding):
+def test_unchanged_weights_keep_every_bit(files, encoding):
     base = {
         "w": np.array([-0.0, 0.0, np.inf, 1e-40, 1.0], np.float32),
         "same": np.array([-np.inf, 3.0]),

@@ -368,7 +368,7 @@ def test_bins_are_about_equally_full_at_any_scale_and_in_a_sparse_column(shape, 
         ([{"x": [1], "y": [1]}], {"trees": 0}, StrategyError, "spec.strategy.parameters.trees"),
     ],
 )
-def test_what_cannot_work_is_refused_with_its_cause(tables, changes, error, text):
+def test_rejects_invalid_settings_with_their_cause(tables, changes, error, text):
     with pytest.raises(error, match=text):
         small(tables, **changes)
 

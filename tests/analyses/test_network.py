@@ -125,7 +125,7 @@ def test_all_rows_of_a_person_are_on_one_side(context):
         ({}, {"hidden": [8, 5]}, "other layers or variables"),
     ],
 )
-def test_what_does_not_fit_is_refused(context, variables, changes, text):
+def test_rejects_settings_that_do_not_fit(context, variables, changes, text):
     weights = network(context).initial_weights(0)
     with pytest.raises(TaskRefusedError, match=text):
         network(with_variables(context, **variables), **changes).evaluate(weights)

@@ -129,7 +129,7 @@ def test_every_variable_is_a_setting_and_the_values_are_read(render):
     assert settings.ca_secret == "fedcore-ca"
 
 
-def test_what_jobs_may_do_reaches_the_operator(render):
+def test_the_job_policy_reaches_the_operator(render):
     allowed = {
         "images": ["registry.example.com/*"],
         "secrets": ["a", "b-*"],

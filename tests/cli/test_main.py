@@ -65,7 +65,7 @@ def test_usage_errors_exit_2_and_say_what_is_allowed(invoke, arguments, said):
         ("report --study all.html --on kubernetes", "name a job of the cluster"),
     ],
 )
-def test_what_cannot_take_effect_at_a_place_is_refused(invoke, line, message):
+def test_rejects_options_that_the_target_cannot_honor(invoke, line, message):
     result = invoke(*line.split())
     assert (result.exit_code, result.stdout) == (2, "")
     assert message in result.stderr

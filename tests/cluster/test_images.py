@@ -44,7 +44,7 @@ def test_an_image_is_the_same_when_something_else_changes(checkout):
     assert images.fingerprint("operator") == before
 
 
-def test_what_builds_see_is_what_dockerignore_names():
+def test_the_build_context_matches_dockerignore():
     seen = {path.relative_to(images.ROOT).parts[0] for path in images.context()}
     assert seen == {
         "fedcore",

@@ -227,7 +227,7 @@ def test_defaults_are_those_of_the_models(fresh):
         pytest.param({"metrics.perWorker": True}, "spec.metrics.perWorker", id="a boolean"),
     ],
 )
-def test_what_is_wrong_is_refused_at_apply(fresh, changes, words):
+def test_apply_rejects_invalid_jobs(fresh, changes, words):
     assert words in fresh.refused("create", "-f", "-", given=job(changes))
 
 
@@ -262,7 +262,7 @@ FROZEN = [
 
 
 @pytest.mark.parametrize(("path", "value"), FROZEN, ids=[path for path, _ in FROZEN])
-def test_what_is_immutable_may_change_until_the_job_starts(fresh, path, value):
+def test_immutable_fields_may_change_until_the_job_starts(fresh, path, value):
     fresh.done("create", "-f", "-", given=job())
     fresh.done("replace", "-f", "-", given=job({path: value}))
     fresh.done("replace", "-f", "-", given=job())
@@ -385,7 +385,7 @@ def test_a_template_is_compared_down_to_its_leaves(fresh):
     assert "spec.workers.template is immutable" in fresh.refused("replace", "-f", "-", given=job())
 
 
-def test_what_may_change_while_the_job_runs(fresh):
+def test_mutable_fields_may_change_while_the_job_runs(fresh):
     one, two = (
         {"indexes": str(index), "claimName": f"site-{index}", "mountPath": "/data"}
         for index in (0, 1)

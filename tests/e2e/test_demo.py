@@ -37,7 +37,7 @@ def environment(tmp_path, monkeypatch):
     if problems := DemoTestCluster().find_problems():
         leave_out(problems[0])
     if STATE.exists() or leftovers(KEPT_SLOT):
-        pytest.skip("`make demo` or `make cluster` is in use")
+        leave_out("`make demo` or `make cluster` is in use")
     home = tmp_path / "home"
     (home / ".kube").mkdir(parents=True)
     (home / ".kube/config").write_text(USERS_KUBECONFIG)

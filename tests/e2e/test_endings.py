@@ -336,7 +336,7 @@ def test_the_logs_that_why_advises_show_the_error(jobs, fedjob):
     assert "no luck" in fedjob.ended(fedjob.program(command))[0]
 
 
-def test_what_a_job_waits_for_is_said(jobs, fedjob):
+def test_a_waiting_job_says_why(jobs, fedjob):
     jobs["stuck"].wait(
         "image trouble",
         lambda status: any(problem.indexes == "0-1" for problem in status.problems),

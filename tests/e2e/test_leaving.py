@@ -88,7 +88,7 @@ def test_a_namespace_goes_with_its_running_job_and_no_error_is_left(operator, cl
         cluster.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}})
 
 
-def test_what_happens_while_no_operator_is_there_is_found_afterwards(operator, cluster, namespace):
+def test_the_operator_catches_up_after_its_absence(operator, cluster, namespace):
     ends = apply_slow_job(
         cluster, namespace, "ends", {"rounds": 3, "workers": {"replicas": 2}}, hold=2
     )

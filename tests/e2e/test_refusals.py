@@ -273,7 +273,7 @@ def test_a_job_is_refused_if_the_gang_scheduler_is_not_installed(place):
         assert operator.stop() == 0, operator.log()
 
 
-def test_what_a_node_refuses_or_cannot_mount_is_said(place, tmp_path):
+def test_reports_node_refusals_and_failed_mounts(place, tmp_path):
     """The kubelet's part is written by the test."""
     cluster = place.cluster
     with cluster.namespace() as namespace, place.operator("nodes") as operator:

@@ -966,7 +966,7 @@ def test_a_changed_quorum_holds_for_the_open_round(bottle):
     assert job.events("round_closed")[0]["accepted"] == 3
 
 
-def test_what_defines_the_result_does_not_change(bottle):
+def test_settings_that_define_the_result_do_not_change(bottle):
     job = bottle(1)
     other = bottle(
         1,

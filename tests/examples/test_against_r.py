@@ -74,7 +74,7 @@ def test_300_random_regressions_and_75_curves_equal_r_or_are_refused_with_the_ca
 
 
 @pytest.mark.parametrize(("name", "model", "formula", "errors"), STUDIES)
-def test_what_referees_ask_for_equals_r_under_secure_aggregation(
+def test_analyses_for_referees_equal_r_under_secure_aggregation(
     r, tmp_path, monkeypatch, name, model, formula, errors
 ):
     subprocess.run(

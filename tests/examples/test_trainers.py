@@ -217,7 +217,7 @@ def test_the_schedule_of_hugging_faces_trainer_spans_the_job(tmp_path):
         ("keras", "epochs=4", "epochs=3", "set epochs to 4"),
     ],
 )
-def test_what_cannot_take_effect_is_refused(tmp_path, name, old, new, message):
+def test_rejects_options_without_effect(tmp_path, name, old, new, message):
     done, logs = run(tmp_path, script(name, old, new), rounds=2, epochs=2)
     assert done.returncode != 0
     assert message in logs

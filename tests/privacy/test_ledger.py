@@ -40,7 +40,7 @@ def test_a_charge_that_was_cut_off_is_replaced(tmp_path, torn):
     [(LINE + b"{}\n" + LINE, 2), (b"name,age", 1), (LINE + LINE[:-1], 2)],
     ids=["damaged", "another file", "no line feed"],
 )
-def test_what_cannot_be_read_is_neither_forgotten_nor_changed(tmp_path, content, line):
+def test_an_unreadable_ledger_is_neither_ignored_nor_changed(tmp_path, content, line):
     path = tmp_path / "ledger"
     path.write_bytes(content)
     with (

@@ -522,7 +522,7 @@ def test_json_is_read_too_with_tabs_and_joined_characters(write):
     assert job.spec.task.parameters == {"smile": "\U0001f600"}
 
 
-def test_what_a_cluster_adds_is_taken_and_its_status_left_out(write):
+def test_accepts_cluster_metadata_and_drops_the_status(write):
     job = job_of(
         write,
         MINIMAL.replace("name: mnist", "name: mnist\n  resourceVersion: '5'\n  uid: u-1")

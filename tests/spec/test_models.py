@@ -530,7 +530,7 @@ def test_templates_are_kept_as_they_are():
     )
 
 
-def test_what_kubernetes_adds_is_kept():
+def test_keeps_metadata_added_by_kubernetes():
     data = job()
     data["metadata"] |= {"uid": "u", "resourceVersion": "12", "managedFields": []}
     assert parse(data).model_dump(by_alias=True)["metadata"]["resourceVersion"] == "12"

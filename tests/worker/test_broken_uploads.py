@@ -136,7 +136,7 @@ def upload(url, ca_file):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TABLE)
-def test_what_the_worker_gets(proxied, name):
+def test_the_worker_sees_the_documented_outcome(proxied, name):
     with proxied(name) as (coordinator, _, upload):
         broken = upload()
         coordinator.refuses = True
@@ -147,7 +147,7 @@ def test_what_the_worker_gets(proxied, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TABLE)
-def test_what_the_coordinator_gets(proxied, name, monkeypatch):
+def test_the_coordinator_sees_the_documented_outcome(proxied, name, monkeypatch):
     def die(connection, body):
         connection.sock.sendall(body.content[: 2**20])
         raise ConnectionResetError

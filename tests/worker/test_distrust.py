@@ -59,7 +59,7 @@ def base_mb(server, spawn):
     ],
 )
 @pytest.mark.linux
-def test_what_is_out_of_bounds_ends_the_worker_by_name(
+def test_a_value_out_of_bounds_ends_the_worker_and_is_named(
     server, spawn, base_mb, tmp_path, flood, fields, said
 ):
     server.floods = {flood}

@@ -324,7 +324,7 @@ def test_a_proxy_whose_coordinator_is_gone_is_not_taken_for_it(server, start, be
         '200 \'{"message": "?"}\'',
     ],
 )
-def test_what_a_proxy_answers_after_the_registration_is_an_outage(server, start, behind, answer):
+def test_a_proxy_error_after_registration_is_an_outage(server, start, behind, answer):
     server.add_tasks(server.train(1))
     with behind("nginx", f"if (-f {{folder}}/closed) {{ return {answer}; }}") as proxy:
         run = start(f"http://127.0.0.1:{proxy.port}", "Endless")

@@ -101,7 +101,7 @@ def test_a_site_declines_with_the_cause(formula, times, cause):
         ({"model": "cox", "formula": PLAIN, "times": "nan"}, "positive numbers"),
     ],
 )
-def test_what_cannot_take_effect_is_refused(parameters, cause):
+def test_rejects_options_without_effect(parameters, cause):
     with pytest.raises(InvalidParameterError, match=cause):
         fit_tables([PEOPLE], **parameters)
 

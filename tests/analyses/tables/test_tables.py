@@ -125,7 +125,7 @@ def test_unambiguous_values_need_no_format(tmp_path, cells, expected):
     ],
     ids=str,
 )
-def test_what_is_ambiguous_is_refused_until_the_setting_in_the_message_is_declared(
+def test_ambiguous_files_need_the_setting_that_the_error_names(
     tmp_path, cells, separator, declared, expected
 ):
     with pytest.raises(

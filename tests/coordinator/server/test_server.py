@@ -637,7 +637,7 @@ def test_a_flood_from_one_address_displaces_only_itself(serve):
 # -- bodies ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("size", [0, 1, 256 * 1024, 256 * 1024 + 1, 5_000_000])
+@pytest.mark.parametrize("size", [0, 1, 512 * 1024, 512 * 1024 + 1, 5_000_000])
 def test_upload_arrives_whole(running, client, size):
     body = os.urandom(size)
     client.request("PUT", "/v1/uploads/3", body, **PUT, Content_Length=size)
@@ -1033,7 +1033,7 @@ def test_answer_is_counted_with_its_code(running, client, request_, counted):
     ("status", "result", "code"),
     [(409, "stale", "ok"), (413, "rejected", "too_large"), (503, "busy", "busy")],
 )
-def test_what_the_application_says_of_an_upload_is_counted(running, client, status, result, code):
+def test_uploads_are_counted_by_their_result(running, client, status, result, code):
     running.app.upload_answer = UploadRefusal(status, UploadReply(result=result, reason="so it is"))
     client.request(
         "PUT",

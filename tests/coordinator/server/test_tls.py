@@ -262,7 +262,7 @@ def test_a_client_that_goes_away_while_parked_is_noticed(running, farewell):
         eventually(lambda: running.app.cancelled == 1)
 
 
-def test_what_was_decrypted_behind_a_body_is_not_forgotten(running):
+def test_keeps_bytes_decrypted_after_a_body(running):
     """The end of a body and further requests in one record: nothing more will make the socket
     readable.
     """

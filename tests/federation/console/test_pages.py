@@ -195,7 +195,7 @@ def test_consent_and_review_are_separate(site):
     assert site.decisions.reviews[0].by == "Code Reviewer"
 
 
-def test_what_the_policy_fixes_is_not_offered_as_a_choice(site):
+def test_settings_fixed_by_the_policy_are_not_offered(site):
     site.set_policy(reveal={"metrics": ["loss"], "comparison": False})
     site.ask_with_code()
     page = site.get(REQUEST)

@@ -42,7 +42,7 @@ def test_only_uploads_count_as_answers_and_each_sum_names_its_partners(site):
     )
 
 
-def test_what_left_unmasked_is_named_and_what_stayed_is_not(site):
+def test_names_only_the_values_that_left_unmasked(site):
     site.ask_with_code(masked=False, cohort=None)
     site.log("joined", dataset="stays", disclosure="aggregate", columns=None)
     site.log("answered", round=1, bytes=100, report={"metrics": {"accuracy": 1, "withheld": 1}})

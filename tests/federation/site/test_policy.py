@@ -122,7 +122,7 @@ def apply(policy, **terms):
         (TWO, "", {"dataset": "b"}, {}, "it names no dataset"),
     ],
 )
-def test_what_a_policy_does_not_allow_is_refused(
+def test_refuses_jobs_that_the_policy_forbids(
     worker_policy, datasets, approved, allowed, refused, why
 ):
     policy = worker_policy(datasets, approved)

@@ -382,7 +382,7 @@ DIRECT = """
         "samples differ",
     ],
 )
-def test_what_cannot_work_is_refused_before_the_start(write_app, run_app, source, options, problem):
+def test_rejects_unsupported_apps_before_the_start(write_app, run_app, source, options, problem):
     assert problem in run_app(write_app(CLIENT, source), *options, exit_code=2).output
 
 
@@ -393,7 +393,7 @@ def test_what_cannot_work_is_refused_before_the_start(write_app, run_app, source
         ("FedAvg().start(grid, arrays)", "second strategy"),
     ],
 )
-def test_what_follows_the_strategy_can_fail_the_job(write_app, run_app, afterwards, problem):
+def test_code_after_the_strategy_can_fail_the_job(write_app, run_app, afterwards, problem):
     app = write_app(CLIENT, f"{server('FedAvg()').rstrip()}\n        {afterwards}\n")
     assert problem in run_app(app, "--simulate", exit_code=1).summary["message"]
 

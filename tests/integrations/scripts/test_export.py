@@ -116,7 +116,7 @@ def test_the_script_saves_the_global_model_without_training(run_export, parts):
         ),
     ],
 )
-def test_what_is_not_the_global_model_is_named(run_export, parts, remark):
+def test_names_differences_from_the_global_model(run_export, parts, remark):
     result = run_export(**parts)
     assert result.code == 0
     assert remark in result.said

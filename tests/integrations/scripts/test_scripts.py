@@ -266,7 +266,7 @@ def spec_of(task, **more):
         ({"script": {"path": "../train.py"}}, {}, "invalid path"),
     ],
 )
-def test_what_a_script_cannot_do_is_refused(task, more, message):
+def test_rejects_options_that_scripts_do_not_support(task, more, message):
     with pytest.raises(ValidationError, match=message):
         spec_of({"script": {"path": "train.py"}, **task}, **more)
 

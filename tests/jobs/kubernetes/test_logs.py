@@ -111,7 +111,7 @@ def refused(code, message, kind=""):
     ],
     ids=lambda value: value[:30] if isinstance(value, str) else "",
 )
-def test_what_keeps_a_job_from_being_read(api, answer, code, words):
+def test_explains_why_a_job_cannot_be_read(api, answer, code, words):
     api.answers[JOB] = answer
     if "not installed" not in words:
         api.answers[JOB.removesuffix("/mnist")] = (200, {"items": []})

@@ -256,9 +256,7 @@ def test_a_deleted_job_is_found_by_its_name_or_that_of_its_claim(kubectl):
 
 
 @pytest.mark.slow
-def test_what_cannot_be_fetched_is_said_and_the_pod_is_taken_away_all_the_same(
-    tmp_path, kubectl, monkeypatch
-):
+def test_a_failed_fetch_is_reported_and_its_pod_is_removed(tmp_path, kubectl, monkeypatch):
     monkeypatch.setenv("REFUSE", "1")
     cluster = Cluster(
         running(COMPLETE, checkpointClaim="mnist-checkpoint", **READER), [ended(code=0)]

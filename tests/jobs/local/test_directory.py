@@ -118,7 +118,7 @@ def test_one_of_another_job_is_refused(opened, override, said):
         ("spec.workers.maxRestartsPerWorker", "0"),
     ],
 )
-def test_what_may_change_while_a_job_runs_may_change_between_two_parts_of_a_run(opened, override):
+def test_mutable_fields_may_change_when_a_run_resumes(opened, override):
     opened()
     opened(override)
 

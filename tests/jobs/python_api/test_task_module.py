@@ -319,6 +319,6 @@ def test_the_module_can_be_read(execute):
         ),
     ],
 )
-def test_what_cannot_be_given_to_workers_is_named(execute, cells, words):
+def test_names_objects_that_cannot_be_sent_to_workers(execute, cells, words):
     with pytest.raises(TaskSourceError, match=words):
         task_module(execute(*cells)["task"])

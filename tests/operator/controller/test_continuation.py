@@ -151,7 +151,7 @@ def test_a_job_that_stopped_early_continues_only_on_request():
         ({}, {"resumeCount": 1}, "increase spec.rounds"),
     ],
 )
-def test_what_cannot_continue_keeps_its_result(spec, fields, words):
+def test_a_job_that_cannot_continue_keeps_its_result(spec, fields, words):
     status = change(end(started(**spec)), **fields)
     assert (status.phase, status.result.rounds, condition(status, "Accepted").reason) == (
         "Succeeded",

@@ -197,7 +197,7 @@ def test_the_namespace_of_the_operator_is_its_own():
         ),
     ],
 )
-def test_what_placement_forbids(changes, field, value, rule):
+def test_placement_forbids_other_fields(changes, field, value, rule):
     (problem,) = forbidden_fields(make_job(changes), PLACEMENT)
     named, _, reason = problem.partition(" is forbidden; ")
     assert named.startswith("spec.")
@@ -244,7 +244,7 @@ def test_accounts_and_secrets_must_be_allowed_by_default(field):
     assert forbidden_fields(job, OPEN) == []
 
 
-def test_what_every_pod_has_may_be_named():
+def test_the_defaults_of_every_pod_may_be_named():
     settings = SETTINGS.model_copy(update={"image_pull_secrets": ("theirs",)})
     assert (
         forbidden_fields(
@@ -299,7 +299,7 @@ ALLOWED = {
 }
 
 
-def test_what_placement_allows():
+def test_placement_allows_its_own_fields():
     worker = {
         "name": "worker",
         "resources": {"limits": {"nvidia.com/gpu": 1}},
@@ -426,7 +426,7 @@ def test_forbidden_code_has_no_other_way_in(changes, field, projects):
         pytest.param({"task.entrypoint": "os:system"}, id="any module of the image"),
     ],
 )
-def test_what_remains_where_code_is_forbidden(changes):
+def test_jobs_that_stay_allowed_when_code_is_forbidden(changes):
     assert forbidden_fields(make_job(changes), NONE) == []
 
 

@@ -133,7 +133,7 @@ TOPOLOGY = {"metadata": {"annotations": {"kueue.x-k8s.io/podset-required-topolog
         ({"workers.replicas": 8, "workers.data": EIGHT_PLACES}, {}, "but there are 8"),
     ],
 )
-def test_what_would_not_be_honored_is_refused(changes, labels, message):
+def test_rejects_settings_that_would_not_be_honored(changes, labels, message):
     job = queued(changes, labels)
     assert message in job.settle().message
     assert (job.pods, job.cluster.objects) == ([], {})

@@ -46,7 +46,7 @@ def test_own_ones_are_found(tmp_path, monkeypatch):
         pytest.param("string:digits", "digits is str, not a class", id="no class but something"),
     ],
 )
-def test_what_cannot_work_is_refused(name, said, monkeypatch):
+def test_rejects_unusable_trackers(name, said, monkeypatch):
     monkeypatch.delenv("MLFLOW_TRACKING_URI", raising=False)
     with pytest.raises(TrackerError) as refused:
         find_trackers([name])
