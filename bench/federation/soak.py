@@ -323,13 +323,16 @@ def measure_soak(
         memory = _run(study, list(plan), generator, rounds)
         if study.version < rounds:
             raise SystemExit(f"the study stopped after {study.version} rounds; --keep has its logs")
-        return {
+        result = {
             "seconds": round(time.monotonic() - began),
             "faults": dict(Counter(fault for _, fault in plan)),
             **_describe_recovery(study),
             **_check_models(study),
             **_compare_memory(first=memory[min(memory)], last=memory[max(memory)]),
         }
+    if result["models_wrong"] or not result["completed"]:
+        raise SystemExit(f"the study did not complete with the right models: {result}")
+    return result
 
 
 def _read_audits(study: Study) -> list[dict[str, Any]]:

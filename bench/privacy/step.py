@@ -120,10 +120,11 @@ def measure_private_step(
             (data[0][indices], data[1][indices])
             for indices in map(torch.from_numpy, plan(noise, count, seed))
         )
-        return _timed(partial(controls[mode], noise, batches), count)
+        # Like FedCore's runs, each one starts from untrained weights.
+        control = _opacus(module(), data, batch_size, mode)
+        return _timed(partial(control, noise, batches), count)
 
     # Warm up both sides, and find the faster mode of Opacus.
-    controls = {mode: _opacus(module(), data, batch_size, mode) for mode in _MODES}
     few = max(1, steps // 25)
     ours(1.0, few, 0)
     modes = {mode: min(theirs(mode, 0.0, few, 0).cpu_seconds for _ in range(2)) for mode in _MODES}

@@ -90,6 +90,8 @@ def fill_template(template: str, result: dict[str, Any]) -> str:
         figures = result
         for parent in parents:
             figures = figures[parent]
+        if figures[name] is None:
+            return "Not reached"
         if field["format"]:
             return format(figures[name], field["format"])
         if f"{name}_min" not in figures:

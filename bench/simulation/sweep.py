@@ -34,10 +34,11 @@ def measure_sweep(flower: Path | None) -> dict[str, Any]:
 
         swept = [Path(row["run_dir"]) for row in _read_rows(folder / "sweep/runs.csv")]
         looped = [folder / f"{rate}-{seed}" for rate, seed in cases]
+        if list(map(_read_model, swept)) != list(map(_read_model, looped)):
+            raise SystemExit("the sweep's models differ from those of single runs")
         updates = _read_rows(swept[0] / "updates.csv")
         result = {
             "ratio": round(sweep_seconds / loop_seconds, 3),
-            "same_bytes": list(map(_read_model, swept)) == list(map(_read_model, looped)),
             "sweep_s": round(sweep_seconds, 1),
             "loop_s": round(loop_seconds, 1),
             "training_s": round(sum(float(update["train_s"]) for update in updates), 2),

@@ -54,6 +54,10 @@ def test_templates(template, text):
     assert fill_template(template, result) == text
 
 
+def test_a_missed_target_has_no_figure():
+    assert fill_template("{ratio:.1f}", {"ratio": None}) == "Not reached"
+
+
 @pytest.mark.slow
 def test_only_the_named_section_is_measured(page):
     update_page(page, ["masked-uploads"], flower=None)
