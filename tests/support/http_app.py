@@ -32,6 +32,8 @@ OTHERS = [f"s3ss10n-{number}" for number in range(1, 10)]
 
 
 class Incoming:
+    is_small = False
+
     def __init__(self, app):
         self.app = app
         self.size = 0

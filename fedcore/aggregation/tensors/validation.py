@@ -302,13 +302,14 @@ class UpdateValidator:
         assert self._base is not None
         if self._base.layout.role(self._tensor.name) is not TensorRole.TRAINED:
             return
-        old = self._base.copy_values(self._tensor, first, raw.size)
         squares = math.nan
         with np.errstate(over="ignore", invalid="ignore"):
             # A norm that is only recorded needs few digits, and float32 is several times faster.
             if self._max_norm is None and self._tensor.dtype == "F32":
+                old = self._base.copy_values(self._tensor, first, raw.size)
                 squares = _float32_squares(raw, old)
             if not math.isfinite(squares):
+                old = self._base.copy_values(self._tensor, first, raw.size)
                 squares = _float64_squares(self._dtypes[self._index], raw, old)
         self._squared_norm = (self._squared_norm or 0.0) + squares
 
@@ -332,7 +333,9 @@ class UpdateValidator:
 
 
 def _float32_squares(new: Raw, old: Raw) -> float:
-    delta = new.view(np.float32) - old.view(np.float32)
+    """Return the squared distance. It overwrites ``old``, which saves a temporary array."""
+    delta = old.view(np.float32)
+    delta -= new.view(np.float32)
     return float(delta @ delta)
 
 

@@ -80,8 +80,8 @@ class Application(Protocol):
 
         The session exists, and ``length`` is that of the whole body.
 
-        `IncomingUpload.write` is then called for each chunk, in a thread, and after that
-        `accept_upload`, `pause_upload` or `discard_upload`.
+        `IncomingUpload.write` is then called for each chunk, in a thread unless the upload is
+        small, and after that `accept_upload`, `pause_upload` or `discard_upload`.
         """
 
     def pause_upload(self, incoming: IncomingUpload) -> None:

@@ -1,7 +1,7 @@
 """Uploads and downloads of model weights.
 
 The event loop moves the bytes over the network. Checking and storing them, and reading them from
-disk, happens in threads, piece by piece.
+disk, happens in threads, piece by piece. Only small uploads are checked in the event loop.
 
 An upload with a digest may take several requests (docs/reference/protocol.md, "Resumable uploads").
 Between them it holds no slot.
@@ -52,8 +52,9 @@ if TYPE_CHECKING:
     from fedcore.http_server.connection import ClientConnection
 
 
-_PIECE_BYTES = 512 * 1024
-"""How much a thread checks and stores, or reads from disk, at a time."""
+_PIECE_BYTES = 768 * 1024
+"""How much a thread checks and stores, or reads from disk, at a time. Larger pieces save handoffs
+between threads, but 1 MiB would exceed the 64 MB that the coordinator has for buffers."""
 _HEARD_SECONDS = 1.0
 """Interval between liveness reports during a transfer."""
 _JSON = "application/json"
@@ -399,7 +400,10 @@ class _BodySink:
                 if self.resumable:
                     await asyncio.to_thread(self._write, piece[:filled])
                 raise
-            await asyncio.to_thread(self._write, piece)
+            if self.incoming.is_small:
+                self._write(piece)
+            else:
+                await asyncio.to_thread(self._write, piece)
 
     def _write(self, piece: memoryview) -> None:
         if not self.resumable:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 MEMORY_BYTES = 32 * 2**20
 """Memory for all bodies together: half of the 64 MB that the coordinator may use in addition to the
 model."""
+_SMALL_BODY_BYTES = 256 * 1024
 
 
 @dataclass(slots=True)
@@ -161,6 +162,12 @@ class IncomingUpload:
         self.problem: Rejected | OSError | None = None
         self._decoder = reply_format.decoder()
         self._validator = reply_format.validator(size_bytes)
+
+    @property
+    def is_small(self) -> bool:
+        """Whether `write` has too little to do to be worth a handoff to a thread."""
+        # A compressed body may expand to a large model.
+        return self._decoder is None and self.size_bytes <= _SMALL_BODY_BYTES
 
     def write(self, piece: memoryview) -> None:
         """Check and store a piece.

@@ -637,7 +637,7 @@ def test_a_flood_from_one_address_displaces_only_itself(serve):
 # -- bodies ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("size", [0, 1, 512 * 1024, 512 * 1024 + 1, 5_000_000])
+@pytest.mark.parametrize("size", [0, 1, 768 * 1024, 768 * 1024 + 1, 5_000_000])
 def test_upload_arrives_whole(running, client, size):
     body = os.urandom(size)
     client.request("PUT", "/v1/uploads/3", body, **PUT, Content_Length=size)
@@ -646,7 +646,7 @@ def test_upload_arrives_whole(running, client, size):
     assert UploadReply.model_validate_json(answer) == UploadReply(
         upload="u1", bytes=size, sum64=sum64(body)
     )
-    assert all(piece == 512 * 1024 for piece in running.app.pieces[:-1])
+    assert all(piece == 768 * 1024 for piece in running.app.pieces[:-1])
     client.request("POST", "/RPC2", STATUS)
     assert client.answer()[0] == 200
 

@@ -306,7 +306,7 @@ def test_cutting_a_body_lets_no_ciphertext_pass_as_weights(files):
         return Slow(running.app)
 
     running.app.admit_upload = upload
-    piece_bytes = 512 * 1024
+    piece_bytes = 768 * 1024
     with running.connect() as client:
         client.request(
             "PUT", "/v1/uploads/3", bytes(piece_bytes), **PUT, Content_Length=piece_bytes + 20_000

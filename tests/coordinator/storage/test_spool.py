@@ -5,6 +5,8 @@ import os
 
 import pytest
 
+from fedcore.aggregation.codecs.codec import PLAIN
+from fedcore.aggregation.codecs.quantization import Quantization
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.errors import BodyRefusedError
 from fedcore.coordinator.reply_plan import ReplyFormat
@@ -176,6 +178,16 @@ def test_body_is_spooled_while_it_is_checked(spool, bodies):
     assert incoming.received == len(data)
     assert incoming.finish() == bodies.checked(data)
     assert read(incoming.file, 0, len(data)) == data
+
+
+@pytest.mark.parametrize(
+    ("codec", "size_bytes", "is_small"),
+    [(PLAIN, 1000, True), (PLAIN, 10**6, False), (Quantization(8), 1000, False)],
+)
+def test_only_a_short_uncompressed_body_is_small(spool, bodies, codec, size_bytes, is_small):
+    reply_format = ReplyFormat(bodies.base(bodies.weights()), size_bytes, "", codec)
+    incoming = IncomingUpload("s", 1, spool.take(size_bytes), reply_format, size_bytes)
+    assert incoming.is_small is is_small
 
 
 def test_refused_body_is_spooled_no_further(spool, bodies):
