@@ -157,7 +157,7 @@ class TaskSpec(Model):
 
     @property
     def worker_parameters(self) -> dict[str, str]:
-        """What workers get and sites approve: the parameters, or the settings of the script."""
+        """The parameters, or the settings of the script. `Spec.task_parameters` adds to them."""
         if self.script is None:
             return dict(self.parameters)
         settings = {"args": shlex.join(self.script.args)}
