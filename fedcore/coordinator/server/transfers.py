@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from fedcore.http_server.connection import ClientConnection
 
 
-_PIECE_BYTES = 768 * 1024
+PIECE_BYTES = 768 * 1024
 """How much a thread checks and stores, or reads from disk, at a time. Larger pieces save handoffs
 between threads, but 1 MiB would exceed the 64 MB that the coordinator has for buffers."""
 _HEARD_SECONDS = 1.0
@@ -284,9 +284,9 @@ class TransferEndpoint:
         if request.method == "HEAD":
             return response
 
-        buffer = memoryview(bytearray(min(_PIECE_BYTES, size)))
-        for offset in range(start, stop, _PIECE_BYTES):
-            piece = buffer[: min(_PIECE_BYTES, stop - offset)]
+        buffer = memoryview(bytearray(min(PIECE_BYTES, size)))
+        for offset in range(start, stop, PIECE_BYTES):
+            piece = buffer[: min(PIECE_BYTES, stop - offset)]
             read_bytes = await asyncio.to_thread(os.preadv, descriptor, [piece], offset)
             if read_bytes < len(piece):
                 raise OSError(f"{model.path} has become shorter")
@@ -386,7 +386,7 @@ class _BodySink:
         BodyRefusedError
             The upload is invalid, or cannot be stored.
         """
-        buffer = memoryview(bytearray(min(_PIECE_BYTES, body.length)))
+        buffer = memoryview(bytearray(min(PIECE_BYTES, body.length)))
         while body.remaining:
             # Collect a whole piece first, because a handoff to a thread is costly.
             piece = buffer[: body.remaining]

@@ -18,6 +18,7 @@ from aiohttp import web
 
 from fedcore.coordinator.server.application import UploadRefusal
 from fedcore.coordinator.server.limits import Limits
+from fedcore.coordinator.server.transfers import PIECE_BYTES
 from fedcore.http_server.connection import connection_of
 from fedcore.http_server.limits import MinimumRate
 from fedcore.http_server.server import HttpServer
@@ -637,7 +638,7 @@ def test_a_flood_from_one_address_displaces_only_itself(serve):
 # -- bodies ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("size", [0, 1, 768 * 1024, 768 * 1024 + 1, 5_000_000])
+@pytest.mark.parametrize("size", [0, 1, PIECE_BYTES, PIECE_BYTES + 1, 5_000_000])
 def test_upload_arrives_whole(running, client, size):
     body = os.urandom(size)
     client.request("PUT", "/v1/uploads/3", body, **PUT, Content_Length=size)
@@ -646,7 +647,7 @@ def test_upload_arrives_whole(running, client, size):
     assert UploadReply.model_validate_json(answer) == UploadReply(
         upload="u1", bytes=size, sum64=sum64(body)
     )
-    assert all(piece == 768 * 1024 for piece in running.app.pieces[:-1])
+    assert all(piece == PIECE_BYTES for piece in running.app.pieces[:-1])
     client.request("POST", "/RPC2", STATUS)
     assert client.answer()[0] == 200
 
@@ -739,14 +740,14 @@ def test_uploads_that_wait_for_a_slot_are_not_read(serve):
     running = serve(upload_slots=1, queue_seconds=NEVER_SECONDS)
     with running.connect() as first, running.connect() as waiting:
         first.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
-        first.send(bytes(600_000))
+        first.send(bytes(PIECE_BYTES))
         eventually(lambda: running.app.pieces)
         waiting.request("PUT", "/v1/uploads/3", bytes(60_000), **put(OTHERS[0]))
         eventually(lambda: OTHERS[0] in running.transfers._newest_connections)
         connection = running.transfers._newest_connections[OTHERS[0]]
         eventually(lambda: not connection.transport.is_reading())
         assert connection._exchange.request.content.total_bytes < Limits().head_bytes
-        first.send(bytes(400_000))
+        first.send(bytes(1_000_000 - PIECE_BYTES))
         assert (first.answer()[0], waiting.answer()[0]) == (201, 201)
 
 
@@ -754,12 +755,12 @@ def test_upload_without_a_slot_is_told_to_come_again(serve):
     running = serve(upload_slots=1, queue_seconds=0.1)
     with running.connect() as first, running.connect() as second:
         first.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
-        first.send(bytes(600_000))
+        first.send(bytes(PIECE_BYTES))
         eventually(lambda: running.app.pieces)
         second.request("PUT", "/v1/uploads/3", **put(OTHERS[0]), Content_Length=4)
         status, headers, _ = second.answer()
         assert (status, headers["retry-after"]) == (503, "1")
-        first.send(bytes(400_000))
+        first.send(bytes(1_000_000 - PIECE_BYTES))
         assert first.answer()[0] == 201
 
 
@@ -769,7 +770,7 @@ def test_newer_upload_of_a_session_breaks_off_the_older(serve):
         older = [stack.enter_context(running.connect()) for _ in range(12)]
         for number, client in enumerate(older, 1):
             client.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
-            client.send(bytes(600_000))
+            client.send(bytes(PIECE_BYTES))
             eventually(lambda: len(running.app.pieces) == number)  # noqa: B023 - called at once
             # A moment for two, until the older one has let go.
             assert running.transfers._upload_slots._free >= 6
@@ -777,7 +778,7 @@ def test_newer_upload_of_a_session_breaks_off_the_older(serve):
         other.request("PUT", "/v1/uploads/3", b"body", **put(OTHERS[0]))
         assert other.answer()[0] == 201
         assert all(client.answer() is None for client in older[:-1])
-        older[-1].send(bytes(400_000))
+        older[-1].send(bytes(1_000_000 - PIECE_BYTES))
         assert older[-1].answer()[0] == 201
         assert running.app.discarded == 11
 
@@ -786,14 +787,14 @@ def test_upload_that_waits_is_given_up_for_a_newer_one(serve):
     running = serve(upload_slots=1, queue_seconds=NEVER_SECONDS)
     with running.connect() as first, running.connect() as older, running.connect() as newer:
         first.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
-        first.send(bytes(600_000))
+        first.send(bytes(PIECE_BYTES))
         eventually(lambda: running.app.pieces)
         uploading = running.transfers._newest_connections
         for client, body in ((older, b"old"), (newer, b"newer")):
             before = uploading.get(OTHERS[0])
             client.request("PUT", "/v1/uploads/3", body, **put(OTHERS[0]))
             eventually(lambda: uploading.get(OTHERS[0]) is not before)  # noqa: B023 - called at once
-        first.send(bytes(400_000))
+        first.send(bytes(1_000_000 - PIECE_BYTES))
         assert first.answer()[0] == 201
         assert UploadReply.model_validate_json(newer.answer()[2]).bytes == 5
         assert older.answer() is None
@@ -972,7 +973,7 @@ def test_close_cuts_what_does_not_end():
     with running.connect() as poll, running.connect() as upload:
         poll.request("POST", "/RPC2", POLL)
         upload.request("PUT", "/v1/uploads/3", **PUT, Content_Length=1_000_000)
-        upload.send(bytes(600_000))
+        upload.send(bytes(PIECE_BYTES))
         eventually(lambda: running.app.parked and running.app.pieces)
         running.close()
     assert (running.app.cancelled, running.app.discarded) == (1, 1)

@@ -29,6 +29,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from fedcore.coordinator.errors import ServerCertificateError
 from fedcore.coordinator.server.tls import ServerCertificate
+from fedcore.coordinator.server.transfers import PIECE_BYTES
 from fedcore.protocol.xmlrpc import encode_call, parse_response
 from support import http_app
 from support.limits import HANG_SECONDS
@@ -306,10 +307,9 @@ def test_cutting_a_body_lets_no_ciphertext_pass_as_weights(files):
         return Slow(running.app)
 
     running.app.admit_upload = upload
-    piece_bytes = 768 * 1024
     with running.connect() as client:
         client.request(
-            "PUT", "/v1/uploads/3", bytes(piece_bytes), **PUT, Content_Length=piece_bytes + 20_000
+            "PUT", "/v1/uploads/3", bytes(PIECE_BYTES), **PUT, Content_Length=PIECE_BYTES + 20_000
         )
         entered.wait(HANG_SECONDS)
         client.send(bytes(20_000))  # it waits in the kernel or in asyncio, still encrypted
