@@ -73,7 +73,7 @@ demo: ## Watch the operator run a job on a throwaway cluster; needs kind, kubect
 demo-down: ## Remove the demo's cluster, images and files
 	@$(PYTHON) -m demo down
 
-test: $(VENV)/.dev bytecode ## Run the linter, the import rules and the fast lane (three minutes)
+test: $(VENV)/.dev bytecode ## Run the linter, the import rules and the fast lane (three to ten minutes)
 	@$(MAKE) $(TOGETHER) lint imports lane-fast
 	@echo "left out: mypy and the other lanes (.ci/run), and the shards (make list-shards)"
 
