@@ -182,7 +182,7 @@ def test_body_is_spooled_while_it_is_checked(spool, bodies):
 
 @pytest.mark.parametrize(
     ("codec", "size_bytes", "is_small"),
-    [(PLAIN, 1000, True), (PLAIN, 10**6, False), (Quantization(8), 1000, False)],
+    [(PLAIN, 1000, True), (PLAIN, 10**6, False), (Quantization(), 1000, False)],
 )
 def test_only_a_short_uncompressed_body_is_small(spool, bodies, codec, size_bytes, is_small):
     reply_format = ReplyFormat(bodies.base(bodies.weights()), size_bytes, "", codec)
