@@ -12,6 +12,7 @@ from pathlib import Path
 STATE = Path(".demo")
 """The demo's files. They are not in build/, because `make clean` would orphan the cluster."""
 KUBECONFIG = STATE / "kubeconfig"
+CACHE = STATE / "cache"
 _NOT_INHERITED = re.compile(r"HELM_.*|KUBE.*|REGISTRY|PUSH|PLAIN_HTTP|MAKEFLAGS")
 """Variables that could lead to the user's cluster or registry."""
 
@@ -27,7 +28,7 @@ class Shell:
         inherited = {
             name: value for name, value in os.environ.items() if not _NOT_INHERITED.fullmatch(name)
         }
-        cache = str(STATE.absolute() / "cache")
+        cache = str(CACHE.absolute())
         self._environment = {
             **inherited,
             **variables,

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from demo.clusters import Cluster, WebPage
-from demo.shell import KUBECONFIG, STATE, DemoError, Shell
+from demo.shell import CACHE, KUBECONFIG, STATE, DemoError, Shell
 from tests.cluster import images, packages
 from tests.cluster.availability import prepare_cluster
 from tests.cluster.build import target
@@ -58,6 +58,8 @@ class DemoTestCluster(Cluster):
 
     @_as_demo_error()
     def create(self) -> None:
+        # The test cluster runs kubectl itself, which would leave a cache in the user's home.
+        os.environ["KUBECACHEDIR"] = str(CACHE.absolute())
         cluster = start_kept(nodes=1)
         KUBECONFIG.touch(mode=0o600)
         KUBECONFIG.write_bytes(cluster.kubeconfig.read_bytes())
