@@ -1,8 +1,8 @@
 """Provide the cluster's programs, once per machine: Kubernetes itself, and the tools that every
 version of it can use.
 
-The default version of Kubernetes comes from conda-forge. Other versions and the tools are compiled
-from Go modules.
+The default version of Kubernetes comes from conda-forge. Its etcd, other versions and the tools are
+compiled from Go modules.
 
 The result is a folder of the cache, named by a hash over its inputs. It is built under another name
 and renamed at the end, so it is neither stale nor incomplete. A file lock keeps two runs from
@@ -43,7 +43,6 @@ TOOLS = (
 """Go packages, each compiled to a program named by its last part."""
 
 KUBERNETES = (
-    "etcd",
     "kube-apiserver",
     "kube-controller-manager",
     "kube-scheduler",
@@ -51,10 +50,10 @@ KUBERNETES = (
     "kube-proxy",
     "kubectl",
 )
-"""The programs of Kubernetes. Compiled, they are links to one program, ``kubernetes``."""
+"""The programs of Kubernetes. Compiled, they and etcd are links to one program, ``kubernetes``."""
 
 DEFAULT_VERSION = "1.34"
-DEFAULT_PACKAGES = ["kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16"]
+DEFAULT_PACKAGES = ["kubernetes-server=1.34.3", "kubernetes-client=1.34.3"]
 
 
 @dataclass(frozen=True)
@@ -91,6 +90,11 @@ def tools_module() -> Module:
     return Module(COMPONENTS / "tools", COMPONENTS / "tools/go.mod", TOOLS)
 
 
+def etcd_module() -> Module:
+    """Return the module of etcd for the default version of Kubernetes."""
+    return Module(COMPONENTS / "etcd", COMPONENTS / "etcd/go.mod", (".",))
+
+
 def kubernetes_module() -> Module:
     """Return the module of a version of Kubernetes other than the default.
 
@@ -121,7 +125,8 @@ def kubernetes_module() -> Module:
 def target() -> Path:
     """The folder with the programs, whether built or not."""
     if kubernetes_version() == DEFAULT_VERSION:
-        kubernetes = hashlib.sha256(repr(DEFAULT_PACKAGES).encode()).hexdigest()[:16]
+        inputs = repr((DEFAULT_PACKAGES, etcd_module().fingerprint()))
+        kubernetes = hashlib.sha256(inputs.encode()).hexdigest()[:16]
     else:
         kubernetes = kubernetes_module().fingerprint()
     return cache() / f"{tools_module().fingerprint()}-{kubernetes}"
@@ -162,7 +167,7 @@ def _add_kubernetes(folder: Path) -> None:
     """Put the programs of Kubernetes into a folder of the cache."""
     if kubernetes_version() != DEFAULT_VERSION:
         os.link(_compile(kubernetes_module()) / "kubernetes", folder / "kubernetes")
-        for name in KUBERNETES:
+        for name in ("etcd", *KUBERNETES):
             (folder / name).symlink_to("kubernetes")
         return
     environment = install_from_conda_forge(
@@ -175,6 +180,7 @@ def _add_kubernetes(folder: Path) -> None:
         )
     for name in KUBERNETES:
         os.link(environment / "bin" / name, folder / name)
+    os.link(_compile(etcd_module()) / "etcd", folder / "etcd")
 
 
 def coscheduler() -> Path:

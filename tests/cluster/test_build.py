@@ -41,6 +41,14 @@ def test_programs_are_compiled_anew_if_their_module_changes(components, tmp_path
         assert changed == [folder in file.parts for folder in ("tools", "kubernetes")], file
 
 
+def test_another_etcd_changes_the_programs_of_the_default_version(components, monkeypatch):
+    monkeypatch.delenv("FEDCORE_KUBERNETES")
+    before = build.target()
+    with (components / "etcd/go.mod").open("a") as requirements:
+        requirements.write("// changed\n")
+    assert build.target() != before
+
+
 def test_other_versions_and_other_files_change_nothing(components):
     before = build.target()
     (components / "tools/init/init.orig").write_text("left by an editor")
