@@ -191,6 +191,7 @@ class _Operator:
             for task in (leader, watches):
                 task.cancel()
             await asyncio.wait({leader, watches})
+            await self._poller.close()
             await self._elector.release()
             await server.cleanup()
             await self._session.close()

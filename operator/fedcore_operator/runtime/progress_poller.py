@@ -85,6 +85,13 @@ class ProgressPoller:
         self._polled.pop(key, None)
         self._answers.pop(key, None)
 
+    async def close(self) -> None:
+        """Cancel the polls in progress, so that the session can be closed."""
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
     async def _poll(self, key: JobKey, address: str) -> None:
         async with self._slots:
             answer = await fetch_progress(self._session, address)

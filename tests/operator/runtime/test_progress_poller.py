@@ -102,3 +102,23 @@ def test_polls_follow_the_interval_and_events_of_the_pod(monkeypatch):
     monkeypatch.setattr(progress_poller, "fetch_progress", refuse)
     asyncio.run(scenario())
     assert results == ["refused"] * 4
+
+
+def test_closing_ends_the_polls_that_are_running_or_waiting(monkeypatch):
+    """They would otherwise use the closed session, and each log a traceback."""
+    results = []
+
+    async def never_respond(_session, _address):
+        await asyncio.Event().wait()
+
+    async def scenario():
+        poller = ProgressPoller(None, None, 10, lambda: 0.0, results.append)
+        for number in range(100):
+            poller.poll(JobKey("n", f"job-{number}"), "10.0.0.1")
+        await asyncio.sleep(0)
+        await poller.close()
+        return asyncio.all_tasks() - {asyncio.current_task()}
+
+    monkeypatch.setattr(progress_poller, "fetch_progress", never_respond)
+    assert asyncio.run(scenario()) == set()
+    assert results == []
