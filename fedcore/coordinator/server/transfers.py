@@ -54,7 +54,7 @@ if TYPE_CHECKING:
 
 PIECE_BYTES = 768 * 1024
 """How much a thread checks and stores, or reads from disk, at a time. Larger pieces save handoffs
-between threads, but 1 MiB would exceed the 64 MB that the coordinator has for buffers."""
+between threads, but each transfer in progress holds one in memory."""
 _HEARD_SECONDS = 1.0
 """Interval between liveness reports during a transfer."""
 _JSON = "application/json"
