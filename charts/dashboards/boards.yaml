@@ -566,8 +566,7 @@ boards:
           - title: Coordinator memory
             style: lines
             description: >-
-              Resident memory of the coordinator. Good: constant after the first rounds, whatever the number of workers, and below the pod's
-              limit.
+              Resident memory of the coordinator. Good: constant after the first rounds, and below the pod's limit.
             defaults: {unit: bytes, custom: {fillOpacity: 10}}
             queries:
               resident: max(process_resident_memory_bytes{<job>})
