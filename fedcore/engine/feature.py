@@ -85,6 +85,10 @@ class Feature:
         """
         return None
 
+    def needs_more_updates(self, current: Round) -> bool:
+        """Return whether the open round must stay open, even if a quorum has answered."""
+        return False
+
     def check_close(self, current: Round) -> EndRequest | None:
         """Return an end request if the job should fail rather than aggregate a complete round."""
         return None

@@ -439,9 +439,7 @@ class TrainingRounds:
     def _count_usable(self) -> int:
         """Return how many of the accepted updates count towards the quorum."""
         current = self._round
-        # Empty sums of simulated clients give nothing to average, but others may still deliver.
-        has_samples = any(current.results[index].samples for index in current.counted)
-        if current.accepted < self._state.spec.workers.trainers and not has_samples:
+        if any(feature.needs_more_updates(current) for feature in self._features):
             return 0
         return self._protocol.count_usable(current.counted)
 

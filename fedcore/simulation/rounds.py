@@ -106,8 +106,7 @@ class SimulatedRounds(Feature):
     def check_open(self, current: Round) -> EndRequest | None:
         """Stop training if too few clients contribute, and some have spent their budget."""
         spent = self._counts["clients_spent"]
-        have_all_answered = current.accepted >= self.state.spec.workers.trainers
-        if not spent or self._has_enough_clients(current) or not have_all_answered:
+        if not spent or self._has_enough_clients(current) or not self._have_all_answered(current):
             return None
         others = "too few others contribute" if current.samples else "no other contributes"
         message = (
@@ -115,6 +114,10 @@ class SimulatedRounds(Feature):
             f"{count(spent, 'simulated client')}, and {others}"
         )
         return out_of_budget(self.state, message)
+
+    def needs_more_updates(self, current: Round) -> bool:
+        """Wait for the other processes while too few clients have contributed."""
+        return not self._has_enough_clients(current) and not self._have_all_answered(current)
 
     def check_close(self, current: Round) -> EndRequest | None:
         """Fail a round to which too few clients have contributed."""
@@ -135,6 +138,9 @@ class SimulatedRounds(Feature):
     def _needed_clients(self) -> int:
         aggregation = self.state.spec.aggregation
         return aggregation.rule.min_updates(aggregation.parameters)
+
+    def _have_all_answered(self, current: Round) -> bool:
+        return current.accepted >= self.state.spec.workers.trainers
 
     def _has_enough_clients(self, current: Round) -> bool:
         # Client-level privacy hides the number of clients, and needs only one.

@@ -151,6 +151,22 @@ def test_workers_without_contributions_are_no_quorum_while_another_is_training(b
     assert (job.engine.version, job.engine.end) == (1, None)
 
 
+@pytest.mark.parametrize(("late_clients", "version"), [(1, 1), (0, 0)])
+def test_a_trimmed_mean_that_lacks_clients_waits_for_the_last_worker(bottle, late_clients, version):
+    job = bottle(
+        2,
+        quorum={"percent": 50, "graceSeconds": 0},
+        simulation={"clients": 10},
+        aggregation={"algorithm": "trimmedmean", "parameters": {"group": "1", "trim": "0.34"}},
+    )
+    job.begin()
+    job.submit(0, 1, samples=20, clients=2, clients_empty=3)
+    assert (job.engine.version, job.engine.end) == (0, None)
+    job.submit(1, 1, samples=10 * late_clients, clients=late_clients)
+    assert job.engine.version == version
+    assert (job.engine.end is None) == bool(late_clients)
+
+
 def test_the_sample_limit_applies_to_clients_and_not_to_their_process(bottle):
     job = bottle(
         quorum={"percent": 100},
