@@ -262,6 +262,7 @@ def check_participation(scenario, job, record, timing, expected):
     is_only_slow = (
         not replace(scenario.faults, slow={}) and "diverges" not in job.parameters["traits"]
     )
+    is_resumed = any(event["event"] == "coordinator_resumed" for event in record.events)
     for number, one in expected.rounds.items():
         where = f"round {number}: {one}"
         if job.simulated:
@@ -277,10 +278,11 @@ def check_participation(scenario, job, record, timing, expected):
                 rejected = one.rejected | (
                     find_rejected_twice(record, number) if scenario.faults.lost_replies else set()
                 )
+                may_have_trained = number > 1 or is_resumed
                 dropouts = (
                     len(rejected)
                     + len(scenario.faults.worker_crashes)
-                    + (job.private and number > 1) * job.clients
+                    + (job.private and may_have_trained) * job.clients
                 )
                 assert one.counted <= set(one.order[: job.per_round + dropouts]), (
                     f"a client counted without being sampled in {where}"
@@ -407,7 +409,7 @@ def check_clients(record, clients, final_model):
 def assert_same_tensors(actual, expected, what):
     """Demand the same values.
 
-    Only float64 has a tolerance: the product's sums are exact, and those of the reference are not.
+    Only float64 has a tolerance: the product's sums are exact, unlike most of the reference's.
     """
     assert actual.keys() == expected.keys(), what
     for name, tensor in expected.items():

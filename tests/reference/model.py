@@ -16,6 +16,7 @@ import random
 from collections.abc import Callable
 from copy import deepcopy
 from dataclasses import dataclass, field
+from fractions import Fraction
 from itertools import accumulate
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -212,6 +213,12 @@ def rounded(values, like):
 
 
 def weighted_mean(tensors, weights):
+    # The mean of quantized updates can lie exactly between two float32 scales. In a float64 tensor,
+    # the last bit then decides between them, so its sum must be exact.
+    if tensors[0].dtype == np.float64:
+        exact = np.frompyfunc(Fraction, 1, 1)
+        total = sum(exact(tensor) * weight for tensor, weight in zip(tensors, weights, strict=True))
+        return np.array(total / sum(weights), np.float64)
     return sum(
         wide(tensor) * weight for tensor, weight in zip(tensors, weights, strict=True)
     ) / sum(weights)
