@@ -69,7 +69,7 @@ def machine() -> dict[str, Any]:
     """Describe the machine and the versions."""
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     return {
-        "machine": f"{os.cpu_count()} x {_processor()}, {memory:.0f} GiB",
+        "machine": f"{os.cpu_count()} logical cores of {_processor()}, {memory:.0f} GiB",
         "versions": {
             "fedcore": __version__,
             "python": platform.python_version(),

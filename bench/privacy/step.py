@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import time
 import warnings
+from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -17,8 +19,10 @@ from fedcore.privacy.noise import GaussianMechanism
 from fedcore.tasks import PrivateSteps, PrivateTorchTask, Work
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
+_BATCHES = 20
+"""The number of records, in batches."""
 _CLIP = 1.0
 _LEARNING_RATE = 0.01
 _MODES = ("ghost", "hooks")
@@ -63,11 +67,19 @@ def _resnet18() -> nn.Module:
     )
 
 
-_MODELS: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...], int, int]] = {
-    "mlp": (_mlp, (784,), 256, 50),
-    "resnet18": (_resnet18, (3, 32, 32), 16, 3),
+class _Case(NamedTuple):
+    module: Callable[[], nn.Module]
+    record_shape: tuple[int, ...]
+    batch_size: int
+    """The expected size of a Poisson batch."""
+    steps: int
+    """The default number of steps in a run."""
+
+
+_MODELS = {
+    "mlp": _Case(_mlp, (784,), batch_size=256, steps=50),
+    "resnet18": _Case(_resnet18, (3, 32, 32), batch_size=16, steps=3),
 }
-"""The module, the shape of a record, the expected batch size, and the number of steps in a run."""
 
 
 def measure_private_step(
@@ -78,78 +90,61 @@ def measure_private_step(
 
     FedCore's time is that of a whole ``PrivateTorchTask.train``, with its setup and checks. Both
     sides sample and load their batches in the same way, which is faster than the data loader of
-    Opacus.
+    Opacus. Opacus has a process of its own, because FedCore changes the settings of malloc.
     """
     torch.set_num_threads(threads)
-    warnings.filterwarnings("ignore", "Secure RNG turned off|Full backward hook")
-    module, shape, batch_size, default_steps = _MODELS[model]
-    steps = steps or default_steps
-    torch.manual_seed(0)
-    data = torch.randn(20 * batch_size, *shape), torch.randint(10, (20 * batch_size,))
-    optimizer = partial(torch.optim.SGD, lr=_LEARNING_RATE)
+    case = _MODELS[model]
+    steps = steps or case.steps
     task = PrivateTorchTask(
-        module=module,
-        optimizer=optimizer,
+        module=case.module,
+        optimizer=partial(torch.optim.SGD, lr=_LEARNING_RATE),
         loss=nn.CrossEntropyLoss(),
-        train_data=data,
+        train_data=_records(case),
         device="cpu",
     )
     weights = task.initial_weights(0)
 
-    def plan(noise: float, count: int, seed: int) -> PrivateSteps:
-        return PrivateSteps(
-            task.samples(),
-            batch_size,
-            1 / 20,
-            count,
-            _CLIP,
-            noise,
-            GaussianMechanism(),
-            source=np.random.default_rng(seed).bytes,
-        )
-
     def ours(noise: float, count: int, seed: int) -> StepTime:
-        private = plan(noise, count, seed)
+        private = _plan(case, noise, count, seed)
         seconds = _timed(lambda: task.train(weights, Work(1.0, 0, 1, private=private)), count)
         if private.first_error is not None:
             raise private.first_error
         return seconds
 
-    def theirs(mode: str, noise: float, count: int, seed: int) -> StepTime:
-        batches = (
-            (data[0][indices], data[1][indices])
-            for indices in map(torch.from_numpy, plan(noise, count, seed))
-        )
-        # Like FedCore's runs, each one starts from untrained weights.
-        control = _opacus(module(), data, batch_size, mode)
-        return _timed(partial(control, noise, batches), count)
+    context = multiprocessing.get_context("spawn")
+    with ProcessPoolExecutor(1, context, torch.set_num_threads, (threads,)) as process:
 
-    # Warm up both sides, and find the faster mode of Opacus.
-    few = max(1, steps // 25)
-    ours(1.0, few, 0)
-    modes = {mode: min(theirs(mode, 0.0, few, 0).cpu_seconds for _ in range(2)) for mode in _MODES}
-    mode = min(modes, key=modes.__getitem__)
+        def theirs(mode: str, noise: float, count: int, seed: int) -> StepTime:
+            return process.submit(_time_opacus, case, mode, noise, count, seed).result()
 
-    # Alternate between the two, first without noise and then with it.
-    result: dict[str, Any] = {}
-    for prefix, noise in (("", 0.0), ("noisy_", 1.0)):
-        pairs = []
-        for seed in range(repeats):
-            own = ours(noise, steps, seed)
-            other = theirs(mode, noise, steps, seed)
-            tell(f"noise {noise:g}: {own.seconds:.4f} s, Opacus ({mode}) {other.seconds:.4f} s")
-            comparison = {
-                f"{prefix}ratio": own.seconds / other.seconds,
-                f"{prefix}cpu_ratio": own.cpu_seconds / other.cpu_seconds,
-                f"{prefix}step_ms": 1000 * own.seconds,
-                f"{prefix}opacus_step_ms": 1000 * other.seconds,
-            }
-            pairs.append(comparison)
-        result |= summarize(pairs)
+        # Warm up both sides, and find the faster mode of Opacus.
+        few = max(1, steps // 25)
+        ours(1.0, few, 0)
+        modes = {
+            mode: min(theirs(mode, 0.0, few, 0).cpu_seconds for _ in range(2)) for mode in _MODES
+        }
+        mode = min(modes, key=modes.__getitem__)
+
+        # Alternate between the two, first without noise and then with it.
+        result: dict[str, Any] = {}
+        for prefix, noise in (("", 0.0), ("noisy_", 1.0)):
+            pairs = []
+            for seed in range(repeats):
+                own = ours(noise, steps, seed)
+                other = theirs(mode, noise, steps, seed)
+                tell(f"noise {noise:g}: {own.seconds:.4f} s, Opacus ({mode}) {other.seconds:.4f} s")
+                comparison = {
+                    f"{prefix}ratio": own.seconds / other.seconds,
+                    f"{prefix}cpu_ratio": own.cpu_seconds / other.cpu_seconds,
+                    f"{prefix}step_ms": 1000 * own.seconds,
+                    f"{prefix}opacus_step_ms": 1000 * other.seconds,
+                }
+                pairs.append(comparison)
+            result |= summarize(pairs)
 
     setup = {
         "parameters": sum(array.size for array in weights.values()),
-        "batch_size": batch_size,
+        "batch_size": case.batch_size,
         "steps": steps,
         "threads": threads,
     }
@@ -161,33 +156,58 @@ def measure_private_step(
     return {"model": model, **result, **setup, **control}
 
 
-def _opacus(
-    module: nn.Module, data: tuple[Tensor, Tensor], batch_size: int, mode: str
-) -> Callable[[float, Iterable[Any]], None]:
-    """Return a function that trains with Opacus, given a noise multiplier and batches."""
+def _records(case: _Case) -> tuple[Tensor, Tensor]:
+    """Return random inputs and labels, the same in each process."""
+    count = _BATCHES * case.batch_size
+    random = torch.Generator().manual_seed(0)
+    inputs = torch.randn(count, *case.record_shape, generator=random)
+    labels = torch.randint(10, (count,), generator=random)
+    return inputs, labels
+
+
+def _plan(case: _Case, noise: float, steps: int, seed: int) -> PrivateSteps:
+    """Return the Poisson batches of a run. Their sizes depend only on the seed."""
+    return PrivateSteps(
+        _BATCHES * case.batch_size,
+        case.batch_size,
+        1 / _BATCHES,
+        steps,
+        _CLIP,
+        noise,
+        GaussianMechanism(),
+        source=np.random.default_rng(seed).bytes,
+    )
+
+
+def _time_opacus(case: _Case, mode: str, noise: float, steps: int, seed: int) -> StepTime:
+    """Time a run in Opacus. Like FedCore's runs, it starts from untrained weights."""
+    warnings.filterwarnings("ignore", "Secure RNG turned off|Full backward hook")
+    inputs, labels = _records(case)
+    records = torch.utils.data.TensorDataset(inputs, labels)
+    module = case.module()
     loss = nn.CrossEntropyLoss()
     module, optimizer, *others = opacus.PrivacyEngine().make_private(
         module=module,
         optimizer=torch.optim.SGD(module.parameters(), lr=_LEARNING_RATE),
         criterion=loss,
-        data_loader=torch.utils.data.DataLoader(torch.utils.data.TensorDataset(*data), batch_size),
-        noise_multiplier=1.0,
+        data_loader=torch.utils.data.DataLoader(records, case.batch_size),
+        noise_multiplier=noise,
         max_grad_norm=_CLIP,
         grad_sample_mode=mode,
     )
     criterion = others[0] if mode == "ghost" else loss
+    batches = _plan(case, noise, steps, seed)
 
-    def train(noise: float, batches: Iterable[Any]) -> None:
-        optimizer.noise_multiplier = noise
-        for inputs, labels in batches:
-            criterion(module(inputs), labels).backward()
+    def train() -> None:
+        for batch in map(torch.from_numpy, batches):
+            criterion(module(inputs[batch]), labels[batch]).backward()
             optimizer.step()
             optimizer.zero_grad(set_to_none=True)
 
-    return train
+    return _timed(train, steps)
 
 
-def _timed(run: Callable[[], object], steps: int = 1) -> StepTime:
+def _timed(run: Callable[[], object], steps: int) -> StepTime:
     """Return the duration and the processor time of a step, in seconds."""
     start = time.perf_counter()
     processor = time.process_time()
