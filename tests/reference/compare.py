@@ -24,18 +24,20 @@ _MEMORY = Path("/dev/shm")
 
 
 def check_seed(seed):
-    """Raise AssertionError if the job of this seed differs from the reference.
+    """Raise AssertionError if the job of this seed differs from the reference."""
+    check_quietly(draw(seed))
 
-    The error has the job and its log as notes.
-    """
-    scenario, log = draw(seed), io.StringIO()
+
+def check_quietly(scenario):
+    """Like `check`, but attach the job and its log to an error instead of printing the log."""
+    log = io.StringIO()
     try:
         with redirect_stderr(log):
             check(scenario)
     except Exception as error:
         error.add_note(
             f"\n{log.getvalue()}\n{pprint.pformat(scenario, width=140)}\n"
-            f"replay: python -m tests.reference {seed}"
+            f"replay: python -m tests.reference {scenario.seed}"
         )
         raise
 

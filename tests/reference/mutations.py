@@ -1,13 +1,12 @@
 """Measure how much the random jobs detect: ``python -m tests.reference.mutations`` puts former bugs
 back, one at a time.
 
-Each bug goes into a temporary copy of the package, and the jobs of ``make test`` run until one of
-them differs from the reference.
+Each bug goes into a temporary copy of the package, and random jobs run until one of them differs
+from the reference. Store such a job in regressions.py, so that ``make test`` keeps finding the bug.
 """
 
 import sys
 
-from tests.reference.jobs import QUICK_RUN
 from tests.support.mutations import report, run_mutated
 
 MUTATIONS = {
@@ -59,23 +58,25 @@ MUTATIONS = {
     ),
 }
 """For each bug: the file, the correct text, and its replacement."""
-_FIRST_DIFFERENCE = f"""
-from tests.reference.compare import check_seed
-for seed in {QUICK_RUN}:
+STORED_JOBS = "regressions.REVEALING"
+RANDOM_JOBS = "map(jobs.draw, jobs.LONG_RUN[:1000])"
+_FIRST_DIFFERENCE = """
+from tests.reference import compare, jobs, regressions
+for scenario in {scenarios}:
     try:
-        check_seed(seed)
+        compare.check_quietly(scenario)
     except AssertionError as error:
-        print(f"seed {{seed}}: {{' '.join(str(error).split())[:100]}}")
+        print(f"seed {{scenario.seed}}: {{' '.join(str(error).split())[:100]}}")
         break
 """
 
 
-def find(file, correct, wrong):
-    """Return the first difference that the random jobs show after a replacement, or an empty
-    string.
+def find(replacement, scenarios):
+    """Return the first difference that `STORED_JOBS` or `RANDOM_JOBS` show after a replacement, or
+    an empty string.
     """
-    return run_mutated([(file, correct, wrong)], _FIRST_DIFFERENCE)
+    return run_mutated([replacement], _FIRST_DIFFERENCE.format(scenarios=scenarios))
 
 
 if __name__ == "__main__":
-    sys.exit(report(MUTATIONS, lambda bug: find(*MUTATIONS[bug]).strip()))
+    sys.exit(report(MUTATIONS, lambda bug: find(MUTATIONS[bug], RANDOM_JOBS).strip()))

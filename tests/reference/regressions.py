@@ -313,3 +313,182 @@ REGRESSIONS = [
         is_random=True,
     ),
 ]
+SPENT_BUDGETS_IN_A_TRIMMED_MEAN = Scenario(
+    675,
+    {
+        "rounds": 5,
+        "workers.replicas": 4,
+        "quorum.percent": 50,
+        "task.entrypoint": "tests.reference.task:AwkwardTask",
+        "privacy.epsilon": 0.5,
+        "privacy.metrics": [
+            {"name": "loss", "min": -1.0, "max": 9.0},
+            {"name": "auc", "max": 1.0},
+            {"name": "unknown", "max": 1.0},
+        ],
+        "simulation.clients": 6,
+        "workload.minEpochs": 0.4,
+        "quorum.graceSeconds": 10,
+        "transport.compression": True,
+        "quorum.minWorkers": 2,
+        "privacy.clip": 0.3,
+        "workload.policy": "fixed",
+        "simulation.clientsPerRound": 4,
+        "evaluation.metric": "auc",
+        "privacy.unit": "patient",
+        "aggregation.algorithm": "trimmedmean",
+        "aggregation.clipNorm": 0.4,
+        "aggregation.parameters": {"trim": "0.34", "group": "1"},
+        "task.parameters": {
+            "traits": "global-random mutating-evaluate nan-metric no-validation outlier",
+            "odd": "4 of 6",
+            "secret": "seeds",
+        },
+    },
+    Faults(worker_crashes={12}, coordinator_crashes={22, 7}, slow={(2, 1): 3.0}, failures={14}),
+    is_random=True,
+)
+REVEALING = [
+    Scenario(
+        0,
+        {
+            "rounds": 3,
+            "workers.replicas": 4,
+            "quorum.percent": 75,
+            "task.entrypoint": "tests.reference.task:AwkwardTask",
+            "workload.policy": "balanced",
+            "security.secureAggregation.minimumCohort": 4,
+            "seed": 2147483647,
+            "workers.evaluators": 2,
+            "aggregation.clipNorm": 0.4,
+            "task.initialWeights": "start.safetensors",
+            "security.secureAggregation.colluding": 2,
+            "aggregation.parameters": {},
+            "task.parameters": {
+                "traits": (
+                    "buffers dtypes fails-evaluation fewer-samples global-random nan-metric "
+                    "outlier statistics"
+                ),
+                "odd": "1 of 2",
+            },
+        },
+        Faults(
+            lost_requests={9, 3},
+            worker_crashes={10, 14},
+            slow={(0, 2): 2.0, (1, 2): 12.0},
+            failures={23},
+        ),
+        is_random=True,
+    ),
+    Scenario(
+        1,
+        {
+            "rounds": 3,
+            "workers.replicas": 4,
+            "quorum.percent": 75,
+            "task.entrypoint": "tests.reference.task:AwkwardTask",
+            "evaluation.metric": "loss",
+            "evaluation.patience": 1,
+            "strategy.entrypoint": "tests.reference.strategies:Maximum",
+            "evaluation.minDelta": 3.0,
+            "quorum.minWorkers": 2,
+            "workload.minEpochs": 0.4,
+            "security.secureAggregation.minimumCohort": 4,
+            "seed": 2147483647,
+            "evaluation.mode": "max",
+            "aggregation.parameters": {},
+            "task.parameters": {
+                "traits": (
+                    "diverges fails-evaluation global-random mutating-evaluate outlier statistics"
+                ),
+                "odd": "1 of 4",
+            },
+        },
+        Faults(worker_crashes={13}, slow={(2, 3): 2.0}),
+        is_random=True,
+    ),
+    Scenario(
+        5,
+        {
+            "rounds": 5,
+            "workers.replicas": 4,
+            "quorum.percent": 100,
+            "task.entrypoint": "tests.reference.task:AwkwardTask",
+            "privacy.epsilon": 0.5,
+            "strategy.entrypoint": "fedcore.strategy:FedAvg",
+            "privacy.unit": "patient",
+            "transport.compression": True,
+            "privacy.metrics": [
+                {"name": "loss", "min": -1.0, "max": 9.0},
+                {"name": "auc", "max": 1.0},
+                {"name": "unknown", "max": 1.0},
+            ],
+            "privacy.clip": 0.3,
+            "aggregation.parameters": {},
+            "task.parameters": {
+                "traits": (
+                    "buffers diverges-once dtypes fewer-samples mutating-evaluate "
+                    "no-validation personal"
+                ),
+                "odd": "3 of 4",
+                "secret": "seeds",
+            },
+        },
+        Faults(lost_requests={27, 4}, slow={(3, 2): 3.0}),
+        is_random=True,
+    ),
+    Scenario(
+        32,
+        {
+            "rounds": 3,
+            "workers.replicas": 4,
+            "quorum.percent": 75,
+            "task.entrypoint": "tests.reference.task:AwkwardTask",
+            "evaluation.metric": "loss",
+            "simulation.clients": 6,
+            "evaluation.mode": "max",
+            "evaluation.everyRounds": 0,
+            "transport.compression": True,
+            "simulation.clientsPerRound": 4,
+            "aggregation.serverOptimizer": "fedadam",
+            "workers.evaluators": 2,
+            "aggregation.parameters": {},
+            "task.parameters": {
+                "traits": "no-validation outlier personal statistics",
+                "odd": "0 of 6",
+            },
+        },
+        Faults(lost_requests={2, 5}, slow={(3, 2): 2.0, (1, 2): 2.0}),
+        is_random=True,
+    ),
+    Scenario(
+        127,
+        {
+            "rounds": 3,
+            "workers.replicas": 5,
+            "quorum.percent": 100,
+            "task.entrypoint": "tests.reference.task:AwkwardTask",
+            "workers.maxSamples": 200,
+            "simulation.clients": 9,
+            "strategy.entrypoint": "tests.reference.strategies:Drifting",
+            "seed": 1,
+            "coordinator.checkpoint.keep": 2,
+            "privacy.epsilon": 0.5,
+            "aggregation.parameters": {},
+            "task.parameters": {
+                "traits": "dtypes empty fewer-samples global-random mutating-evaluate personal",
+                "odd": "0 of 9",
+                "secret": "seeds",
+            },
+        },
+        Faults(
+            lost_requests={25},
+            lost_replies={1, 6},
+            coordinator_crashes={2, 22},
+            slow={(6, 2): 2.0},
+            failures={4},
+        ),
+        is_random=True,
+    ),
+]
+"""Together, these jobs reveal every bug in mutations.py. ``make test`` runs them."""

@@ -8,8 +8,8 @@ import pytest
 from support.tiers import slow_except
 from tests.reference.compare import check, check_seed, run
 from tests.reference.jobs import LONG_RUN, QUICK_RUN, SHORT_RUN, Faults, Scenario, draw, expand
-from tests.reference.mutations import MUTATIONS, find
-from tests.reference.regressions import REGRESSIONS
+from tests.reference.mutations import MUTATIONS, STORED_JOBS, find
+from tests.reference.regressions import REGRESSIONS, REVEALING, SPENT_BUDGETS_IN_A_TRIMMED_MEAN
 from tests.support.mutations import is_applicable
 
 _BATCH = 100
@@ -33,6 +33,11 @@ def test_job_equals_the_reference_with_all_large_buffers_on_disk(seed, monkeypat
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", REGRESSIONS, ids=lambda scenario: scenario.seed)
 def test_job_that_once_differed_equals_the_reference(scenario):
+    check(scenario)
+
+
+@pytest.mark.parametrize("scenario", REVEALING, ids=lambda scenario: scenario.seed)
+def test_job_that_reveals_a_former_bug_equals_the_reference(scenario):
     check(scenario)
 
 
@@ -93,10 +98,7 @@ def test_widened_words_equal_the_reference():
 
 @pytest.mark.slow
 def test_spent_budgets_end_a_simulation_whose_trimmed_mean_lacks_clients():
-    scenario = draw(675)
-    assert scenario.spec["aggregation.algorithm"] == "trimmedmean"
-    assert {"privacy.epsilon", "simulation.clients"} <= scenario.spec.keys()
-    check(scenario)
+    check(SPENT_BUDGETS_IN_A_TRIMMED_MEAN)
 
 
 @pytest.mark.seeds
@@ -109,7 +111,7 @@ def test_many_jobs_equal_the_reference(first):
 @pytest.mark.long
 @pytest.mark.parametrize("bug", MUTATIONS)
 def test_the_quick_run_finds_a_former_bug(bug):
-    assert find(*MUTATIONS[bug])
+    assert find(MUTATIONS[bug], STORED_JOBS)
 
 
 def test_each_former_bug_can_still_be_put_back():

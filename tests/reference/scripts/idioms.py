@@ -6,12 +6,14 @@ from textwrap import indent
 
 from tests.reference.jobs import Faults, Scenario
 
-QUICK_BALANCED_RUN = (6,)
-QUICK_RUN = (0, 2, 3, 17, 34)
-"""The seeds of `make test`. They find every bug in mutations.py."""
 SHORT_RUN = range(50)
 LONG_RUN = range(2000)
 RATE = 0.03
+BASE = {
+    "quorum.percent": 66,
+    "task.script.path": "train.py",
+    "task.script.args": ["{index}", "{epochs}"],
+}
 
 _LOADERS = {
     "in order": "DataLoader(Subset(data, rows), 4)",
@@ -136,6 +138,8 @@ def evaluate():
     losses = [(model["net"](inputs) - targets).square().mean().item() for inputs, targets in DataLoader(data, 12)]
     return {"samples": len(data), "loss": sum(losses) / 2}
 """  # noqa: E501
+PLAIN = {name: values[0] for name, values in (IDIOMS | LOOP_IDIOMS).items()}
+"""The first value of each idiom."""
 
 
 @dataclass(frozen=True)
@@ -198,14 +202,11 @@ def draw(seed):
     workers, rounds = rng.choice([1, 3]), rng.randint(2, 4)
     # A mean in float32 may differ from the reference in its last bit, which Adam would amplify.
     idioms["dtype"] = rng.choice(["float32", "float64"]) if workers == 1 else "float64"
-    spec = {
+    spec = BASE | {
         "rounds": rounds,
         "workers.replicas": workers,
         "workload.epochs": rng.randint(1, 3),
-        "quorum.percent": 66,
         "quorum.graceSeconds": 5,  # a straggler needs up to 2 s to learn that its round has closed
-        "task.script.path": "train.py",
-        "task.script.args": ["{index}", "{epochs}"],
     }
     requests = range(2, 2 * workers * (rounds + 1))
     faults = Faults(

@@ -7,7 +7,6 @@ of them differs from the reference.
 
 import sys
 
-from tests.reference.scripts.idioms import QUICK_BALANCED_RUN, QUICK_RUN
 from tests.support.mutations import report, run_mutated
 
 _SCRIPTS = "integrations/scripts"
@@ -68,14 +67,14 @@ MUTATIONS = {
     ],
 }
 """For each bug, its replacements: the file, the correct text, and the wrong one."""
-_FIRST_DIFFERENCE = f"""
+_FIRST_DIFFERENCE = """
 from tests.reference.scripts.compare import check
-from tests.reference.scripts.idioms import draw, draw_balanced
-for script, scenario in [*map(draw_balanced, {QUICK_BALANCED_RUN}), *map(draw, {QUICK_RUN})]:
+from tests.reference.scripts.regressions import REVEALING
+for script, scenario in REVEALING:
     try:
         check(script, scenario)
     except AssertionError as error:
-        print(f"seed {{scenario.seed}}: {{' '.join(str(error).split())[:100]}}")
+        print(f"seed {scenario.seed}: {' '.join(str(error).split())[:100]}")
         break
 """
 

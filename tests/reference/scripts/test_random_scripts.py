@@ -16,14 +16,14 @@ from tests.reference.scripts.idioms import (
     IDIOMS,
     LONG_RUN,
     LOOP_IDIOMS,
-    QUICK_BALANCED_RUN,
-    QUICK_RUN,
+    PLAIN,
     SHORT_RUN,
     draw,
     draw_balanced,
     write,
 )
 from tests.reference.scripts.mutations import MUTATIONS, find
+from tests.reference.scripts.regressions import REVEALING, SUPERSEDED_WHILE_TRAINING
 from tests.support.mutations import REPOSITORY
 
 pytest.importorskip("torch")
@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
 
 _BATCH = 100
 _ALL_IDIOMS = IDIOMS | LOOP_IDIOMS
-_PLAIN = {name: values[0] for name, values in _ALL_IDIOMS.items()} | {"dtype": "float64"}
+_PLAIN = PLAIN | {"dtype": "float64"}
 _LINEAR = "LinearLR(optimizer, 1.0, 0.0, total_iters=epochs)"
 _LINEAR_DECAY = """
 import itertools, sys, torch, fedcore
@@ -63,7 +63,12 @@ def job(options, **faults):
     )
 
 
-@pytest.mark.parametrize("seed", slow_except(SHORT_RUN, QUICK_RUN))
+@pytest.mark.parametrize(("script", "scenario"), REVEALING)
+def test_script_that_reveals_a_former_bug_equals_the_reference(script, scenario):
+    check(script, scenario)
+
+
+@pytest.mark.parametrize("seed", slow_except(SHORT_RUN, [1]))
 def test_script_equals_the_reference(seed):
     check_seed(seed)
 
@@ -107,7 +112,8 @@ def test_a_straggler_trains_fewer_whole_epochs():
     assert [epochs[number, 2] for number in (1, 2, 3)] == [1, 1, 1]
 
 
-@pytest.mark.parametrize("seed", slow_except(range(8), QUICK_BALANCED_RUN))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
 def test_balanced_script_equals_the_reference(seed):
     check(*draw_balanced(seed))
 
@@ -119,7 +125,7 @@ def test_many_balanced_scripts_equal_the_reference(seed):
 
 
 def test_a_straggler_may_read_its_stop_command_while_another_script_trains(monkeypatch):
-    """Force the order of threads in which seed 149 once failed on a busy machine."""
+    """Force the order of threads in which this job once failed on a busy machine."""
     sent, training, handled = threading.Event(), threading.Event(), threading.Event()
     stopped = set()
 
@@ -147,7 +153,7 @@ def test_a_straggler_may_read_its_stop_command_while_another_script_trains(monke
     monkeypatch.setattr(Connection, "recv", recv)
     monkeypatch.setattr(DataLoader, "__iter__", start_epoch)
     # The worker would wait for a script that pauses, so the two could not overlap.
-    script, scenario = draw(149)
+    script, scenario = SUPERSEDED_WHILE_TRAINING
     check(write(script.idioms | {"sync inside": False}), scenario)
     assert handled.is_set()
 
