@@ -7,7 +7,7 @@ gives the same result however it is run.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Self
 
 import numpy as np
@@ -23,6 +23,7 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.partial_work import correction
 from fedcore.client.state import StateStore, read_array
 from fedcore.protocol.messages import MAX_REASON_CHARS, OrderKind
+from fedcore.protocol.weighting import UpdateWeighting
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,6 +59,10 @@ class Contribution:
     own records."""
 
 
+def _unchanged(report: UpdateReport) -> UpdateReport:
+    return report
+
+
 @dataclass(frozen=True, slots=True)
 class UploadSettings:
     """How a trained model is clipped and encoded before it is uploaded.
@@ -67,20 +72,22 @@ class UploadSettings:
     clip_norm : float or None
         Maximum L2 norm of the update's delta.
     codec : Codec
-    weight : callable (samples) -> int
-        Returns the weight of an update: by default, the sample count that the site reveals.
+    weighting : UpdateWeighting
+    as_reported : callable (UpdateReport) -> UpdateReport
+        Returns a report with the amount of work that the site reveals.
     """
 
     clip_norm: float | None = None
     codec: Codec = PLAIN
-    weight: Callable[[int], int] = int
+    weighting: UpdateWeighting = field(default_factory=UpdateWeighting)
+    as_reported: Callable[[UpdateReport], UpdateReport] = _unchanged
 
     @classmethod
     def of_job(
         cls,
         welcome: Welcome,
         own_clip_norm: float | None = None,
-        weight: Callable[[int], int] = int,
+        as_reported: Callable[[UpdateReport], UpdateReport] = _unchanged,
     ) -> Self:
         """Return the settings of a job.
 
@@ -88,9 +95,12 @@ class UploadSettings:
         """
         limits = [limit for limit in (welcome.clip_norm, own_clip_norm) if limit is not None]
         codec = Quantization() if welcome.compression else PLAIN
-        if welcome.equal_weights:
-            weight = _equal_weight
-        return cls(min(limits, default=None), codec, weight)
+        weighting = UpdateWeighting(bool(welcome.equal_weights))
+        return cls(min(limits, default=None), codec, weighting, as_reported)
+
+    def weight(self, report: UpdateReport) -> int:
+        """Return the weight that the coordinator will give the update of this report."""
+        return self.weighting.weight(self.as_reported(report))
 
     @property
     def needs_base(self) -> bool:
@@ -172,7 +182,7 @@ class Client:
         if activity.superseded.is_set():
             return None
 
-        weight = self._upload.weight(report.samples)
+        weight = self._upload.weight(report)
         update = Update(ModelBytes(file.layout, file.body), base_model, weight, state=codec_state)
         if report.fraction < 1:
             scale_update(update.weights, update.base, correction(report.fraction))
@@ -267,10 +277,6 @@ class Client:
         for name, value in _select_prefix(_TASK_PREFIX, snapshot).items():
             self._state[name] = read_array(value)
         return _select_prefix(_CODEC_PREFIX, snapshot)
-
-
-def _equal_weight(_samples: int) -> int:
-    return 1
 
 
 def last_counted(order: Order) -> int:

@@ -117,7 +117,6 @@ class Aggregator:
         self._groups = spec.groups
         self._compresses_downloads = spec.compresses_downloads
         self._keeps_state = spec.aggregation.rule.keeps_state
-        self._has_equal_weights = spec.aggregation.has_equal_weights
         self._versions = versions
         self._release = release
         self._held_sums = held
@@ -202,7 +201,7 @@ class Aggregator:
 
     # -- adding updates ----------------------------------------------------------------------------
 
-    def add(self, upload: Upload, worker: str, samples: int, index: int) -> None:
+    def add(self, upload: Upload, worker: str, weight: int, index: int) -> None:
         """Queue an update to be clipped and added.
 
         If that fails, later updates are not added, and `finish` raises the error.
@@ -212,7 +211,7 @@ class Aggregator:
             upload.checked,
             upload.file.readinto_at,
             worker,
-            self._weight(samples),
+            weight,
             index,
             memory=upload.file.memory,
         )
@@ -229,9 +228,6 @@ class Aggregator:
         # or one has failed, whose error `finish` has to raise.
         if self._adding is None or (self._adding.done() and self._adding.exception() is None):
             self._adding = asyncio.get_running_loop().create_task(self._drain_queue())
-
-    def _weight(self, samples: int) -> int:
-        return 1 if self._has_equal_weights else samples
 
     def _take_queue(self) -> list[_AcceptedUpdate]:
         updates = self._queue
@@ -452,11 +448,10 @@ class Aggregator:
         )
 
     def resume_sum(self, updates: Sequence[tuple[int, int]]) -> None:
-        """Continue with the stored sum, given the index and samples of each worker in it."""
+        """Continue with the stored sum, given the index and weight of each worker in it."""
         assert self._held_sums is not None
         assert self._masked is not None
-        weights = [(index, self._weight(samples)) for index, samples in updates]
-        self._masked.load(open_reader(self._held_sums.words), weights)
+        self._masked.load(open_reader(self._held_sums.words), updates)
 
     def _unmask(self, version: int, masked: SecureSum) -> PrecisionLost | None:
         """Remove the masks from each group's sum. Return an event if tensors lost precision."""

@@ -300,10 +300,10 @@ class Runtime:
     def _apply_to_aggregator(self, effect: msg.Effect) -> None:
         """Carry out an effect that concerns the uploads, their sum or the next checkpoint."""
         match effect:
-            case msg.Merge(upload_id, worker, samples, index):
+            case msg.Merge(upload_id, worker, weight, index):
                 upload = self.uploads.take(upload_id)
                 assert upload is not None
-                self.aggregator.add(upload, worker, samples, index)
+                self.aggregator.add(upload, worker, weight, index)
             case msg.PersistSum(state):
                 self._run_in_background(self._persist_sum({**state, "code": self._code}))
             case msg.ResumeSum(updates):

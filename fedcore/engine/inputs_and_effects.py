@@ -309,7 +309,7 @@ class Merge:
 
     upload: str
     worker: str
-    samples: int
+    weight: int
     index: int
 
 
@@ -328,7 +328,7 @@ class ResumeSum:
     """Continue the open round with the sum that `PersistSum` stored before a restart."""
 
     updates: list[tuple[int, int]]
-    """Index and number of samples of each worker in the sum."""
+    """Index and weight of each worker in the sum."""
 
 
 @dataclass(frozen=True, slots=True)

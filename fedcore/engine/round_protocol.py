@@ -91,7 +91,8 @@ class PlainRounds(RoundProtocol):
         """Add the update."""
         assert isinstance(submission.kind, UploadedUpdate)
         upload = submission.kind.upload
-        self.state.emit(msg.Merge(upload, worker.name, submission.content.samples, worker.index))
+        weight = self.state.spec.weighting.weight(submission.content)
+        self.state.emit(msg.Merge(upload, worker.name, weight, worker.index))
         self.state.record_submission(worker, submission, Result.ACCEPTED, arrived)
 
     def conclude(self, current: Round, outcome: Outcome) -> Conclusion:

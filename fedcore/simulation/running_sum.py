@@ -105,7 +105,7 @@ class RunningSum:
             self._clip_after_decoding(checked, body),
             memory_reader(body),
             worker=f"client-{index}",
-            samples=self._upload.weight(report.samples),
+            samples=self._upload.weight(report),
             index=index,
             reported_samples=report.samples,
             metrics=ClientMetrics.of_training(report).values_or_nan,

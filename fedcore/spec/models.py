@@ -33,6 +33,7 @@ from fedcore.protocol.messages import (
     SecureAggregationTerms,
 )
 from fedcore.protocol.strategy import FLOWER_ENTRYPOINTS, StepOrder
+from fedcore.protocol.weighting import UpdateWeighting
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.compatibility import SECURE_CEL, conflict_rules, options_of, refused_requests
 from fedcore.spec.field_types import JOB_NAME, MAX_SEED, WEEK_SECONDS, YEAR_SECONDS, JobName
@@ -274,6 +275,11 @@ class Spec(Model):
     def min_fraction(self) -> float:
         """`min_epochs` as a fraction of the full work."""
         return self.min_epochs / self.workload.epochs
+
+    @property
+    def weighting(self) -> UpdateWeighting:
+        """How the updates are weighted in the mean."""
+        return UpdateWeighting(self.aggregation.has_equal_weights)
 
     @property
     def quantizes_uploads(self) -> bool:

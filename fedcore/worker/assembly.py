@@ -36,6 +36,7 @@ class WorkerAssembly:
     """The parts with which a worker takes part in its job."""
 
     client: Client | SimulatedClients
+    upload: UploadSettings
     protection: Protection
     """The protocol that decides in what form the client's updates leave the worker."""
     baselines: BaselineTrainer | None
@@ -111,7 +112,7 @@ def assemble(
     write_comparison: ComparisonWriter | None,
 ) -> WorkerAssembly:
     """Create the task and the other parts for a job whose terms have passed `check_welcome`."""
-    upload = UploadSettings.of_job(welcome, options.clip_norm, gate.weight)
+    upload = UploadSettings.of_job(welcome, options.clip_norm, gate.as_reported)
     # Only a simulation has terms for summing the updates of several clients.
     if welcome.client_sums is not None:
         return _assemble_simulation(create_task, welcome, options, upload)
@@ -145,7 +146,9 @@ def assemble(
         baselines = BaselineTrainer(
             create_task, welcome, options, evaluate, state_dir, write_comparison
         )
-    return WorkerAssembly(client, protection, baselines, options_in_effect(welcome, options))
+    return WorkerAssembly(
+        client, upload, protection, baselines, options_in_effect(welcome, options)
+    )
 
 
 def _assemble_simulation(
@@ -159,4 +162,6 @@ def _assemble_simulation(
     baselines = None
     if welcome.baselines:
         baselines = BaselineTrainer(create_task, welcome, options, clients.evaluate_each)
-    return WorkerAssembly(clients, Protection(), baselines, options_in_effect(welcome, options))
+    return WorkerAssembly(
+        clients, upload, Protection(), baselines, options_in_effect(welcome, options)
+    )

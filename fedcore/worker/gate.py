@@ -75,9 +75,9 @@ class Gate:
         """Round a sample count to the precision that the site reveals."""
         return samples
 
-    def weight(self, samples: int) -> int:
-        """Return the weight of the admitted request's update, given the task's sample count."""
-        return samples
+    def as_reported(self, report: UpdateReport) -> UpdateReport:
+        """Return the report of a training with the samples and the fraction that will be sent."""
+        return report
 
     def settle(self, order: Order, answer: Contribution) -> Contribution:  # noqa: ARG002 - for the subclass
         """Record the task's answer to the admitted request, and return what may be sent of it."""

@@ -84,6 +84,7 @@ class OrderPipeline:
     ) -> None:
         """Keep the worker's parts, and start without any remembered answer."""
         self._client = assembly.client
+        self._upload = assembly.upload
         self._protection = assembly.protection
         self._baselines = assembly.baselines
         self._options_in_effect = assembly.options_in_effect
@@ -262,7 +263,7 @@ class OrderPipeline:
         update = Update(
             ModelBytes(base.layout, stored.weights),
             ModelBytes(base.layout, base.body),
-            stored.report.samples,
+            self._upload.weight(stored.report),
         )
         sealed = self._protection.codec.encode(update)
         assert isinstance(sealed, SealedUpdate), "the update has passed the same checks before"

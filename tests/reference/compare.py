@@ -137,7 +137,7 @@ def check(scenario):
         names = [f"{'site' if index < job.sites else 'worker'}-{index}" for index in sorted(absent)]
         assert record.summary["workers_left_out"] == names, "workers_left_out in the summary"
     unknown = (
-        find_unknown_clients(job, record, expected) if scenario.faults.worker_crashes else set()
+        find_unknown_clients(job, record, expected) if scenario.faults.killed_workers else set()
     )
     clients = {index: client for index, client in expected.clients.items() if index not in unknown}
     for index in range(job.clients, job.clients + job.evaluators):
@@ -283,7 +283,7 @@ def check_participation(scenario, job, record, timing, expected):
                 may_have_trained = number > 1 or is_resumed
                 dropouts = (
                     len(rejected)
-                    + len(scenario.faults.worker_crashes)
+                    + scenario.faults.killed_workers
                     + (job.private and may_have_trained) * job.clients
                 )
                 assert one.counted <= set(one.order[: job.per_round + dropouts]), (

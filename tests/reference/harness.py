@@ -217,6 +217,7 @@ class WorkerProcess:
         self._options = options
         self._send = cluster.request
         self.killed = False
+        self._dies_when_it_answers = False
         self._resume, self._paused = threading.Lock(), threading.Lock()
         self._resume.acquire()
         self._paused.acquire()
@@ -285,6 +286,8 @@ class WorkerProcess:
         """
         repeated = (client, work.round) in self.record.trainings
         self.record.trainings[client, work.round] = self._options.index, work.epochs
+        if not repeated and self._cluster.crashes_after_training(client, work.round):
+            self._dies_when_it_answers = True
         if work.time_is_up is None:
             self._heartbeat.work(self._cluster.training_seconds(client, work.round))
             return repeated, 1.0
@@ -303,7 +306,12 @@ class WorkerProcess:
         if seconds > 2:
             self._heartbeat.beat()
 
+    def _begin_answer(self):
+        self.killed |= self._dies_when_it_answers
+
     def call(self, method, params, **_timeouts):
+        if method == "fedcore.submit":
+            self._begin_answer()
         registers = method in {"fedcore.register", "fedcore.challenge"}
         return self._await(
             partial(self._send, registers=registers),
@@ -365,6 +373,7 @@ class WorkerProcess:
                 )
             return status, UploadReply.from_body(reply.to_body())
 
+        self._begin_answer()
         status, reply = self._await(
             partial(self._send, if_lost=partial(put, stop=part.start + len(part) // 3)), put
         )
@@ -494,6 +503,9 @@ class Cluster:
         """
         usual = random.Random(f"{self._scenario.seed}:{client}:{round_number}").uniform(0.6, 1.4)
         return usual + self._scenario.faults.slow.get((client, round_number), 0.0)
+
+    def crashes_after_training(self, client, round_number):
+        return (client, round_number) in self._scenario.faults.crashes_after_training
 
     async def run(self):
         """Run the job to its end, and continue it if the faults have ended it."""

@@ -64,6 +64,7 @@ OPTIONS = {
     "evaluation.minDelta": [3.0],
     "evaluation.baselines": [True],
     "aggregation.algorithm": ["fedavg", "trimmedmean"],
+    "aggregation.weighting": ["samples", "equal"],
     "aggregation.serverOptimizer": [*OPTIMIZERS],
     "aggregation.parameters": [True],
     "aggregation.maxNorm": [8.0],
@@ -96,7 +97,7 @@ NOT_DRAWN = {
         "a script is a process; see tests/integrations/scripts",
     ),
     **dict.fromkeys(
-        ["workload.steps", "workload.proximalMu", "aggregation.weighting"],
+        ["workload.steps", "workload.proximalMu"],
         "tests/tasks/algorithms has a reference of its own for them, with a TorchTask",
     ),
     "task.parameters": "they carry the traits of the task",
@@ -177,7 +178,10 @@ _CHANCES = {
     "aggregation.clipNorm": 0.35,
     "simulation.clients": 0.35,
     "simulation.clientsPerRound": 0.5,
-    "workers.sites": 0.1,
+    "workers.sites": 0.3,
+    "workers.replicas": 0.5,
+    "workload.policy": 0.5,
+    "aggregation.weighting": 0.5,
     "privacy.unit": 0.7,
     "privacy.epsilon": 0.15,
     "privacy.metrics": 0.6,
@@ -186,6 +190,8 @@ _CHANCES = {
 """How often a field is set, if not in a quarter of the jobs."""
 _TRAIT_CHANCES = {
     "large": 0.1,
+    "dominant": 0.3,
+    "fewer-samples": 0.3,
     "empty": 0.3,
     "oversized": 0.2,
     "miscounts": 0.25,
@@ -218,6 +224,9 @@ class Faults:
     lost_requests: set[int] = field(default_factory=set)
     lost_replies: set[int] = field(default_factory=set)
     worker_crashes: set[int] = field(default_factory=set)
+    crashes_after_training: set[tuple[int, int]] = field(default_factory=set)
+    """By client and round: its worker dies when it first sends the result, which a site has stored
+    by then."""
     coordinator_crashes: set[int] = field(default_factory=set)
     slow: dict[tuple[int, int], float] = field(default_factory=dict)
     """Additional seconds of training, by client and round."""
@@ -232,6 +241,10 @@ class Faults:
 
     def __bool__(self):
         return any(vars(self).values())
+
+    @property
+    def killed_workers(self):
+        return len(self.worker_crashes) + len(self.crashes_after_training)
 
 
 @dataclass
@@ -388,6 +401,9 @@ def draw(seed, fixed=None):
         )
     if job.private:  # the task would list all its patients
         traits -= {"miscounts"}
+    # It would need several batches, or be refused.
+    if job.private or job.max_client_samples < 250:
+        traits -= {"dominant"}
     if job.simulated and "diverges-once" in traits:  # a simulated client has no second try
         traits ^= {"diverges-once"}
     parameters = {
@@ -417,6 +433,9 @@ def draw(seed, fixed=None):
     if generator.random() < 0.1:  # a client that is always slow
         index = generator.randrange(job.clients)
         faults.slow |= {(index, number): 2.2 for number in range(1, job.rounds + 1)}
+    if job.sites and generator.random() < 0.5:
+        site = generator.randrange(job.sites)
+        faults.crashes_after_training = {(site, generator.randint(1, job.rounds))}
     if generator.random() < 0.15:
         faults.failures = {
             generator.randrange(spec["workers.replicas"] * job.rounds * (8 if job.secure else 2))

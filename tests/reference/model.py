@@ -66,6 +66,7 @@ class Job:
             get("evaluation.baselines", False),
         )
         self.algorithm = get("aggregation.algorithm", "fedavg")
+        self.has_equal_weights = get("aggregation.weighting") == "equal"
         self.strategy = get("strategy.entrypoint", "").partition(":")[2]
         self.strategy_scale, self.visits = (
             float(get("strategy.parameters", {}).get("scale", 1)),
@@ -142,6 +143,8 @@ class Update:
     loss: dict
     state: dict | list
     residual: dict | None = None
+    weight: int = 0
+    """In the mean."""
 
 
 @dataclass
@@ -607,6 +610,7 @@ class Client:
         update = self.train(
             base, round_number, epochs, derive_seed("train", job.seed, self.index, round_number)
         )
+        update.weight = 1 if job.has_equal_weights else update.samples
         if epochs < job.epochs:
             factor = 1 / math.sqrt(epochs / job.epochs)
             for name in trained:
@@ -643,7 +647,9 @@ def is_out_of_proportion(job, client, everyone):
 
     An explicit limit allows that.
     """
-    is_weighted = job.algorithm != "trimmedmean" and not job.client_private
+    is_weighted = job.algorithm != "trimmedmean" and not (
+        job.client_private or job.has_equal_weights
+    )
     others = sum(one.samples for one in everyone) - client.samples
     is_unlimited = job.max_client_samples == math.inf
     return is_weighted and is_unlimited and not job.simulated and 0 < 1000 * others < client.samples
@@ -680,9 +686,9 @@ def scaled_mean(kept_bits, base, name, cohorts, counted):
     """Round the weighted deltas to a step that fits the largest one in their cohort, which is a
     list of updates, and add them up.
     """
-    total, divisor = 0.0, sum(update.samples for update in counted)
+    total, divisor = 0.0, sum(update.weight for update in counted)
     for cohort in cohorts:
-        deltas = {one.client: (wide(one.weights[name]) - base, one.samples) for one in cohort}
+        deltas = {one.client: (wide(one.weights[name]) - base, one.weight) for one in cohort}
         bits = [
             math.frexp(np.abs(delta).max())[1] + math.ceil(math.log2(weight))
             for delta, weight in deltas.values()
@@ -943,7 +949,7 @@ def run(job, create_task, timing, start_file, secrets):
             metrics={} if job.client_private else values_of(pool_groups(job, losses)),
         )
 
-        weights = [update.samples for update in updates]
+        weights = [update.weight for update in updates]
         # again: quantization and rounding can lengthen a delta
         if job.clip_norm is not None and not job.secure:
             for update in updates:

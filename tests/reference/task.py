@@ -32,6 +32,7 @@ TRAITS = {
     ),
     "no-validation": "client 0 has no validation data",
     "fewer-samples": "trains on fewer samples than it has registered",
+    "dominant": "client 1 has nine times the usual samples of all others together",
     "empty": "the odd client has no samples",
     "oversized": "the odd client has more samples than workers.maxSamples allows, if that is set",
     "miscounts": "the odd client claims a million samples, unless it is empty or oversized",
@@ -97,6 +98,9 @@ class AwkwardTask:
             return 0 if "empty" in self.traits else 250
         if self.odd and "miscounts" in self.traits:
             return 1_000_000
+        if self.index == 1 and "dominant" in self.traits and self.context.replicas > 1:
+            others = set(range(self.context.replicas)) - {self.index}
+            return 9 * sum(SAMPLES[index % len(SAMPLES)] for index in others)
         return SAMPLES[self.index % len(SAMPLES)]
 
     def eval_samples(self):

@@ -88,6 +88,31 @@ def test_a_very_slow_site_does_the_least_work_from_round_one_on(mode, least):
     assert record.summary["participation"]["site-0"]["epochs"] == pytest.approx(3 * least)
 
 
+_AGGREGATION = {
+    "by samples": {},
+    "equal weights": {"aggregation.weighting": "equal"},
+    "balanced": {"workload.policy": "balanced"},
+    "balanced equal weights": {"workload.policy": "balanced", "aggregation.weighting": "equal"},
+    "clipping": {"aggregation.clipNorm": 0.4},
+    "compression": {"transport.compression": True},
+    "server optimizer": {"aggregation.serverOptimizer": "fedadam"},
+    "strategy": {
+        "strategy.entrypoint": "fedcore.strategy:FedAvg",
+        "aggregation.weighting": "equal",
+    },
+}
+
+
+@pytest.mark.parametrize("mode", slow_except(["off", "required"], ["required"]))
+@pytest.mark.parametrize("name", slow_except(_AGGREGATION, ["balanced equal weights"]))
+def test_a_restarted_site_resends_its_update_with_the_same_weight(name, mode, capsys):
+    options = {"workers.sites": True, "security.secureAggregation.mode": mode}
+    spec = expand(options | _AGGREGATION[name])
+    spec["task.parameters"] = {"traits": "dominant personal", "odd": ""}
+    check(Scenario(0, spec, Faults(crashes_after_training={(1, 2)}, slow={(1, 2): 9.0})))
+    assert "resubmit" in capsys.readouterr().err
+
+
 @pytest.mark.slow
 def test_widened_words_equal_the_reference():
     options = {"workers.replicas": 17, "rounds": 2, "aggregation.clipNorm": 0.4}

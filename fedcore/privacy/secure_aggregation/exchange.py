@@ -56,6 +56,8 @@ class HeldSum(BaseModel):
     outcome: Outcome
     updates: list[UpdateReceived]
     """Events of the updates in the sum, for the log of the coordinator that unmasks it."""
+    weights: dict[int, int]
+    """The weight of each update in the sum, by index."""
     rollbacks: int = 0
     code: str | None = None
     """The code that has computed the updates. It is added when the sum is stored."""
@@ -143,8 +145,8 @@ class MaskedExchange(WorkerExchange):
         assert kind.masking is not None
         self.sum.add_upload(worker.index, kind.masking.exponents)
         self._uploads[worker.index] = _MaskedUpload(worker, submission, arrived)
-        samples = submission.content.samples
-        self._state.emit(msg.Merge(kind.upload, worker.name, samples, worker.index))
+        weight = self._state.spec.weighting.weight(submission.content)
+        self._state.emit(msg.Merge(kind.upload, worker.name, weight, worker.index))
 
     def reject_upload(self, index: int) -> bool:
         """Stop waiting for the masked update of a member, and return whether it was awaited."""
@@ -231,16 +233,19 @@ class MaskedExchange(WorkerExchange):
         current.grace_ends_at = None
 
         updates = []
+        weights = {}
         for index in masked.counted:
             worker, submission, arrived = self._uploads[index]
             event = self._state.record_submission(worker, submission, Result.ACCEPTED, arrived)
             assert event is not None
             updates.append(event)
+            weights[index] = self._state.spec.weighting.weight(submission.content)
         held = HeldSum(
             round=current,
             sum=masked,
             outcome=self._outcome,
             updates=updates,
+            weights=weights,
             rollbacks=self._rollbacks,
         )
         self._state.emit(msg.PersistSum(held.model_dump(mode="json")))

@@ -187,7 +187,7 @@ class MaskedMean:
     def load(self, read_at: ReadAt, updates: Sequence[tuple[int, int]]) -> None:
         """Restore the sums from the bytes of `dump`.
 
-        ``updates`` has the index and sample count of each worker in them.
+        ``updates`` has the index and weight of each worker in them.
         """
         groups = sorted({self._group_of[index] for index, _ in updates})
         saved_sums = [

@@ -347,10 +347,6 @@ class SecureRounds(RoundProtocol):
         )
         state.enter(Stage.SUMMING, now)
 
-        updates = [
-            (index, event.samples or 0)
-            for index, event in zip(held.sum.counted, held.updates, strict=True)
-        ]
-        state.emit(msg.ResumeSum(updates))
+        state.emit(msg.ResumeSum(list(held.weights.items())))
         state.effects += held.updates  # this process logs the events of the stored updates
         return True

@@ -61,6 +61,7 @@ to look."""
 _TOO_FEW_SAMPLES = "it has fewer samples than its dataset requires"
 """Unlike `REFUSED`, this is not the coordinator's fault, so the job does not need to be approved
 again."""
+_FRACTION_DIGITS = 1
 _EVALUATION = "(evaluation)"
 """A key that no method can have as its name."""
 
@@ -325,9 +326,10 @@ class PolicyGate(Gate):
         step = self._policy.reveal.round_samples_to
         return samples if samples <= 0 else max(step, (samples + step // 2) // step * step)
 
-    def weight(self, samples: int) -> int:
-        """Return the registered count, since the task's own could depend on the model."""
-        return self._count(self._method, samples)
+    def as_reported(self, report: UpdateReport) -> UpdateReport:
+        """Use the registered count, since the task's own could depend on the model."""
+        samples = self._count(self._method, report.samples)
+        return _with_rounded_fraction(report).model_copy(update={"samples": samples})
 
     def _count(self, method: str, samples: int) -> int:
         """Return the sample count that leaves the site in place of the task's."""
@@ -407,7 +409,7 @@ class PolicyGate(Gate):
         if shortage:
             return shortage
         # A fixed count leaves in place of the task's. Only plain training tolerates a difference.
-        weight = self.weight(samples)
+        weight = self._count(self._method, samples)
         if weight != self.rounded(samples):
             if self._method != "train":  # the strategy relies on this weight
                 return (
@@ -421,7 +423,9 @@ class PolicyGate(Gate):
         """Replace the task's counts, and remove the metrics of too few samples."""
         needed = self._grant.dataset.rules.min_count
         changes: dict[str, Any] = {
-            "samples": self.weight(report.samples) if self._method else self._registered.samples,
+            "samples": self.as_reported(report).samples
+            if self._method
+            else self._registered.samples,
             "eval_samples": self._count(_EVALUATION, report.eval_samples) if self._evaluates else 0,
             "scores": tuple(
                 score.model_copy(update={"samples": self._count(_EVALUATION, score.samples)})
@@ -483,13 +487,12 @@ class PolicyGate(Gate):
         """Report only that of a training, in tenths, because the exact fraction shows the number of
         batches.
         """
-        return round(done, 1) if self._method else 0.0
+        return round(done, _FRACTION_DIGITS) if self._method else 0.0
 
     def clear_report(self, order: Order, answer: Contribution) -> UpdateReport:
         """Return the listed fields of a report, once the audit log has them on disk."""
         report = allowlist.only(super().clear_report(order, answer), allowlist.PLAIN_REPORT)
-        if report.fraction < 1:
-            report = report.model_copy(update={"fraction": self.clear_progress(report.fraction)})
+        report = _with_rounded_fraction(report)
         is_protocol_step = order.kind is OrderKind.SUM and answer.body is None
         if is_protocol_step:
             self._log_sum(order, report)
@@ -645,3 +648,10 @@ def _dump(report: UpdateReport) -> dict[str, Any]:
 def _data_bytes(file: memoryview | None) -> int:
     """Return the size of the arrays in a safetensors file."""
     return 0 if file is None else file.nbytes - header_size(bytes(file[:PREFIX_BYTES]))
+
+
+def _with_rounded_fraction(report: UpdateReport) -> UpdateReport:
+    """Round the fraction of the work, because the exact one shows the number of batches."""
+    if report.fraction == 1:
+        return report
+    return report.model_copy(update={"fraction": round(report.fraction, _FRACTION_DIGITS)})
