@@ -9,7 +9,7 @@ from fedcore.engine.evaluation import evaluation_of, summarize_evaluation
 from fedcore.engine.exchange import WorkerExchange
 from fedcore.engine.quorum import closing_outcome, grace_seconds
 from fedcore.engine.round import Answered, Participant, Round
-from fedcore.engine.sampling import expects_return
+from fedcore.engine.sampling import available, expects_return
 from fedcore.engine.state import Stage, rounded, rounded_or_none
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.events import (
@@ -123,17 +123,15 @@ class TrainingRounds:
         self._state.rejoin.expected.discard(worker.index)
         return participant
 
-    def _participant(self, worker: Worker, now: float) -> Participant:
+    def _participant(self, worker: Worker) -> Participant:
         """Return a worker's `Participant`, adding the worker to the round if necessary.
 
-        The round does not wait for a worker that joins late, except right after a restart, when all
-        workers do.
+        The round does not wait for a worker that joins this way.
         """
         participants = self._round.participants
         if worker.index in participants:
             return participants[worker.index]
-        is_rejoining = now < self._state.rejoin.until
-        return self._join(worker, waited_for=is_rejoining)
+        return self._join(worker, waited_for=False)
 
     def send_order(self, worker: Worker, now: float) -> Order | None:
         """Return the training order for a worker that asks for one, and record it as sent.
@@ -148,7 +146,7 @@ class TrainingRounds:
         # `_participant` adds a worker that is not a participant yet.
         if state.samples_workers and worker.index not in current.participants:
             return None
-        participant = self._participant(worker, now)
+        participant = self._participant(worker)
         if participant.answered is not None:
             return None
 
@@ -312,7 +310,7 @@ class TrainingRounds:
             return
 
         current = self._round
-        participant = self._participant(worker, now)
+        participant = self._participant(worker)
         current.accept(worker.index, ClientMetrics.of_training(content), now)
         if current.evaluate_base:
             evaluation = evaluation_of(state.spec, worker, content)
@@ -329,10 +327,7 @@ class TrainingRounds:
     def decline(self, worker: Worker, decline: Decline) -> None:
         """Let a worker skip the open round."""
         current = self._round
-        participant = current.participants.get(worker.index)
-        if participant is None:
-            # Add the worker only to record its refusal.
-            participant = self._join(worker, waited_for=False)
+        participant = self._participant(worker)
         participant.answered = Answered.DECLINED
         participant.decline = decline
         self._state.record(
@@ -407,8 +402,9 @@ class TrainingRounds:
         """Return the round's outcome, or None while it needs more updates."""
         state = self._state
         current = self._round
-        if state.samples_workers and current.quorum_at is None:
-            self._replace_dropouts(now)
+        for worker in self._find_newcomers(now):
+            self._join(worker, waited_for=True)
+            state.changed = True
 
         usable = self._count_usable()
         if usable >= state.required:
@@ -431,10 +427,20 @@ class TrainingRounds:
             state.changed = True
         return None
 
-    def _replace_dropouts(self, now: float) -> None:
-        for worker in self._protocol.sample(self._round, now):
-            self._join(worker, waited_for=True)
-            self._state.changed = True
+    def _find_newcomers(self, now: float) -> list[Worker]:
+        """Return the workers that become participants after the round has opened."""
+        state = self._state
+        # After a restart, the round has opened without workers. They join as they register,
+        # because one that is still training asks for no order until it is done.
+        if now < state.rejoin.until:
+            return self._protocol.sample(self._round, now)
+        # A sample is refilled until the round has its quorum.
+        if state.samples_workers:
+            has_quorum = self._round.quorum_at is not None
+            return [] if has_quorum else self._protocol.sample(self._round, now)
+        # A process that has outlived the last coordinator has trained on, however late it returns.
+        returned = available(state, self._round, sorted(state.rejoin.expected))
+        return [worker for worker in returned if worker.registration_kind == "reconnect"]
 
     def _count_usable(self) -> int:
         """Return how many of the accepted updates count towards the quorum."""

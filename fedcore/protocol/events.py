@@ -369,7 +369,8 @@ class UpdateReceived(Event):
     reason: str = ""
     """Check that a rejected update failed."""
     round_trip_s: float | None = None
-    """From sending the order to the last byte of the update."""
+    """From sending the order to the last byte of the update. Unknown for an update that was
+    trained before a restart, and sent again."""
     train_s: float | None = None
     """Training time that the worker reported."""
     wait_s: float | None = None

@@ -261,9 +261,9 @@ def check_participation(scenario, job, record, timing, expected):
         has_counted = client in timing.on_time.get(number, ())
         assert epochs <= job.epochs
         assert epochs >= job.min_epochs or not has_counted
-    is_only_slow = (
-        not replace(scenario.faults, slow={}) and "diverges" not in job.parameters["traits"]
-    )
+    # A restart of the coordinator costs no healthy worker its place in a round.
+    other_faults = replace(scenario.faults, slow={}, coordinator_crashes=set())
+    is_only_slow = not other_faults and "diverges" not in job.parameters["traits"]
     is_resumed = any(event["event"] == "coordinator_resumed" for event in record.events)
     for number, one in expected.rounds.items():
         where = f"round {number}: {one}"

@@ -384,6 +384,14 @@ def required_updates(spec):
     return max(spec.get("quorum.minWorkers", 1), math.ceil(spec["quorum.percent"] * asked / 100))
 
 
+def _draw_restart_in_long_round(generator, job):
+    """Kill the coordinator while a client trains for longer than the others need to return."""
+    client = generator.randrange(job.clients)
+    slow = {(client, number): 40.0 for number in range(1, job.rounds + 1)}
+    # The slow client sends 20 heartbeats in each round.
+    return Faults(coordinator_crashes={generator.randrange(20 * job.rounds)}, slow=slow)
+
+
 def draw(seed, fixed=None):
     generator = random.Random(f"scenario:{seed}")
     spec = expand(draw_options(seed, fixed))
@@ -433,6 +441,8 @@ def draw(seed, fixed=None):
     if generator.random() < 0.1:  # a client that is always slow
         index = generator.randrange(job.clients)
         faults.slow |= {(index, number): 2.2 for number in range(1, job.rounds + 1)}
+    if generator.random() < 0.1:
+        faults = _draw_restart_in_long_round(generator, job)
     if job.sites and generator.random() < 0.5:
         site = generator.randrange(job.sites)
         faults.crashes_after_training = {(site, generator.randint(1, job.rounds))}

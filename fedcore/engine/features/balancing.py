@@ -10,6 +10,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine.feature import Feature
+from fedcore.engine.round_trips import is_resent
 from fedcore.engine.state import rounded
 from fedcore.engine.workload import Flexibility, Pace, median_training, plan_round
 from fedcore.protocol.messages import OrderKind
@@ -196,8 +197,7 @@ def _flexibility(worker: Worker, spec: Spec) -> Flexibility:
 def _measure(participant: Participant, content: ReportContent) -> Pace | None:
     """Return the pace that an accepted update shows, if it shows one."""
     trip_seconds = participant.trip_seconds
-    # An update that was trained before a restart of the coordinator comes back in no time.
-    if trip_seconds is None or trip_seconds < content.seconds / 2:
+    if trip_seconds is None or is_resent(trip_seconds, content.seconds):
         return None
     # A worker need not report its time.
     train_seconds = max(content.seconds or trip_seconds, _MIN_SECONDS)
