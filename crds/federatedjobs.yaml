@@ -764,7 +764,7 @@ spec:
                   proximalMu: 0.0
                 properties:
                   policy:
-                    description: '``fixed``: every worker trains ``epochs``, and a round waits for the slowest. ``balanced``: slow workers stop early and scale up their updates, so that a round takes about as long as the median worker needs.'
+                    description: '``fixed``: every worker trains ``epochs``, and a round waits for the slowest. ``balanced``: slow workers stop early, so that a round takes about as long as the median worker needs. Their updates get more weight in return.'
                     type: string
                     enum: [fixed, balanced]
                     default: fixed
@@ -1173,7 +1173,7 @@ spec:
               rule: '!((has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0) && has(self.simulation))'
             - message: 'quorum.workersPerRound cannot be used with simulation: it needs a worker for each client, but a worker trains many clients; use simulation.clientsPerRound'
               rule: '!(has(self.quorum.workersPerRound) && has(self.simulation))'
-            - message: 'workload.policy balanced cannot be used with simulation: it needs slow workers to stop early and scale up their updates, but a simulation does not model speed; set workload.policy to fixed'
+            - message: 'workload.policy balanced cannot be used with simulation: it needs slow workers to stop early and get more weight, but a simulation does not model speed; set workload.policy to fixed'
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.simulation))'
             - message: 'workers.sites cannot be used with simulation: it needs a worker for each client, but a worker trains many clients; remove one of the two'
               rule: '!(has(self.workers.sites) && size(self.workers.sites) > 0 && has(self.simulation))'
@@ -1181,6 +1181,8 @@ spec:
               rule: '!(has(self.task.script) && has(self.simulation))'
             - message: 'privacy.unit client cannot be used with aggregation.algorithm trimmedmean: it needs the sum of the updates, but the trimmed mean drops values depending on the others; remove one of the two'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
+            - message: 'workload.policy balanced cannot be used with aggregation.algorithm trimmedmean: it needs slow workers to stop early and get more weight, but the trimmed mean ignores weights; set workload.policy to fixed'
+              rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
             - message: 'aggregation.maxNorm cannot be used with privacy.unit client: it needs to publish something about the norm of each update, but client-level privacy publishes only the noisy mean, for which privacy.clip limits each update; remove one of the two'
               rule: '!(has(self.aggregation.maxNorm) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
             - message: 'privacy.metrics cannot be used with privacy.unit client: it needs workers that add noise themselves, but with client-level privacy, only the coordinator adds noise; remove it, or use privacy.revealMetrics for public data'
@@ -1215,7 +1217,7 @@ spec:
               rule: '!(has(self.task.script) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'evaluation.baselines cannot be used with privacy: it needs to train and evaluate without noise, but the privacy budget does not cover that; remove one of the two'
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.privacy))'
-            - message: 'workload.policy balanced cannot be used with privacy: it needs slow workers to stop early and scale up their updates, but that would scale up the noise too; set workload.policy to fixed'
+            - message: 'workload.policy balanced cannot be used with privacy: it needs slow workers to stop early and get more weight, but the noise is calibrated for the full work and the usual weights; set workload.policy to fixed'
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.privacy))'
             - message: 'task.script cannot be used with privacy: it currently needs to train and evaluate without noise, but the privacy budget does not cover that; write the script as a task (task.entrypoint)'
               rule: '!(has(self.task.script) && has(self.privacy))'
@@ -1227,7 +1229,7 @@ spec:
               rule: '!(has(self.evaluation.patience) && has(self.evaluation.everyRounds) && self.evaluation.everyRounds in [0])'
             - message: 'workload.steps cannot be used with task.script: it needs to end a round after a number of steps, but a script has its own loop; remove it; a script can call fedcore.sync after any number of steps'
               rule: '!(has(self.workload.steps) && has(self.task.script))'
-            - message: 'workload.policy balanced cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs slow workers to stop early and scale up their updates, but control variates assume the full work; set workload.policy to fixed'
+            - message: 'workload.policy balanced cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs slow workers to stop early and get more weight, but control variates assume the full work; set workload.policy to fixed'
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
           status:
             description: State of the job, written by the operator.

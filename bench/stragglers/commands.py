@@ -28,7 +28,7 @@ def stragglers(
         list[str] | None,
         typer.Option(
             metavar="RULE",
-            help="Try balanced, uncorrected or inverse on a virtual clock. Repeatable.",
+            help="Try a rule of bench/stragglers/virtual.py on a virtual clock. Repeatable.",
         ),
     ] = None,
     rounds: Annotated[int, typer.Option(min=3, help="Number of rounds of the control.")] = 20,
@@ -48,6 +48,31 @@ def stragglers(
 
     scenarios = scenario or ["skewed", "own-digits"]
     require_known("--scenario", scenarios, SCENARIOS)
-    require_known("--virtual", virtual or [], RULES)
+    require_known("--virtual", virtual or [], sorted(RULES.keys() - {"fixed"}))
     comparison = Comparison(rounds, seeds, epoch_seconds, virtual)
     report(measure_stragglers(comparison, scenarios, plot))
+
+
+@app.command()
+def stability(
+    *,
+    regressions: Annotated[
+        int, typer.Option(min=0, help="Number of federations with linear and logistic models.")
+    ] = 200,
+    transformers: Annotated[
+        int, typer.Option(min=0, help="Number of federations with a small transformer.")
+    ] = 3,
+    rule: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="A rule of bench/stragglers/virtual.py. Repeatable.", show_default="balanced"
+        ),
+    ] = None,
+) -> None:
+    """Compare the loss of balanced with that of waiting, in random federations."""
+    from bench.stragglers.random_federations import measure_stability
+    from bench.stragglers.virtual import RULES
+
+    rules = rule or ["balanced"]
+    require_known("--rule", rules, RULES)
+    report(measure_stability(regressions, transformers, rules))

@@ -1,4 +1,4 @@
-"""A real job of eight workers, whose slowness is a sleep after each batch."""
+"""A real job in which a worker's slowness is a sleep after each batch."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class RealJob:
             "rounds": self.rounds,
             "seed": seed,
             "task": {"entrypoint": "sites:task", "parameters": parameters},
-            "workers": {"replicas": sites.SITES},
+            "workers": {"replicas": len(sites.SCENARIOS[self.scenario].sizes)},
             "workload": {"policy": self.policy},
         }
         with temporary_folder() as folder:

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 from bench.harness.figures import tell
-from bench.stragglers.curves import Curve, compare
+from bench.stragglers.curves import Curve, compare, for_json
 from bench.stragglers.jobs import RealJob
 from bench.stragglers.sites import SCENARIOS
-from bench.stragglers.virtual import VirtualJob
+from bench.stragglers.virtual import VirtualJob, digit_sites
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 Curves: TypeAlias = dict[str, list[Curve]]
 """By policy or rule, one for each seed."""
-_SLOWEST = 6
 
 
 @dataclass(frozen=True)
@@ -45,10 +44,11 @@ class Comparison:
             return self._run_jobs(scenario)
         curves: Curves = {rule: [] for rule in ["fixed", *self.virtual_rules]}
         for seed in range(self.seeds):
-            waiting = VirtualJob(SCENARIOS[scenario], "fixed", seed).run(rounds=self.rounds)
+            control = VirtualJob(digit_sites(SCENARIOS[scenario], seed), "fixed", seed)
+            waiting = control.run(rounds=self.rounds)
             curves["fixed"].append(waiting)
             for rule in self.virtual_rules:
-                job = VirtualJob(SCENARIOS[scenario], rule, seed)
+                job = VirtualJob(digit_sites(SCENARIOS[scenario], seed), rule, seed)
                 curves[rule].append(job.run(seconds=waiting.seconds[-1]))
         return curves
 
@@ -56,7 +56,7 @@ class Comparison:
         if SCENARIOS[scenario].is_convolutional:
             raise SystemExit(f"{scenario} needs --virtual, because its speed would be the CPU's")
         # Even the shortest possible rounds then take as long as the control.
-        many_rounds = _SLOWEST * self.rounds
+        many_rounds = math.ceil(SCENARIOS[scenario].epoch_seconds.max() * self.rounds)
         jobs = [
             RealJob(scenario, "fixed", self.rounds, self.epoch_seconds),
             RealJob(scenario, "balanced", many_rounds, self.epoch_seconds),
@@ -81,20 +81,16 @@ def measure_stragglers(
             means = {name: fmean(figures[name] for figures in by_seed) for name in by_seed[0]}
             shown = [f"{name} {value:.3f}" for name, value in means.items() if "site" not in name]
             tell(f"{scenario:12} {policy:12} {'  '.join(shown)}")
-            results[scenario][policy] = {name: _for_json(value) for name, value in means.items()}
+            results[scenario][policy] = {name: for_json(value) for name, value in means.items()}
             if policy == "balanced":
                 ratios.append(means["ratio"])
     if plot is not None:
         _draw(curves, plot)
     return {
         "clock": "real" if comparison.virtual_rules is None else "virtual",
-        "ratio": _for_json(max(ratios, default=math.nan)),
+        "ratio": for_json(max(ratios, default=math.nan)),
         "scenarios": results,
     }
-
-
-def _for_json(value: float) -> float | None:
-    return round(value, 4) if math.isfinite(value) else None
 
 
 def _draw(curves: dict[str, Curves], path: Path) -> None:

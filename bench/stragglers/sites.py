@@ -1,4 +1,4 @@
-"""Eight sites with handwritten digits, of which the last two are slow, and their task.
+"""Sites with handwritten digits, of which the last ones are slow, and their task.
 
 This file is also the project of the real jobs, so it imports nothing from ``bench``.
 """
@@ -18,8 +18,6 @@ from fedcore.tasks.mnist import load_mnist
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-SITES = 8
-FAST_SITES = 6
 BATCH_SIZE = 20
 SIDE = 14
 """Width and height of an image, which is half that of MNIST."""
@@ -34,11 +32,18 @@ class Scenario:
     slow_own_digits: bool = False
     """Whether the fast sites have hardly any eights and nines."""
     slowdowns: tuple[int, ...] = (1, 1, 1, 1, 1, 1, 3, 6)
-    sizes: tuple[int, ...] = (480,) * SITES
+    sizes: tuple[int, ...] = (480,) * 8
+    fast_sites: int = 6
+    """How many of the first sites are the fast ones."""
     hidden: tuple[int, ...] = (32,)
     is_convolutional: bool = False
     optimizer: str = "sgd"
     rate: float = 0.2
+
+    @property
+    def epoch_seconds(self) -> NDArray[Any]:
+        """The duration of an epoch at each site, relative to the first one."""
+        return np.multiply(self.sizes, self.slowdowns) / self.sizes[0]
 
 
 _OWN_DIGITS = Scenario(alpha=1000, slow_own_digits=True)
@@ -46,7 +51,9 @@ SCENARIOS = {
     "skewed": Scenario(),
     "own-digits": _OWN_DIGITS,
     "iid": Scenario(alpha=1000),
-    "large-sites": Scenario(slowdowns=(1,) * SITES, sizes=(240,) * FAST_SITES + (720, 1440)),
+    "large-sites": Scenario(slowdowns=(1,) * 8, sizes=(240,) * 6 + (720, 1440)),
+    "one-of-two": Scenario(slowdowns=(1, 5), sizes=(1920, 1920), fast_sites=1),
+    "dominant": Scenario(slowdowns=(1,) * 4, sizes=(240, 240, 240, 4800), fast_sites=3),
     "adam": replace(_OWN_DIGITS, optimizer="adam", rate=0.004),
     "momentum": Scenario(optimizer="momentum", rate=0.03),
     "deep": Scenario(hidden=(64, 64, 64, 64), rate=0.1),
@@ -61,10 +68,11 @@ class Federation:
     def __init__(self, scenario: Scenario, seed: int) -> None:
         mnist = load_mnist()
         random = np.random.default_rng(seed)
-        mixes = random.dirichlet([scenario.alpha] * 10, SITES)
+        mixes = random.dirichlet([scenario.alpha] * 10, len(scenario.sizes))
+        self._fast_sites = scenario.fast_sites
         if scenario.slow_own_digits:
-            mixes[:FAST_SITES, 8:] *= 0.02
-            mixes[FAST_SITES:, 8:] *= 8
+            mixes[: self._fast_sites, 8:] *= 0.02
+            mixes[self._fast_sites :, 8:] *= 8
 
         self.sites = []
         for mix, size in zip(mixes, scenario.sizes, strict=True):
@@ -85,8 +93,8 @@ class Federation:
         scores = {f"site_{index}": float(accuracy) for index, accuracy in enumerate(by_site)}
         return scores | {
             "accuracy": float(np.average(by_site, weights=sizes)),
-            "slow": float(by_site[FAST_SITES:].mean()),
-            "fast": float(by_site[:FAST_SITES].mean()),
+            "slow": float(by_site[self._fast_sites :].mean()),
+            "fast": float(by_site[: self._fast_sites].mean()),
         }
 
 

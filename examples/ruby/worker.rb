@@ -42,13 +42,6 @@ class Perceptron
     loss
   end
 
-  # Multiplies the change from another model by a factor. All tensors of this model are trained.
-  def scale_change(base, factor)
-    @tensors.each { |name, values| values.replace(values.zip(base[name]).map { |new, old| old + factor * (new - old) }) }
-  end
-
-  def [](name) = @tensors[name]
-
   # Returns a safetensors file with the same layout as the one that was loaded.
   def to_safetensors
     header = JSON.generate(@header)
@@ -161,7 +154,6 @@ class Worker
       break if is_enough && done >= work.fetch("min_fraction", 1)
     end
     fraction = losses.size.fdiv(count)
-    model.scale_change(Perceptron.new(base), 1 / Math.sqrt(fraction)) if fraction < 1
     report = { "base" => task["base"]["id"], "samples" => @images.size, "train_loss" => losses.sum / losses.size, "seconds" => now - began }
     [report.merge("fraction" => fraction), base, model]
   end

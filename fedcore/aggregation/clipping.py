@@ -43,15 +43,9 @@ def clip_update(weights: ModelBytes, base: ModelBytes, limit: float) -> float:
         norm = _scaled_norm(weights, base, factor=1.0)
         if limit < norm < math.inf:
             factor = _find_factor(weights, base, norm, limit)
-            scale_update(weights, base, factor)
+            for dtype, new, old in _chunks(weights, base):
+                new[:] = _scale(dtype, new, old, factor)
     return norm
-
-
-def scale_update(weights: ModelBytes, base: ModelBytes, factor: float) -> None:
-    """Multiply ``weights - base`` by a factor in place, in the trained tensors only."""
-    with np.errstate(all="ignore"):  # validation names a tensor that has overflowed
-        for dtype, new, old in _chunks(weights, base):
-            new[:] = _scale(dtype, new, old, factor)
 
 
 def _find_factor(weights: ModelBytes, base: ModelBytes, norm: float, limit: float) -> float:

@@ -63,7 +63,10 @@ class TrimmedMean(WeightedMean):
             "aggregation.algorithm",
             (self.name,),
             needs={Capability.EACH_UPDATE},
-            removes={Capability.SUM: "the trimmed mean drops values depending on the others"},
+            removes={
+                Capability.SUM: "the trimmed mean drops values depending on the others",
+                Capability.PARTIAL_WORK: "the trimmed mean ignores weights",
+            },
         )
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:

@@ -14,13 +14,12 @@ import numpy as np
 
 from fedcore._util.files.scratch import scratch_copy
 from fedcore._util.process.log import log_event
-from fedcore.aggregation.clipping import clip_update, scale_update
+from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.codecs.codec import PLAIN, SealedUpdate
 from fedcore.aggregation.codecs.quantization import Quantization
 from fedcore.aggregation.tensors.update import ModelBytes, Update
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.partial_work import correction
 from fedcore.client.state import StateStore, read_array
 from fedcore.protocol.messages import MAX_REASON_CHARS, OrderKind
 from fedcore.protocol.weighting import UpdateWeighting
@@ -95,7 +94,7 @@ class UploadSettings:
         """
         limits = [limit for limit in (welcome.clip_norm, own_clip_norm) if limit is not None]
         codec = Quantization() if welcome.compression else PLAIN
-        weighting = UpdateWeighting(bool(welcome.equal_weights))
+        weighting = UpdateWeighting(bool(welcome.equal_weights), welcome.min_fraction or 1.0)
         return cls(min(limits, default=None), codec, weighting, as_reported)
 
     def weight(self, report: UpdateReport) -> int:
@@ -169,10 +168,9 @@ class Client:
         # Roll the client's state back to its last aggregated update. The task's part is restored in
         # place, and the codec's part is returned.
         codec_state = self._restore(order)
-        # The task overwrites the global model in `file`, so keep a copy if scaling, clipping or
-        # encoding needs the original.
-        needs_base = self._upload.needs_base or self._runner.may_stop_early(order, request)
-        base = scratch_copy(file.body) if needs_base else memoryview(b"")
+        # The task overwrites the global model in `file`, so keep a copy if clipping or encoding
+        # needs the original.
+        base = scratch_copy(file.body) if self._upload.needs_base else memoryview(b"")
         base_model = ModelBytes(file.layout, base)
 
         report = self._runner.train(order, file, activity, request)
@@ -184,8 +182,6 @@ class Client:
 
         weight = self._upload.weight(report)
         update = Update(ModelBytes(file.layout, file.body), base_model, weight, state=codec_state)
-        if report.fraction < 1:
-            scale_update(update.weights, update.base, correction(report.fraction))
         self._clip(update)
         codec = self._upload.codec
         encoded = codec.encode(update)

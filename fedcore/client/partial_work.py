@@ -1,19 +1,11 @@
-"""The worker's side of the policy ``balanced``: stop training early, and make up for it.
+"""The worker's side of the policy ``balanced``: stop training early.
 
-An update from a fraction *f* of the work has moved less far than a full one, so a plain mean would
-give its data less say. Dividing its delta by *f*, much as FedNova does, restores the length only if
-all steps point the same way, and otherwise overshoots. Steps that are mostly noise add up like the
-square root of their number, so that is the rule here. ``python -m bench stragglers`` compares both.
-
-References
-----------
-Wang, Liu, Liang, Joshi and Poor, Tackling the Objective Inconsistency Problem in Heterogeneous
-Federated Optimization, NeurIPS 2020, arXiv:2007.07481.
+The update is sent as it is. Its weight makes up for the missing work
+(`fedcore.protocol.weighting`).
 """
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING
 
 from fedcore.tasks.errors import TaskRefusedError
@@ -25,11 +17,6 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import WorkOrder
 
 _ROUNDING = 1e-9
-
-
-def correction(fraction: float) -> float:
-    """Return the factor for the delta of an update that has done this fraction of its work."""
-    return 1 / math.sqrt(fraction)
 
 
 class Cutoff:
@@ -65,7 +52,7 @@ class Cutoff:
         Raises
         ------
         TaskRefusedError
-            If its reports are not fractions of the work, so that the correction would be wrong.
+            If its reports are not fractions of the work, so that its weight would be wrong.
         """
         done = self._activity.done
         batch_fraction = done - self._previous_done

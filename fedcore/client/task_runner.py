@@ -75,8 +75,8 @@ class TaskProfile:
     fingerprint: Annotated[str, Field(max_length=1024)]
     private_batch_size: int
     """Batch size of the task's steps with differential privacy; 0 if it makes none."""
-    partial_work: bool = False
-    """Whether it is known which arrays to scale up if the task stops early."""
+    partial_work: bool | None = None
+    """Whether the task can stop early; None if it does not say."""
     counts_steps: bool = False
     adds_proximal_term: bool = False
     """Whether the task heeds `Work.steps` and `Context.proximal_mu`."""
@@ -171,7 +171,7 @@ class TaskRunner:
             samples_unknown=profile.samples_unknown,
             eval_samples_unknown=profile.eval_samples_unknown,
             whole_epochs=getattr(self._task, "whole_epochs", False) is True,
-            partial_work=profile.partial_work and welcome.privacy is None,
+            partial_work=_offers_partial_work(welcome, profile),
         )
 
     @property
@@ -383,7 +383,7 @@ class TaskRunner:
         slowdown = _Slowdown(self._slowdown_factor, activity.superseded)
         is_superseded, report_done = _make_callbacks(activity, slowdown)
         cutoff = None
-        if self.may_stop_early(order, request):
+        if self._may_stop_early(order, request):
             assert order.work is not None
             cutoff = Cutoff(order.work, activity, time.monotonic)
         work = Work(
@@ -422,7 +422,7 @@ class TaskRunner:
         fraction = 1.0 if cutoff is None else cutoff.fraction
         return trained, _report(order, evaluated, seconds=seconds, fraction=fraction)
 
-    def may_stop_early(self, order: Order, request: RequestFile | None) -> bool:
+    def _may_stop_early(self, order: Order, request: RequestFile | None) -> bool:
         """Return whether a training may end with only a part of its work."""
         if order.work is None or order.work.min_fraction is None:
             return False
@@ -522,6 +522,17 @@ class TaskRunner:
             raise WorkerExitError(explain_failure(action, error, self._parameters)) from error
 
 
+def _offers_partial_work(welcome: Welcome, profile: TaskProfile) -> bool:
+    """Return whether the worker registers as one that can stop early."""
+    if welcome.privacy is not None:
+        return False
+    if profile.partial_work is not None:
+        return profile.partial_work
+    # A balanced job asks any task to stop, since one that goes on does no harm. In other jobs, the
+    # offer would lead to advice that this task may be unable to follow.
+    return welcome.min_fraction is not None
+
+
 def _check_workload(welcome: Welcome, profile: TaskProfile) -> None:
     """Raise `WorkerExitError` if the task would ignore a field of ``spec.workload``."""
     # A private task takes as many steps as `Work.private` has.
@@ -593,8 +604,7 @@ def read_profile(task: Any, *, trains: bool) -> TaskProfile:
         eval_samples_unknown=eval_samples is None,
         fingerprint=fingerprint,
         private_batch_size=batch_size,
-        # The task of a script always has roles, and says whether they are complete.
-        partial_work=getattr(task, "partial_work", hasattr(task, "roles")) is True,
+        partial_work=bool(task.partial_work) if hasattr(task, "partial_work") else None,
         counts_steps=getattr(task, "counts_steps", False) is True,
         adds_proximal_term=getattr(task, "adds_proximal_term", False) is True,
     )

@@ -113,7 +113,7 @@ def _select_features(
         features.append(AlgorithmTerms(state))
     if spec.strategy is not None:
         features.append(StrategyRounds(state))
-    if spec.workload.policy == "balanced":
+    if spec.workload.is_balanced:
         features.append(Balancing(state))
     # Whether a strategy allows that policy depends on its requests.
     elif spec.strategy is None and find_conflict([*options_of(spec), BALANCED]) is None:

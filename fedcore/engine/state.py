@@ -371,6 +371,9 @@ class SharedState:
             own_seconds = trip_seconds - (order_fields.get("wait_s") or 0.0)
             if is_resent(own_seconds, content.seconds):
                 trip_seconds = None
+        weight = None
+        if result is Result.ACCEPTED and content is not None and self.spec.workload.is_balanced:
+            weight = self.spec.weighting.weight(content)
         staleness = 0
         if result is Result.STALE:
             staleness = max(self.current_round - round_number, 0)
@@ -388,6 +391,7 @@ class SharedState:
             reason=reason,
             detail=detail,
             round_trip_s=rounded_or_none(trip_seconds),
+            weight=weight,
             bytes=size_bytes,
             staleness_rounds=staleness,
             base_version=round_number - 1,

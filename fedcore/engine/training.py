@@ -316,8 +316,7 @@ class TrainingRounds:
             evaluation = evaluation_of(state.spec, worker, content)
             if evaluation is not None:
                 current.evaluations[worker.index] = evaluation
-        # A site rounds the fraction that it reports, possibly to less than it can have done.
-        participant.fraction = max(content.fraction, state.spec.min_fraction)
+        participant.fraction = state.spec.weighting.fraction(content)
         if participant.sent_at is not None:  # else the order was sent before a restart
             participant.trip_seconds = max(arrived - participant.sent_at, 0.0)
         for feature in self._features:

@@ -61,6 +61,7 @@ def make_welcome(
         "local_steps": spec.workload.steps,
         "proximal_mu": spec.workload.proximal_mu or None,
         "equal_weights": spec.aggregation.has_equal_weights or None,
+        "min_fraction": spec.min_fraction if spec.workload.is_balanced else None,
         "baselines": spec.evaluation.baselines or None,
     }
     return welcome.model_copy(update=training)

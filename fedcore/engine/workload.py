@@ -2,8 +2,8 @@
 
 Two rules keep a round about as short as its median worker needs. `plan_round` gives less work to
 the workers that were slow in earlier rounds. `training_limit` stops those that turn out to be slow
-in this one. Either way the update counts, and the worker makes up for the missing work
-(`fedcore.client.partial_work`).
+in this one. Either way the update counts, and its weight makes up for the missing work
+(`fedcore.protocol.weighting`).
 
 Both rules compare training times only, so a slow link or a long evaluation costs a worker no work.
 """

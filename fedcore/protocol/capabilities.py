@@ -31,7 +31,7 @@ class Capability(Enum):
     REPEATABLE = "requests that a client can repeat on its own"
     PRIVATE_STEPS = "a task that FedCore can add noise to"
     EARLY_STOP = "to stop training after an evaluation"
-    PARTIAL_WORK = "slow workers to stop early and scale up their updates"
+    PARTIAL_WORK = "slow workers to stop early and get more weight"
     COUNTED_STEPS = "to end a round after a number of steps"
     ANY_WEIGHTS = "to choose the weight of each reply"
     LOCAL_NOISE = "workers that add noise themselves"

@@ -46,7 +46,7 @@ PRIVACY = Option(
     needs_for_now={Capability.PRIVATE_STEPS},
     removes={
         Capability.EXACT_TRAINING: "the privacy budget does not cover that",
-        Capability.PARTIAL_WORK: "that would scale up the noise too",
+        Capability.PARTIAL_WORK: "the noise is calibrated for the full work and the usual weights",
     },
 )
 RECORD_PRIVACY = Option(

@@ -358,7 +358,9 @@ class TaskSuperseded(Event):
 class UpdateReceived(Event):
     """A worker submitted an update. One row of updates.csv."""
 
-    omitted_if_none = frozenset({"detail", "epsilon", "norm", "steps", "train_metrics", "wait_s"})
+    omitted_if_none = frozenset(
+        {"detail", "epsilon", "norm", "steps", "train_metrics", "wait_s", "weight"}
+    )
 
     event: Literal["update"] = "update"
     round: int
@@ -381,6 +383,8 @@ class UpdateReceived(Event):
     """With ``workload.steps``, the steps instead."""
     samples: int | None = None
     """Number of training samples, which by default is the update's weight in the mean."""
+    weight: int | None = None
+    """With the policy ``balanced``: the weight of an accepted update in the mean."""
     bytes: int = 0
     """Size of the uploaded file."""
     norm: float | None = None
@@ -540,8 +544,7 @@ class RoundClosed(Event):
     """In a job that could use the policy ``balanced``: how much shorter that would have made the
     round, if at all."""
     full_work: dict[str, FullWork] | None = None
-    """The workers that have just turned out to be unable to stop early, and why. Without that
-    policy, only the slow ones."""
+    """With that policy: the workers that have just turned out unable to stop early, and why."""
     redacted: bool | None = None
     """True with client-level privacy. Each worker's samples are then recorded as 1."""
 

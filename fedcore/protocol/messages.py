@@ -221,7 +221,7 @@ class Hello(Message):
     """Whether the worker cannot train a fraction of an epoch. The workload policy then gives it
     whole numbers."""
     partial_work: bool = False
-    """Whether the worker can stop early and make up for it; see `WorkOrder.fraction`."""
+    """Whether the worker can stop early; see `WorkOrder.fraction`."""
     algorithm_terms: bool = False
     """Whether the worker follows or refuses ``local_steps``, ``proximal_mu`` and ``equal_weights``
     in a `Welcome`. A job that depends on them admits no other worker."""
@@ -398,7 +398,10 @@ class Welcome(Message):
     proximal_mu: float | None = Field(None, gt=0)
     """``workload.proximalMu``, if the job uses FedProx."""
     equal_weights: bool | None = None
-    """True if each update has the weight 1. It matters to a worker that masks or sums updates."""
+    """True if weights ignore the samples. It matters to a worker that masks or sums updates."""
+    min_fraction: float | None = Field(None, gt=0, le=1)
+    """Set if the policy is ``balanced``: the least part of a round's work. The weight of an update
+    depends on it, see `fedcore.protocol.weighting`."""
 
     @property
     def terms(self) -> dict[str, Any]:
@@ -451,8 +454,8 @@ class WorkOrder(Message):
     deadline_seconds: float
     fraction: float | None = Field(None, gt=0, le=1)
     """Set if the worker should stop early: after this fraction of ``epochs``, or at
-    `HeartbeatReply.train_limit_seconds`. It then scales up its delta, and reports
-    `ReportContent.fraction`. A worker that ignores all this is correct too."""
+    `HeartbeatReply.train_limit_seconds`. It then reports `ReportContent.fraction`. A worker that
+    ignores all this is correct too."""
     min_fraction: float | None = Field(None, gt=0, le=1)
     """With ``fraction``: the worker never does less than this. If None, it does all the work."""
 

@@ -20,7 +20,7 @@ resolution."""
 _MAX_NAMES = 5
 _MAX_METRICS = 8
 _FULL_WORK = {
-    FullWork.UNABLE: "the task lacks roles(), or the script cannot skip epochs",
+    FullWork.UNABLE: "the worker does not offer partial work, or its script cannot skip epochs",
     FullWork.WHOLE_EPOCHS: "a script stops only between epochs, so raise workload.epochs",
     FullWork.MIN_EPOCHS: "workload.minEpochs equals workload.epochs",
     FullWork.IGNORED: "the training has one batch, or lacks work.report or work.should_stop",

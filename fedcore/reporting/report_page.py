@@ -209,6 +209,11 @@ def _participation(summary: RunSummary) -> Table:
     if len(workers) > _MAX_WORKERS:
         note += f" Of {len(workers)} workers, those with the fewest epochs are shown."
         workers = sorted(workers, key=lambda item: item[1].epochs)[:_MAX_WORKERS]
+    share_names = ["share of the data"]
+    is_balanced = any(worker.effective_share for _, worker in workers)
+    if is_balanced:
+        share_names.append("effective share")
+        note += " The effective share is a worker's weight in the mean, averaged over the rounds."
     activities = ("training", "transfer", "waiting", "missed")
     rows = []
     for name, worker in workers:
@@ -219,8 +224,11 @@ def _participation(summary: RunSummary) -> Table:
         rounds = f"{worker.rounds_counted} of {worker.rounds_selected}"
         counts_steps = worker.rounds_counted and not worker.epochs
         epochs = "" if counts_steps else number(worker.epochs)
-        rows.append((name, f"{worker.data_share:.1%}", rounds, epochs, *times))
-    head = ("worker", "share of the data", "rounds counted", "epochs counted", *activities)
+        shares = [f"{worker.data_share:.1%}"]
+        if is_balanced:
+            shares.append(f"{worker.effective_share:.1%}")
+        rows.append((name, *shares, rounds, epochs, *times))
+    head = ("worker", *share_names, "rounds counted", "epochs counted", *activities)
     return Table("Participation", head, rows, note)
 
 

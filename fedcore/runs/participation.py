@@ -41,6 +41,8 @@ class WorkerShare:
     rounds_counted: int = 0
     epochs: float = 0.0
     """The training behind the updates that counted."""
+    weight_shares: float = 0.0
+    """In a balanced job: its share of each round's total weight, summed over the rounds."""
     training_s: float = 0.0
     transfer_s: float = 0.0
     """The rest of their round trips, which includes the evaluation of the global model."""
@@ -153,6 +155,13 @@ class Participation:
         samples = sum(share.samples for share in self.workers.values())
         return {name: share.samples / max(samples, 1) for name, share in self.workers.items()}
 
+    def effective_shares(self) -> dict[str, float]:
+        """Return each worker's mean share of a round's weight, 0 to 1, if the job is balanced."""
+        rounds = sum(share.weight_shares for share in self.workers.values())
+        if not rounds:
+            return {}
+        return {name: share.weight_shares / rounds for name, share in self.workers.items()}
+
     def feed(self, event: Event) -> None:
         """Update the totals with the next event."""
         self._downtime.feed(event)
@@ -199,6 +208,11 @@ class Participation:
             selected |= self._members
         for worker in sorted(selected):
             self._share(worker).add_round(self._accepted.get(worker), seconds)
+
+        weights = {name: update.weight for name, update in self._accepted.items() if update.weight}
+        total_weight = sum(weights.values())
+        for worker, weight in weights.items():
+            self.workers[worker].weight_shares += weight / total_weight
 
         vacant = 0 if self._is_sampled else max(self._declared_trainers - len(selected), 0)
         self._vacancies += [WorkerShare() for _ in range(vacant - len(self._vacancies))]

@@ -104,6 +104,8 @@ class WorkerSummary(_SummaryModel):
 
     data_share: float
     """Its share of all training samples, 0 to 1."""
+    effective_share: float | None = None
+    """With the policy ``balanced``: its mean share of a round's total weight, 0 to 1."""
     rounds_selected: int
     rounds_counted: int
     epochs: float
@@ -486,12 +488,13 @@ def _add_participation(summary: RunSummary, state: RunState) -> None:
             epochs=round(share.epochs, 4),
             seconds={name: round(seconds, 3) for name, seconds in share.seconds.items()},
         )
+    for worker, effective_share in participation.effective_shares().items():
+        worker_summary = summary.participation[state.display_name(worker)]
+        worker_summary.effective_share = round(effective_share, 4)
 
     saved_share = state.balancing_saves_s / participation.round_seconds
     if saved_share >= _MIN_SAVED_SHARE and state.balancing_saves_s >= _MIN_SAVED_SECONDS:
         summary.balancing_saves_percent = round(100 * saved_share)
-    elif saved_share > 0:
-        return  # the policy is neither used nor recommended, so its obstacles do not matter
     if state.full_work:
         summary.workers_full_work = {
             state.display_name(worker): cause for worker, cause in sorted(state.full_work.items())

@@ -279,7 +279,7 @@ class Spec(Model):
     @property
     def weighting(self) -> UpdateWeighting:
         """How the updates are weighted in the mean."""
-        return UpdateWeighting(self.aggregation.has_equal_weights)
+        return UpdateWeighting(self.aggregation.has_equal_weights, self.min_fraction)
 
     @property
     def quantizes_uploads(self) -> bool:

@@ -126,7 +126,8 @@ class Replies(Mapping[str, NDArray[Any]]):
         is, and with secure aggregation.
     weight : int, default 0
         The total weight behind each mean: ``samples``, or ``count`` with
-        ``aggregation.weighting: equal``.
+        ``aggregation.weighting: equal``. It leaves out the additional weight that the policy
+        ``balanced`` gives to partial work.
     """
 
     tensors: Weights

@@ -165,9 +165,6 @@ class HasRoles(Protocol):
 
         Server optimizers and ``aggregation.maxNorm`` ignore these tensors. They may also contain
         infinity or NaN, which must then remain unchanged.
-
-        The policy ``balanced`` scales the change of all other tensors, so it gives less work only
-        to a task that has this method. Return ``{}`` if all tensors are trained.
         """
         ...
 
@@ -301,6 +298,8 @@ class Work:
         """Return whether to leave the training loop, and return the weights as they are.
 
         Call it after every batch, following ``report``, which says how much work they stand for.
+        A task that does so may set the attribute ``partial_work = True``, so that a job can tell
+        what the policy ``balanced`` would save.
         """
         if self.superseded():
             return True

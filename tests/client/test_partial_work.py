@@ -1,4 +1,4 @@
-"""A worker stops early, and makes up for it."""
+"""A worker stops early, and sends what it has trained."""
 
 import math
 
@@ -15,7 +15,7 @@ from fedcore.tasks import Trained
 from support.clients import options, welcome
 
 
-class Undeclared:
+class Counting:
     """Each of its 16 batches adds 1 to every array."""
 
     batches = 16
@@ -34,14 +34,9 @@ class Undeclared:
         return Trained(weights, 1)
 
 
-class Declared(Undeclared):
-    def roles(self):
-        return {"mean": "statistic"}
-
-
 def train(folder, task, fraction, min_fraction=0.1, *, limit=math.inf, clip_norm=None):
     """Return the reported fraction, the trained weight, the statistic and the counter."""
-    runner = TaskRunner(lambda _: task, welcome(), options(folder), folder)
+    runner = TaskRunner(lambda _: task, welcome(min_fraction=min_fraction), options(folder), folder)
     client = Client(runner, UploadSettings(clip_norm), folder)
     weights = {"w": np.zeros(1), "mean": np.zeros(1), "count": np.zeros(1, int)}
     file = WeightsFile.encode(weights, {"mean": "statistic"})
@@ -52,25 +47,37 @@ def train(folder, task, fraction, min_fraction=0.1, *, limit=math.inf, clip_norm
 
 
 @pytest.mark.parametrize("planned", [0.22, 0.25, 0.28])
-def test_stops_at_the_nearest_batch_and_scales_only_trained_arrays(tmp_path, planned):
-    assert train(tmp_path, Declared(), planned) == (0.25, 8, 4, 4)
+def test_stops_at_the_nearest_batch_and_leaves_the_values_alone(tmp_path, planned):
+    assert train(tmp_path, Counting(), planned) == (0.25, 4, 4, 4)
 
 
 def test_the_time_limit_stops_nobody_below_the_floor(tmp_path):
-    assert train(tmp_path, Declared(), 1, min_fraction=0.2, limit=0) == (0.25, 8, 4, 4)
+    assert train(tmp_path, Counting(), 1, min_fraction=0.2, limit=0) == (0.25, 4, 4, 4)
 
 
-def test_clipping_comes_after_the_correction(tmp_path):
-    assert train(tmp_path, Declared(), 0.25, clip_norm=5) == pytest.approx((0.25, 5, 4, 4), 1e-5)
+def test_partial_work_is_clipped(tmp_path):
+    assert train(tmp_path, Counting(), 0.25, clip_norm=3) == pytest.approx((0.25, 3, 4, 4), 1e-5)
 
 
-def test_a_task_without_roles_does_all_the_work(tmp_path):
-    assert train(tmp_path, Undeclared(), 0.25, limit=0) == (1, 16, 16, 16)
+def test_a_task_can_decline_partial_work(tmp_path):
+    task = Counting()
+    task.partial_work = False
+    assert train(tmp_path, task, 0.25, limit=0) == (1, 16, 16, 16)
+
+
+def test_a_fixed_job_counts_on_partial_work_only_if_the_task_declares_it(tmp_path):
+    def offers(task):
+        return TaskRunner(lambda _: task, welcome(), options(tmp_path), tmp_path).abilities
+
+    task = Counting()
+    assert not offers(task).partial_work
+    task.partial_work = True
+    assert offers(task).partial_work
 
 
 @pytest.mark.parametrize(("batches", "heeds"), [(16, False), (1, True)])
-def test_full_work_is_not_scaled_whatever_the_plan_was(tmp_path, batches, heeds):
-    task = Declared()
+def test_full_work_is_reported_whatever_the_plan_was(tmp_path, batches, heeds):
+    task = Counting()
     task.batches, task.heeds = batches, heeds
     assert train(tmp_path, task, 0.25) == (1, batches, batches, batches)
 
@@ -84,7 +91,7 @@ def test_full_work_is_not_scaled_whatever_the_plan_was(tmp_path, batches, heeds)
     ],
 )
 def test_progress_in_another_unit_is_refused(tmp_path, reports, planned):
-    class Miscounting(Declared):
+    class Miscounting(Counting):
         def train(self, weights, work):
             for done in reports:
                 work.report(done)
@@ -102,7 +109,7 @@ def test_progress_in_another_unit_is_refused(tmp_path, reports, planned):
 def test_partial_work_with_a_lower_weight_is_warned_of(
     tmp_path, capsys, samples, planned, warnings
 ):
-    task = Declared()
+    task = Counting()
     task.samples = lambda: samples
     train(tmp_path, task, planned)
     assert capsys.readouterr().err.count("Trained.samples") == warnings

@@ -159,18 +159,37 @@ def test_paces_survive_a_restart_and_the_interrupted_round_has_its_limit(bottle)
 
 
 @pytest.mark.parametrize(
-    ("abilities", "obstacles"),
+    ("abilities", "saved_seconds"),
     [
-        ({}, None),
-        ({"partial_work": False}, {"worker-3": FullWork.UNABLE}),
-        ({"whole_epochs": True, "epochs": 1}, {"worker-3": FullWork.WHOLE_EPOCHS}),
+        ({}, 30),
+        ({"whole_epochs": True}, 20),
+        ({"partial_work": False}, None),
+        ({"whole_epochs": True, "epochs": 1}, None),
     ],
 )
-def test_a_fixed_round_says_what_balancing_would_save_and_need(bottle, abilities, obstacles):
+def test_a_fixed_round_says_what_balancing_would_save_with_this_code(
+    bottle, abilities, saved_seconds
+):
     job = begin(bottle, "fixed", **abilities)
     assert run_round(job, [10, 10, 10, 40]) == [1] * 4
     (closed,) = job.events("round_closed")
-    assert (closed["balancing_saves_s"], closed.get("full_work")) == (30, obstacles)
+    assert closed.get("balancing_saves_s") == saved_seconds
+
+
+@pytest.mark.parametrize(("fast_samples", "is_advised"), [(34, True), (33, False)])
+def test_no_gain_is_promised_if_slow_workers_have_most_of_the_data(
+    bottle, fast_samples, is_advised
+):
+    job = begin(bottle, "fixed")
+    for index in range(4):
+        job.task(index)
+    job.wait(1)
+    for index in range(3):
+        job.submit(index, 1, samples=fast_samples)
+    job.wait(9)
+    job.submit(3, 1, samples=100, seconds=10)
+    (closed,) = job.events("round_closed")
+    assert ("balancing_saves_s" in closed) == is_advised
 
 
 @pytest.mark.parametrize("seconds", [0, 5e-324, 3e7])

@@ -496,6 +496,12 @@ def request_arguments(job, round_number):
     return {}, {}
 
 
+def weight_in_mean(job, samples, epochs):
+    """Divide the weight of partial work by the square root of its fraction, and round it."""
+    full_weight = 4096 if job.has_equal_weights else samples
+    return round(full_weight / math.sqrt(epochs / job.epochs))
+
+
 class Client:
     """One data set with its task. Metrics and the training loss map names to a `Measure`."""
 
@@ -602,7 +608,7 @@ class Client:
         )
 
     def upload(self, base, trained, round_number, epochs):
-        """Train, make up for missing work, clip and encode.
+        """Train, clip and encode.
 
         Return the update as the coordinator sees it, or None if it is rejected.
         """
@@ -610,12 +616,7 @@ class Client:
         update = self.train(
             base, round_number, epochs, derive_seed("train", job.seed, self.index, round_number)
         )
-        update.weight = 1 if job.has_equal_weights else update.samples
-        if epochs < job.epochs:
-            factor = 1 / math.sqrt(epochs / job.epochs)
-            for name in trained:
-                delta = wide(update.weights[name]) - base[name]
-                update.weights[name] = rounded(base[name] + factor * delta, base[name])
+        update.weight = weight_in_mean(job, update.samples, epochs)
         if not all(np.isfinite(tensor).all() for tensor in update.weights.values()):
             return None
         weights = clip(update.weights, base, trained, job.clip_norm)

@@ -77,6 +77,8 @@ def make_weights(traits, seed):
 
 
 class AwkwardTask:
+    partial_work = True
+
     def __init__(self, context):
         self.context, self.index = context, context.index
         self.traits = set(context.parameters["traits"].split())

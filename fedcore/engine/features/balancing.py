@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 _CLEARLY_LESS = 0.6
 """Rounding to whole batches turns less than this into the full work only if that is one batch."""
+_SLOW_FRACTION = 0.7
+"""A worker that keeps more of its work cannot account for the 30% from which savings are shown."""
 _MIN_SECONDS = 1e-6
 
 
@@ -126,7 +128,7 @@ class Balancing(Feature):
 class BalancingAdvice(Feature):
     """Estimates how much shorter the policy ``balanced`` would have made each round.
 
-    It assumes that the user removes the obstacles that it names.
+    It counts only on workers whose code is known to stop early.
     """
 
     def __init__(self, state: SharedState) -> None:
@@ -135,7 +137,6 @@ class BalancingAdvice(Feature):
         self._balanced = state.spec.model_copy(update={"workload": workload})
         self._paces: dict[int, Pace] = {}
         self._workers: dict[int, Worker] = {}
-        self._obstacles = _Obstacles()
 
     def on_open(self, current: Round) -> None:  # noqa: ARG002 - the signature of the hook
         """Forget the previous round."""
@@ -155,26 +156,24 @@ class BalancingAdvice(Feature):
         """Compare the longest round trip with the longest one of a balanced round."""
         if not self._paces:
             return {}
-        flexibility = {index: self._best_flexibility(self._workers[index]) for index in self._paces}
+        flexibility = {
+            index: _flexibility(self._workers[index], self._balanced) for index in self._paces
+        }
         plans = plan_round(self._paces, flexibility)
+
+        # If the slow workers have most of the data, shorter rounds only call for more of them.
+        assert self.state.round is not None
+        samples = {index: self.state.round.results[index].samples for index in plans}
+        slow_workers = [index for index, plan in plans.items() if plan.fraction <= _SLOW_FRACTION]
+        slow_samples = sum(samples[index] for index in slow_workers)
+        if slow_samples > sum(samples.values()) / 2:
+            return {}
+
         actual = max(pace.trip_seconds() for pace in self._paces.values())
         balanced = max(
             self._paces[index].trip_seconds(plan.fraction) for index, plan in plans.items()
         )
-        saved_seconds = rounded(actual - balanced)
-        if not saved_seconds:
-            return {}
-
-        number = self.state.current_round
-        slow_workers = [self._workers[index] for index, plan in plans.items() if plan.fraction < 1]
-        for worker in slow_workers:
-            self._obstacles.note(worker, _find_obstacle(worker, self._balanced), number)
-        return {"balancing_saves_s": saved_seconds, "full_work": self._obstacles.found_in(number)}
-
-    def _best_flexibility(self, worker: Worker) -> Flexibility:
-        if _find_obstacle(worker, self._balanced) is None:
-            return _flexibility(worker, self._balanced)
-        return Flexibility(self._balanced.min_fraction)
+        return {"balancing_saves_s": rounded(actual - balanced) or None}
 
 
 def _find_obstacle(worker: Worker, spec: Spec) -> FullWork | None:

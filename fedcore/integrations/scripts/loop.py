@@ -429,15 +429,15 @@ class Loop:
         labeled = [self.model.value, self.data, *self.objects]
         if self.model.has_personal_head:
             labeled = []
-        # Scaling up an update from Opacus would scale up its noise.
-        can_be_scaled = self.model.knows_roles and not self._opacus.is_used
+        # As in a private job, no weight is raised for an update that is mostly noise.
+        can_stop_early = not self._opacus.is_used and can_fast_forward(self.objects)
         return Description(
             self._snapshot(),
             self.model.roles,
             self.model.fingerprint + labels_fingerprint(labeled, self.agree),
             self.evaluate is not None,
             self._whole_epochs,
-            partial_work=can_be_scaled and can_fast_forward(self.objects),
+            partial_work=can_stop_early,
             known_faults=self._opacus.known_faults(),
         )
 

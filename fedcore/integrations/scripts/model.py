@@ -33,8 +33,6 @@ class ScriptModel:
     def __init__(self, model: Any) -> None:
         self.value = model
         self.roles: dict[str, str] = dict(model.roles()) if hasattr(model, "roles") else {}
-        self.knows_roles = hasattr(model, "roles")
-        """Whether all other arrays are known to be trained. A tree may hold running statistics."""
         self.fingerprint: str = model.fingerprint() if hasattr(model, "fingerprint") else ""
 
     def use_proximal_term(self, mu: float) -> None:

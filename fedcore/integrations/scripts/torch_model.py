@@ -55,7 +55,6 @@ class TorchModel(ScriptModel):
         self.personal = [*self._sharing.personal, *_other_trained_tensors(module, objects)]
         self.frozen = self._sharing.frozen
         self.roles = _roles(module, self._sharing.sent, objects)
-        self.knows_roles = True
 
         # A tensor without a role is a parameter that is trained.
         self._trained = {

@@ -30,8 +30,8 @@ class Workload(Model):
 
     policy: Literal["fixed", "balanced"] = "fixed"
     """``fixed``: every worker trains ``epochs``, and a round waits for the slowest. ``balanced``:
-    slow workers stop early and scale up their updates, so that a round takes about as long as the
-    median worker needs."""
+    slow workers stop early, so that a round takes about as long as the median worker needs.
+    Their updates get more weight in return."""
     epochs: float = Field(1.0, ge=0.01, le=1000)
     """Passes over a worker's data per round. Fractions are allowed."""
     min_epochs: float | None = Field(None, ge=0.01, le=1000)
@@ -44,6 +44,11 @@ class Workload(Model):
     proximal_mu: float = Field(0.0, ge=0, le=10**6)
     """If positive, use FedProx: each step adds the gradient of mu/2 times the squared distance from
     the global model. It works with ``TorchTask``, and with PyTorch scripts and trainers."""
+
+    @property
+    def is_balanced(self) -> bool:
+        """Whether ``policy`` is ``balanced``."""
+        return self.policy == "balanced"
 
     def amount(self, fraction: float) -> dict[str, Any]:
         """Return a fraction of a round's work as an event's ``epochs`` and ``steps``."""

@@ -67,6 +67,7 @@ class DigitsPerceptron:
     """
 
     adds_proximal_term = True
+    partial_work = True
 
     def __init__(
         self, settings: MnistSettings, train: Digits, validation: Digits, *, private: bool = False

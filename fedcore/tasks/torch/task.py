@@ -162,6 +162,7 @@ class TorchTask:
     """
 
     counts_steps = True
+    partial_work = True
     adds_proximal_term = True
 
     def __init__(

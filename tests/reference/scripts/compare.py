@@ -35,12 +35,6 @@ class ScriptCopy:
         exec(script.setup + script.schedule, self._variables)
         self._generators = get_generators()
         self.model, self.samples = self._variables["model"], len(self._variables["rows"])
-        optimized = set(map(id, self._variables["optimizer"].param_groups[0]["params"]))
-        self._trained = {
-            name
-            for name, parameter in self.model.named_parameters()
-            if parameter.requires_grad or id(parameter) in optimized
-        }
 
     def train(self, weights, epochs, *, is_cut_short=False):
         """Train from these weights, and return the mean loss."""
@@ -58,13 +52,8 @@ class ScriptCopy:
         self._generators = get_generators()
         return fmean(losses)
 
-    def make_up(self, base, epochs, full_epochs):
-        """Scale the change of the parameters, and move on as if all epochs had been trained."""
-        for name, parameter in self.model.named_parameters():
-            if name in self._trained:
-                change = parameter.data - base[name]
-                parameter.data.copy_(base[name] + change * math.sqrt(full_epochs / epochs))
-
+    def skip_ahead(self, epochs, full_epochs):
+        """Move on as if all epochs had been trained."""
         variables = self._variables
         reached = variables["epoch"]
         variables["epoch"] += full_epochs - epochs
@@ -117,17 +106,18 @@ def fedavg(script, scenario, updates, cut_short):
     )
     for number in range(1, spec["rounds"] + 1):
         counted = {index: epochs for (at, index), epochs in updates.items() if at == number}
+        states = []
         for index, epochs in counted.items():
             is_cut_short = number in cut_short.get(f"worker-{index}", ())
             loss = copies[index].train(weights, epochs, is_cut_short=is_cut_short)
             reports[number, index] = copies[index].samples, loss
             if epochs < spec["workload.epochs"]:
-                copies[index].make_up(weights, epochs, spec["workload.epochs"])
-        states = [(copies[index].samples, copies[index].model.state_dict()) for index in counted]
+                copies[index].skip_ahead(epochs, spec["workload.epochs"])
+            share = round(copies[index].samples / math.sqrt(epochs / spec["workload.epochs"]))
+            states.append((share, copies[index].model.state_dict()))
+        total = sum(share for share, _ in states)
         for name, tensor in weights.items():
-            mean = sum(samples * state[name].double() for samples, state in states) / sum(
-                samples for samples, _ in states
-            )
+            mean = sum(share * state[name].double() for share, state in states) / total
             tensor.copy_(mean if torch.is_floating_point(tensor) else mean.round())
         if number == first_rounds:
             for one in copies:

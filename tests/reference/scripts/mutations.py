@@ -34,7 +34,7 @@ MUTATIONS = {
         ),
     ],
     "a straggler's update is averaged like a full one": [
-        ("client/partial_work.py", "return 1 / math.sqrt(fraction)", "return 1.0")
+        ("protocol/weighting.py", " / math.sqrt(self.fraction(report))", "")
     ],
     "a straggler's schedule counts only its own epochs": [
         (f"{_SCRIPTS}/loop.py", "fast_forward(self.objects, reached, self.trained)", "pass")

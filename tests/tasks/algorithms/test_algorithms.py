@@ -82,7 +82,7 @@ def plain_loop(options, sample=lambda _round: range(CLIENTS), start=(0.0, 0.0, 0
     for number in range(1, ROUNDS + 1):
         server_control = np.average(controls, 0, weights)
         rates = RATE * 0.9 ** (number - 1 + np.arange(steps) / steps)
-        sampled, trained = list(sample(number)), []
+        sampled, trained, shares = list(sample(number)), [], []
         for index in sampled:
             batches.setdefault(index, endless_batches(index, number))
             local = model.copy()
@@ -93,8 +93,9 @@ def plain_loop(options, sample=lambda _round: range(CLIENTS), start=(0.0, 0.0, 0
                 local -= rate * (gradient + mu * (local - model) + server_control - controls[index])
             if "strategy.entrypoint" in options:
                 controls[index] += (model - local) / rates.sum() - server_control
-            trained.append(model + (local - model) / fraction**0.5)
-        model = model + server_rate * (np.average(trained, 0, weights[sampled]) - model)
+            trained.append(local)
+            shares.append(round(weights[index] / fraction**0.5))
+        model = model + server_rate * (np.average(trained, 0, shares) - model)
     return model
 
 

@@ -18,6 +18,8 @@ def task(context):
 
 
 class Line:
+    partial_work = True  # optional: `train` stops when asked to, so it suits the policy balanced
+
     def __init__(self, context, rate):
         # The worker's own data: read it from context.data_dir (FEDCORE_DATA), or take shard
         # context.index of context.replicas.
@@ -46,10 +48,6 @@ class Line:
             if work.should_stop():  # the round is over
                 break
         return Trained(weights, self.samples(), float(np.mean(losses)))
-
-    # Optional: no array is a statistic or a constant, so a slow worker may be given less work.
-    def roles(self):
-        return {}
 
     # Optional: these two methods evaluate the global model in each round.
     def eval_samples(self):
