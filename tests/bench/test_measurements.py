@@ -86,6 +86,14 @@ def test_balancing_reaches_the_accuracy_of_waiting_sooner_and_is_fair_to_slow_si
 
 
 @pytest.mark.long
+def test_balancing_is_stable_in_federations_in_which_scaled_deltas_diverge():
+    rules = ["--rule", "balanced", "--rule", "scaled-deltas"]
+    found = bench("stability", "--regressions", "8", "--transformers", "0", *rules)["linear"]
+    assert found["scaled-deltas"]["diverged"] > 0
+    assert found["balanced"]["diverged"] == 0
+
+
+@pytest.mark.long
 def test_stragglers_runs_real_jobs():
     options = ["--scenario", "iid", "--seeds", "1", "--rounds", "3", "--epoch-seconds", "0.3"]
     found = bench("stragglers", *options)["scenarios"]["iid"]

@@ -56,6 +56,18 @@ MUTATIONS = {
         "        for index in self._indexes:\n"
         '            StateStore(self._folder / f"client-{index}").discard_after(0)\n',
     ),
+    "a restarted site masks its stored update with its sample count": (
+        "worker/pipeline.py",
+        "self._upload.weight(stored.report)",
+        "stored.report.samples",
+    ),
+    "a restarted coordinator waits only for workers that ask for an order": (
+        "engine/training.py",
+        "        for worker in self._find_newcomers(now):\n",
+        "        for index, participant in current.participants.items():\n"
+        "            participant.waited_for |= now < state.rejoin.until\n"
+        "        for worker in self._find_newcomers(now) if state.samples_workers else ():\n",
+    ),
 }
 """For each bug: the file, the correct text, and its replacement."""
 STORED_JOBS = "regressions.REVEALING"

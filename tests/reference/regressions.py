@@ -6,6 +6,7 @@ They are written out, because a seed draws another job when the options change.
 from tests.reference.jobs import Faults, Scenario, expand
 
 _SITES = {"workers.sites": expand({"workers.sites": True})["workers.sites"]}
+_DOMINANT = {"task.parameters": {"traits": "dominant", "odd": ""}}
 REGRESSIONS = [
     Scenario(
         272,
@@ -489,6 +490,16 @@ REVEALING = [
             failures={4},
         ),
         is_random=True,
+    ),
+    Scenario(
+        9,
+        expand({"workers.sites": True, "aggregation.weighting": "equal"}) | _DOMINANT,
+        Faults(crashes_after_training={(1, 2)}),
+    ),
+    Scenario(
+        14,
+        expand({"workers.replicas": 2, "quorum.percent": 50, "rounds": 1}) | _DOMINANT,
+        Faults(coordinator_crashes={12}, slow={(1, 1): 40.0}),
     ),
 ]
 """Together, these jobs reveal every bug in mutations.py. ``make test`` runs them."""
