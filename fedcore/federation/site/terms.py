@@ -19,7 +19,7 @@ _PROTECTED = "records are protected against any organizer, within this budget"
 _UNPROTECTED = (
     "raw files stay here, and the site limits and records what it is asked. An organizer who sets "
     "out to learn about individuals may still succeed, so approve only if you trust the organizer "
-    "not to try"
+    "not to try. Whoever receives a model, partners too, may learn about records from it"
 )
 
 

@@ -51,6 +51,8 @@ def test_a_request_says_who_asks_which_columns_what_leaves_and_the_risk(site):
         ({}, "but not what the total itself reveals", "Without masking"),
         ({}, "if they answer the same question without you", "Without masking"),
         ({"masked": False, "cohort": None}, "easier to single out a person", "Masking hides"),
+        ({}, "partners too, may learn about records", "Random noise"),
+        ({}, "a site that has nearly all the data", "Random noise"),
         ({"epochs": 10}, "hardly hides your part", "Random noise"),
     ],
 )
