@@ -33,6 +33,7 @@ from fedcore.protocol.strategy import FILE_NAME
 from fedcore.spec import StudySpec
 from fedcore.spec.analyses import find_protocol
 from fedcore.spec.sections.task import MAX_PARAMETER_CHARS, REQUIREMENT
+from fedcore.tasks.job_disclosure_level import has_custom_strategy
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -366,6 +367,12 @@ class Offer(_Request):
     algorithm: str = Field(max_length=64)
     """How the updates are combined (``spec.aggregation.algorithm`` with any server optimizer, or
     ``strategy``)."""
+    algorithm_parameters: dict[
+        Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=256)]
+    ] = Field({}, max_length=16)
+    """``spec.aggregation.parameters``."""
+    custom_strategy: bool = False
+    """Whether the job has a strategy other than that of a built-in analysis."""
     methods: tuple[Annotated[str, Field(max_length=64, pattern=r"^\w+$")], ...] = ()
     """Methods of the task that the job's strategy may call. Empty if it has no strategy."""
     masked: bool = False
@@ -510,6 +517,8 @@ class Offer(_Request):
             epochs=spec.workload.epochs,
             steps=spec.workload.steps if trains else None,
             algorithm=spec.algorithm_name,
+            algorithm_parameters=spec.aggregation.parameters,
+            custom_strategy=has_custom_strategy(spec),
             methods=spec.strategy.methods if trains and spec.strategy is not None else (),
             masked=trains and spec.masking is not None,
             cohort=CohortTerms.of(spec) if trains else None,

@@ -2,10 +2,13 @@
 
 A site does so before each job, and the organizer before submitting one. Nothing here depends on a
 site's data, so the organizer may be told the result.
+
+docs/explanation/disclosure.md gives each field of a job its class, and the reason for it.
 """
 
 from __future__ import annotations
 
+import json
 import shlex
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -16,7 +19,7 @@ from fedcore.tasks.project_lookup import is_script
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from fedcore.federation.offers import Offer
+    from fedcore.federation.offers import CohortTerms, Offer
     from fedcore.spec.sections.study import StudySpec, StudyTerms
     from fedcore.tasks.job_disclosure_level import Disclosure
 
@@ -127,8 +130,6 @@ def _check_numbers(
     workers = max(offer.replicas, offer.cohort.workers if offer.cohort else 0)
     limited = {
         "rounds": (offer.rounds, terms.rounds),
-        "epochs": (offer.epochs, terms.epochs),
-        "steps": (offer.steps or 0, terms.steps or 0),
         "workersPerSite": (len(offer.indexes), terms.workers_per_site),
         "workers": (workers, len(sites) * terms.workers_per_site),
     }
@@ -165,7 +166,8 @@ def _check_risk_times(terms: StudyTerms, disclosure: Disclosure) -> Iterator[Ter
 
 
 def _check_arguments(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
-    for name, value in split_arguments(offer).varying:
+    of_server = {f"aggregation.{name}": value for name, value in offer.algorithm_parameters.items()}
+    for name, value in [*split_arguments(offer).varying, *of_server.items()]:
         choices = terms.arguments.get(name, ())
         if not any(_matches(value, choice) for choice in choices):
             yield TermDifference(f"arguments.{name}", value, list(choices))
@@ -191,11 +193,71 @@ def _check_role(
         # A sum without one site, subtracted from a sum with it, is that site's own result.
         if set(offer.partners) < set(terms.sites):
             yield TermDifference("sites", list(offer.partners), list(terms.sites))
-        # So may be the difference between two sums of the same updates with different weights.
-        if disclosure.by_site or "equal_weights" in offer.settings:
+        if disclosure.by_site:
             yield TermDifference("resultsBySite", asked=True, agreed=False)
+        for setting in _find_revealing_settings(terms, offer, disclosure):
+            yield TermDifference("resultsBySite", asked=f"yes (for {setting})", agreed=False)
+    if not disclosure.is_built_in:
+        yield from _check_fixed_settings(terms, offer)
     yield from _check_masks(terms, offer)
     yield from _check_noise(terms, offer)
+
+
+def _find_revealing_settings(
+    terms: StudyTerms, offer: Offer, disclosure: Disclosure
+) -> Iterator[str]:
+    """Yield the settings of a job with which sums of all sites can show one site's update."""
+    is_training = not disclosure.is_built_in
+    # Two sums of the same updates with different weights can be solved for one of them.
+    if "equal_weights" in offer.settings:
+        yield "aggregation.weighting equal"
+    # Clipping changes the weights of only the largest updates.
+    if "clip_norm" in offer.settings:
+        yield "aggregation.clipNorm"
+    # A strategy can ask for two such sums at once, as SCAFFOLD does. Whatever the hub claims, a
+    # worker takes a strategy's requests only if its settings have methods.
+    if offer.custom_strategy or (is_training and "methods" in offer.settings):
+        yield "a strategy"
+
+    cohort = offer.cohort
+    if cohort is None:
+        return
+    # Two jobs would differ only in what the slowest site has left out.
+    if cohort.min_epochs < offer.epochs:
+        yield "workload.policy balanced"
+    # A further worker adds to a site's weight, and another slot shuffles and splits its rows anew.
+    if is_training and not _has_standard_slots(cohort, terms.workers_per_site):
+        yield "sites that do not have workersPerSite slots each, in alphabetical order"
+
+
+def _has_standard_slots(cohort: CohortTerms, workers_per_site: int) -> bool:
+    partners = sorted(cohort.sites, key=lambda partner: partner.name)
+    for position, partner in enumerate(partners):
+        first_slot = position * workers_per_site
+        if partner.indexes != tuple(range(first_slot, first_slot + workers_per_site)):
+            return False
+    return True
+
+
+def _check_fixed_settings(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
+    """Yield the settings of a training job that are not exactly those of the terms.
+
+    A limit would not do: the models of two jobs within it can differ by a single batch.
+    """
+    start_file = offer.initial_weights
+    if start_file == "":
+        start_file = "a file without task.initialWeightsSha256"
+    fixed = {
+        "epochs": (offer.epochs, terms.epochs),
+        "steps": (offer.steps, terms.steps),
+        "initialWeightsSha256": (start_file, terms.initial_weights_sha256),
+        # The worker holds the coordinator to these settings, which are JSON texts.
+        "seed": (offer.settings.get("seed", "0"), json.dumps(terms.seed)),
+        "proximalMu": (offer.settings.get("proximal_mu", "0.0"), json.dumps(terms.proximal_mu)),
+    }
+    for term, (asked, agreed) in fixed.items():
+        if asked != agreed:
+            yield TermDifference(term, asked, agreed)
 
 
 def _check_masks(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
@@ -207,9 +269,6 @@ def _check_masks(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
         return
     if cohort.organizations > len(cohort.sites):
         yield TermDifference("sites", "the organizer's own workers", list(terms.sites))
-    # The updates of partners that hardly train do not hide this site's.
-    if cohort.min_epochs < offer.epochs / 2 and not terms.results_by_site:
-        yield TermDifference("minEpochs", cohort.min_epochs, offer.epochs / 2)
     members = cohort.members(terms.members)
     if members.problem:
         yield TermDifference("members", "sums of some sites", terms.members)

@@ -32,7 +32,7 @@ from fedcore.spec.sections.study import STUDY_FILE, StudySpec, find_study_file
 from fedcore.tasks.code_digest import hash_code
 from fedcore.tasks.context import Context
 from fedcore.tasks.entrypoint_check import check_entrypoint
-from fedcore.tasks.job_disclosure_level import ANALYSES, job_disclosure
+from fedcore.tasks.job_disclosure_level import ANALYSES, has_custom_strategy, job_disclosure
 from fedcore.tasks.project_lookup import has_entrypoint
 
 if TYPE_CHECKING:
@@ -125,6 +125,8 @@ def prepare_project(
         if spec.workers.sites:
             _check_offer(project, folder)
             _pin_start_weights(project, folder)
+            pinned_spec = check_draft(draft).spec
+            raise_problems(draft, _find_study_excess(pinned_spec))
     return project
 
 
@@ -232,11 +234,6 @@ def _list_files(spec: Spec, folder: Path, job_file: str, *, for_cluster: bool) -
         left_out.append(spec.task.initial_weights or JOB)
     left_out_paths = {(folder / name).resolve() for name in left_out}
     return [path for path in project_files(folder) if path.resolve() not in left_out_paths]
-
-
-def has_custom_strategy(spec: Spec) -> bool:
-    """Return whether a job has a strategy other than that of a built-in analysis."""
-    return spec.strategy is not None and not spec.strategy.entrypoint.startswith(ANALYSES)
 
 
 def _pin_start_weights(project: PreparedProject, folder: Path) -> None:
@@ -376,7 +373,6 @@ def _check_offer(project: PreparedProject, folder: Path) -> None:
             f"sites run only code that they have reviewed, but {entrypoint} is not in the "
             "project; add a file that imports it, and name that"
         )
-    raise_problems(project.draft, _find_study_excess(spec))
 
 
 def _find_study_excess(spec: Spec) -> Iterator[tuple[str, str]]:

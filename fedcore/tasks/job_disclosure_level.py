@@ -161,3 +161,8 @@ def job_disclosure(spec: Spec) -> Disclosure:
         task.disclosure,
         private=spec.privacy_plan is not None,
     )
+
+
+def has_custom_strategy(spec: Spec) -> bool:
+    """Return whether a job has a strategy other than that of a built-in analysis."""
+    return spec.strategy is not None and not spec.strategy.entrypoint.startswith(ANALYSES)

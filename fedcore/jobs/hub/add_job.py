@@ -20,7 +20,6 @@ from fedcore.federation.hub.studies import amend_request
 from fedcore.federation.offers import OfferedProject
 from fedcore.jobs.preparation import (
     announce,
-    has_custom_strategy,
     prepare_project,
     raise_problems,
     refusing_project,
@@ -29,6 +28,7 @@ from fedcore.protocol.run_files import EVENTS, JOB, SPOOL
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import dump_job
 from fedcore.strategy.check import check_strategy, find_strategy_problem
+from fedcore.tasks.job_disclosure_level import has_custom_strategy
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

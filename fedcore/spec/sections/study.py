@@ -25,6 +25,7 @@ _SHOWS_SITES = (
     "resultsBySite: true"
 )
 _POOLING_NEEDS = "pooledThresholds needs secureAggregation, members: all and disclosure: detailed"
+_STEPS_OR_EPOCHS = "steps replaces epochs; remove one of the two"
 _Text = Annotated[str, Field(max_length=256)]
 _WORD = "[A-Za-z0-9][-A-Za-z0-9_.]*"
 _ModelName = Annotated[str, Field(max_length=200, pattern=f"^(torch:|{_WORD}/)?{_WORD}$")]
@@ -66,6 +67,7 @@ class StudyTerms(Model):
                 "self.disclosure == 'detailed')",
                 _POOLING_NEEDS,
             ),
+            rule("!has(self.steps) || self.epochs == 1.0", _STEPS_OR_EPOCHS),
         )
     )
 
@@ -83,7 +85,8 @@ class StudyTerms(Model):
         {}, max_length=64
     )
     """Parameters of a task, or options of a script such as ``--lr``, that may vary without a new
-    review. Each has a list of values, or of ranges such as ``0.001..0.1``."""
+    review. Each has a list of values, or of ranges such as ``0.001..0.1``. A job's
+    ``aggregation.parameters`` must be listed too, by names such as ``aggregation.learningRate``."""
     disclosure: Level = "aggregate"
     """Highest disclosure level of a job."""
     secure_aggregation: bool = True
@@ -95,7 +98,8 @@ class StudyTerms(Model):
     workers_per_site: int = Field(1, ge=1, le=1000)
     """Maximum number of workers at a site. Each answers once per round."""
     results_by_site: bool = False
-    """Whether jobs may reveal a training site's own results, for example by leaving it out."""
+    """Whether jobs may reveal a training site's own results, for example by leaving it out.
+    Strategies, ``balanced``, equal weights and ``aggregation.clipNorm`` need it too."""
     pooled_thresholds: bool = False
     """Whether thresholds apply only to the results, and not to each site's sums. The organizer can
     then read single records. It needs masks, ``members: all`` and ``disclosure: detailed``, and
@@ -113,9 +117,17 @@ class StudyTerms(Model):
     rounds: int = Field(50, ge=1, le=1_000_000)
     """Maximum number of rounds in a job. The default is enough for statistics and regressions."""
     epochs: float = Field(1.0, gt=0)
-    """Maximum number of epochs in a round."""
+    """``workload.epochs`` of every training job. This and the next four terms are exact, because
+    the models of two nearly equal jobs can be subtracted."""
     steps: int | None = Field(None, ge=1, le=10**6)
-    """Maximum number of steps in a round. If unset, no job may use ``workload.steps``."""
+    """``workload.steps`` of every training job, in place of ``epochs``."""
+    proximal_mu: float = Field(0.0, ge=0, le=10**6)
+    """``workload.proximalMu`` of every training job."""
+    seed: int = Field(0, ge=0, le=2**31 - 1)
+    """``seed`` of every training job."""
+    initial_weights_sha256: str | None = Field(None, max_length=64, pattern="^[0-9a-f]{64}$")
+    """SHA-256 of the ``task.initialWeights`` of every training job. If unset, the reviewed code
+    creates the initial model."""
     privacy: StudyBudget | None = None
     """One privacy budget for the whole study."""
     until: Annotated[
@@ -132,6 +144,12 @@ class StudyTerms(Model):
             raise broken_rule("resultsBySite", _SHOWS_SITES)
         if self.pooled_thresholds and not (hides_sites and self.disclosure == "detailed"):
             raise broken_rule("pooledThresholds", _POOLING_NEEDS)
+        return self
+
+    @model_validator(mode="after")
+    def _check_one_unit(self) -> Self:
+        if self.steps is not None and self.epochs != 1:
+            raise broken_rule("steps", _STEPS_OR_EPOCHS)
         return self
 
     @property

@@ -1,10 +1,13 @@
 """The organizer writes a study's terms once, and learns at once if a job exceeds them."""
 
+import hashlib
 import json
 from pathlib import Path
 
+import numpy as np
 import pytest
 
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.federation.hub.jobs import list_jobs
 from fedcore.spec import API_VERSION, KIND
 
@@ -60,3 +63,20 @@ def test_mistakes_are_found_before_any_site_is_asked(federation, fedcore, old, n
 
 def test_a_second_description_is_not_ignored(fedcore):
     assert "remove one of the two" in fedcore(*RUN, "--set", "spec.study.title=Other", code=2)
+
+
+def test_a_start_file_is_submitted_once_the_terms_have_its_digest(federation, fedcore):
+    start = WeightsFile.encode({"weight": np.zeros(1)}).body
+    digest = hashlib.sha256(start).hexdigest()
+    Path("fit/start.safetensors").write_bytes(start)
+    Path("fit/task.py").write_text("task = None")
+    task = {"entrypoint": "task:task", "initialWeights": "start.safetensors"}
+    job = json.loads(Path("fit/job.yaml").read_text()) | {"spec": {"task": task, "rounds": 1}}
+    Path("fit/job.yaml").write_text(json.dumps(job))
+    study = STUDY.replace("[regression]", "[code]")
+    Path("study.yaml").write_text(study)
+    assert digest in fedcore(*RUN, code=2)
+
+    Path("study.yaml").write_text(f"{study}  initialWeightsSha256: '{digest}'")
+    fedcore(*RUN)
+    assert len(list_jobs(federation.hub.jobs)) == 1

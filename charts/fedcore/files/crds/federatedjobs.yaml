@@ -372,7 +372,7 @@ spec:
                           enum: [statistics, regression, validation, curves, incidence, boosting, code]
                         x-kubernetes-list-type: atomic
                       arguments:
-                        description: Parameters of a task, or options of a script such as ``--lr``, that may vary without a new review. Each has a list of values, or of ranges such as ``0.001..0.1``.
+                        description: Parameters of a task, or options of a script such as ``--lr``, that may vary without a new review. Each has a list of values, or of ranges such as ``0.001..0.1``. A job's ``aggregation.parameters`` must be listed too, by names such as ``aggregation.learningRate``.
                         type: object
                         maxProperties: 64
                         default: {}
@@ -410,7 +410,7 @@ spec:
                         maximum: 1000
                         default: 1
                       resultsBySite:
-                        description: Whether jobs may reveal a training site's own results, for example by leaving it out.
+                        description: Whether jobs may reveal a training site's own results, for example by leaving it out. Strategies, ``balanced``, equal weights and ``aggregation.clipNorm`` need it too.
                         type: boolean
                         default: false
                       pooledThresholds:
@@ -443,16 +443,33 @@ spec:
                         maximum: 1000000
                         default: 50
                       epochs:
-                        description: Maximum number of epochs in a round.
+                        description: '``workload.epochs`` of every training job. This and the next four terms are exact, because the models of two nearly equal jobs can be subtracted.'
                         type: number
                         default: 1.0
                         minimum: 0
                         exclusiveMinimum: true
                       steps:
-                        description: Maximum number of steps in a round. If unset, no job may use ``workload.steps``.
+                        description: '``workload.steps`` of every training job, in place of ``epochs``.'
                         type: integer
                         minimum: 1
                         maximum: 1000000
+                      proximalMu:
+                        description: '``workload.proximalMu`` of every training job.'
+                        type: number
+                        minimum: 0
+                        maximum: 1000000
+                        default: 0.0
+                      seed:
+                        description: '``seed`` of every training job.'
+                        type: integer
+                        minimum: 0
+                        maximum: 2147483647
+                        default: 0
+                      initialWeightsSha256:
+                        description: SHA-256 of the ``task.initialWeights`` of every training job. If unset, the reviewed code creates the initial model.
+                        type: string
+                        pattern: ^[0-9a-f]{64}$
+                        maxLength: 64
                       privacy:
                         description: One privacy budget for the whole study.
                         type: object
@@ -485,6 +502,8 @@ spec:
                       rule: self.resultsBySite || (self.secureAggregation && self.members == 'all')
                     - message: 'pooledThresholds needs secureAggregation, members: all and disclosure: detailed'
                       rule: '!self.pooledThresholds || (self.secureAggregation && self.members == ''all'' && self.disclosure == ''detailed'')'
+                    - message: steps replaces epochs; remove one of the two
+                      rule: '!has(self.steps) || self.epochs == 1.0'
               project:
                 description: A project's files and packages, for pods whose image lacks them (Kubernetes only). ``kubectl fedjob submit`` sets it.
                 type: object

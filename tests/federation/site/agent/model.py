@@ -58,6 +58,8 @@ class Job:
         has_partners = self.sites == terms.sites or (
             terms.by_site and set(self.sites) <= set(terms.sites)
         )
+        # Only the site a ever has further slots, which give it more weight than its partners.
+        has_equal_slots = self.slots == terms.slots == 1
         return (
             self.dataset == terms.dataset
             and self.kind in terms.kinds
@@ -67,6 +69,7 @@ class Job:
             and self.masks >= terms.masks
             and self.rounds <= terms.rounds
             and self.slots <= terms.slots
+            and (has_equal_slots or terms.by_site or not is_code)
             and (terms.epsilon is None or self.epsilon is not None)
             and day <= terms.last_day
         )

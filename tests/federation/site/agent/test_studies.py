@@ -110,6 +110,25 @@ def test_a_running_job_that_is_changed_to_expose_the_site_stops(lies, term):
     assert [difference.term for difference in world.record(FIRST).verdict.differences] == [term]
 
 
+@pytest.mark.parametrize(
+    ("lies", "term"),
+    [
+        ({"epochs": 0.92}, "epochs"),
+        ({"settings": {"local_steps": "9"}, "steps": 9}, "steps"),
+        ({"settings": {"seed": "1"}}, "seed"),
+        ({"settings": {"methods": '["train"]'}}, "resultsBySite"),
+        ({"initial_weights": ""}, "initialWeightsSha256"),
+    ],
+)
+def test_reviewed_code_does_not_run_with_other_settings(lies, term):
+    job = Job(kind="code")
+    world = approved(job)
+    world.lies = lies
+    world.settle()
+    assert not world.runs(job)
+    assert [difference.term for difference in world.record(job).verdict.differences] == [term]
+
+
 def test_a_further_pretrained_model_needs_an_amendment():
     world = approved()
     study = offer_of(FIRST).study.model_copy(update={"pretrained_models": ("clinic/notes",)})
@@ -338,10 +357,9 @@ def with_parameters(**changes):
             },
             "brings no code",
         ),
-        (cohort(min_epochs=0.1), "minEpochs: 0.1 instead of 0.5"),
+        (cohort(min_epochs=0.1), "resultsBySite"),
         ({"evaluate_only": True}, "contradict each other"),
         ({"settings": {"local_steps": "9"}}, "contradict each other"),
-        ({"settings": {"local_steps": "9"}, "steps": 9}, "steps: 9 instead of 0"),
         ({"settings": {"equal_weights": "true"}}, "resultsBySite"),
         (statistics(codebook='{"variables": {"\\ud800": {}}}'), "Invalid JSON"),
         (statistics(codebook="[" * 4000), "Invalid JSON"),
