@@ -59,3 +59,5 @@ class Abilities:
     """See `fedcore.protocol.messages.Hello.whole_epochs`."""
     partial_work: bool = False
     """See `fedcore.protocol.messages.Hello.partial_work`."""
+    batch_size: int = 1
+    """Samples in a step, by which a site counts the rows behind an update. It is not sent."""

@@ -80,6 +80,8 @@ class TaskProfile:
     counts_steps: bool = False
     adds_proximal_term: bool = False
     """Whether the task heeds `Work.steps` and `Context.proximal_mu`."""
+    batch_size: Annotated[int, Field(ge=1)] = 1
+    """Samples in a step; 1 if the task does not say."""
 
 
 class TaskRunner:
@@ -170,6 +172,7 @@ class TaskRunner:
             private=welcome.privacy is not None,
             samples_unknown=profile.samples_unknown,
             eval_samples_unknown=profile.eval_samples_unknown,
+            batch_size=profile.batch_size,
             whole_epochs=getattr(self._task, "whole_epochs", False) is True,
             partial_work=_offers_partial_work(welcome, profile),
         )
@@ -607,7 +610,14 @@ def read_profile(task: Any, *, trains: bool) -> TaskProfile:
         partial_work=bool(task.partial_work) if hasattr(task, "partial_work") else None,
         counts_steps=getattr(task, "counts_steps", False) is True,
         adds_proximal_term=getattr(task, "adds_proximal_term", False) is True,
+        batch_size=_read_batch_size(task),
     )
+
+
+def _read_batch_size(task: Any) -> int:
+    # A task may use this common name for something else, such as None for all samples.
+    size = getattr(task, "batch_size", None)
+    return max(size, 1) if isinstance(size, int) else 1
 
 
 def _read_count(samples: int | None) -> int:

@@ -115,6 +115,17 @@ def scale_steps(steps: int, fraction: float) -> int:
     return min(max(round(steps * fraction), 1), steps)
 
 
+def fewest_samples_in_steps(samples: int, batch_size: int, steps: int) -> int:
+    """Return a lower bound on the different samples in any run of `StepBatches`."""
+    # At worst, an epoch ends halfway through the steps, and the next begins with the same samples.
+    fewest = steps // 2 * batch_size
+    # The step in the middle is then the epoch's last, whose batch may be short.
+    if steps % 2:
+        leftover = samples % batch_size
+        fewest += leftover if leftover > 1 else batch_size
+    return min(fewest, samples)
+
+
 def _batch_starts(samples: int, batch_size: int) -> list[int]:
     starts = list(range(0, samples, batch_size))
     has_single_leftover = len(starts) > 1 and samples - starts[-1] == 1

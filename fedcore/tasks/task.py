@@ -280,7 +280,8 @@ class Work:
         counts. `should_stop` includes this. None if the task has to do all the work.
     steps : int or None
         With ``workload.steps``: the number of optimizer steps, which replaces ``epochs``. A task
-        declares that it heeds this with the attribute ``counts_steps = True``.
+        declares that it heeds this with the attribute ``counts_steps = True``. A site counts
+        the rows in a step by the attribute ``batch_size``, or as 1 without it.
     """
 
     epochs: float

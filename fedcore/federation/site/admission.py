@@ -39,12 +39,20 @@ class Grant:
     disclosure: Disclosure
 
     def min_samples(self, method: str) -> int:
-        """Return the minimum number of samples behind a reply."""
-        if self.dataset.min_samples is not None:
-            return self.dataset.min_samples
+        """Return the minimum number of samples that a task must have for a reply."""
+        return max(self.dataset.min_samples or 1, self.min_rows(method))
+
+    def min_rows(self, method: str) -> int:
+        """Return the minimum number of rows that the work for a reply has to use."""
         # A built-in analysis applies the dataset's thresholds itself.
         is_exempt = self.disclosure.level == "detailed" or self.disclosure.is_built_in
-        return self.dataset.rules.min_count if method == "train" and not is_exempt else 1
+        if method != "train" or is_exempt:
+            return 1
+        dataset = self.dataset
+        # A site that takes part with very few samples lowers the default, but not its own minCount.
+        if dataset.min_count is None and dataset.min_samples is not None:
+            return min(dataset.min_samples, dataset.rules.min_count)
+        return dataset.rules.min_count
 
 
 def find_source(entrypoint: str) -> CodeSource:

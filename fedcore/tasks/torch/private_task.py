@@ -97,7 +97,7 @@ class PrivateTorchTask(TorchTask):
             as BatchNorm.
         """
         check_layers(for_training(self._get_module()))
-        return self._batch_size
+        return self.batch_size
 
     def patients(self) -> ArrayLike | None:
         """Return the patient of each training sample, or None without ``patients``."""

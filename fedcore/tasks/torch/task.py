@@ -202,7 +202,7 @@ class TorchTask:
         self._loss = _loss_from_output if loss is None else to_device(loss, self._device)
         self._train_data = LazyData([] if train_data is None else train_data)
         self._eval_data = None if eval_data is None else LazyData(eval_data)
-        self._batch_size = batch_size
+        self.batch_size = batch_size
         self._eval_batch_size = eval_batch_size or batch_size
         self._collate = collate_fn
         self._forward = forward or _default_forward
@@ -410,14 +410,14 @@ class TorchTask:
             raise NotPrivateError("TorchTask adds no noise; use PrivateTorchTask")
         if work.steps is not None:
             return work.steps, self._backward_steps(module, work.steps, work.seed)
-        batches = Batches(self.samples(), self._batch_size, work.epochs, work.seed)
+        batches = Batches(self.samples(), self.batch_size, work.epochs, work.seed)
         return len(batches), self._backward(module, batches, work.seed)
 
     def _backward_steps(
         self, module: nn.Module, steps: int, seed: int
     ) -> Iterator[tuple[int, Tensor | float]]:
         """Call `_backward` with the batches that follow those of the last round."""
-        batches = StepBatches(self.samples(), self._batch_size, steps, seed, self._state)
+        batches = StepBatches(self.samples(), self.batch_size, steps, seed, self._state)
         for steps_taken, backward_pass in enumerate(self._backward(module, batches, seed), 1):
             batches.save_position(steps_taken)  # the training may stop after any step
             yield backward_pass

@@ -34,6 +34,7 @@ from fedcore.federation.site.gate.audit import (
     write_audit,
 )
 from fedcore.federation.site.gate.request_record import RequestRecord, Ticket
+from fedcore.federation.site.gate.row_minimum import RowMinimum
 from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.metrics.pooling import without_histograms
 from fedcore.protocol.causes import is_permanently_declined
@@ -74,6 +75,7 @@ class PolicyGate(Gate):
         assert options.state_dir is not None
         self._state_dir = options.state_dir
         self._registered = Abilities()
+        self._unrounded_samples = 0
         self._has_run_task = False
         self._last_sum: object = None
 
@@ -163,6 +165,7 @@ class PolicyGate(Gate):
         if shortage and not is_unknown:
             raise self._refusal(f"{shortage} to take part", deviated=False)
 
+        self._unrounded_samples = abilities.samples
         self._registered = replace(
             abilities,
             samples=self.rounded(abilities.samples),
@@ -204,6 +207,7 @@ class PolicyGate(Gate):
         stored = self._record.recall(kind, self._answer_key) if is_repeated else None
         if stored is None:
             order = self._charge(order)
+            order = self._require_rows(order)
 
         # Record it in the audit log.
         asked = model_facts | self._describe_request(order, request)
@@ -264,6 +268,24 @@ class PolicyGate(Gate):
             counts.forbid_repeat(OrderKind.TRAIN)
         self._record.save()
         return order
+
+    def _require_rows(self, order: Order) -> Order:
+        """Refuse a training on too few rows, and let no other stop before it has enough."""
+        # Only `_check_answer` can judge a task that learns its count by training.
+        if order.kind is not OrderKind.TRAIN or self._registered.samples_unknown:
+            return order
+        assert order.work is not None
+        minimum = self._find_row_minimum(self._unrounded_samples)
+        shortage = minimum.describe_shortage(order.work)
+        if shortage:
+            self._count_failure(shortage)  # it tells something about the exact count
+            raise self._refusal(shortage, deviated=False)
+        return order.model_copy(update={"work": minimum.raise_min_fraction(order.work)})
+
+    def _find_row_minimum(self, samples: int) -> RowMinimum:
+        # Private training draws batches of random size, whose rows the noise protects.
+        needed = 1 if self._registered.private else self._grant.min_rows(self._method)
+        return RowMinimum(needed, samples, self._registered.batch_size, self._welcome.local_steps)
 
     def _roll_back_or_stop(self, order: Order) -> None:
         """Allow earlier rounds once more if a person has approved that, or else stop the worker."""
@@ -387,7 +409,7 @@ class PolicyGate(Gate):
         has_trained = bool(self._method) and not report.declined
         if has_trained:
             self._refuse(self._policy.limits.check_reply(self._method, _data_bytes(answer.weights)))
-            problem = self._check_samples(report.samples)
+            problem = self._check_samples(report.samples) or self._check_rows(order, report)
             if problem:
                 log_event("declined", at="warning", round=order.round, reason=problem)
                 self._count_failure(problem)
@@ -418,6 +440,12 @@ class PolicyGate(Gate):
                 )
             log_event("samples_replaced", at="warning", reported=samples, sent=weight)
         return ""
+
+    def _check_rows(self, order: Order, report: UpdateReport) -> str:
+        """Return why the work that the task has done is too little, or an empty string."""
+        assert order.work is not None
+        samples = report.samples if self._registered.samples_unknown else self._unrounded_samples
+        return self._find_row_minimum(samples).describe_shortage(order.work, report.fraction)
 
     def _apply_thresholds(self, report: UpdateReport) -> UpdateReport:
         """Replace the task's counts, and remove the metrics of too few samples."""
