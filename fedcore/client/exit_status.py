@@ -64,6 +64,7 @@ class PublicCause(StrEnum):
     DATA = "its data cannot be read; the path may be wrong"
     IMPORT = "its task is not installed, or cannot be imported"
     PARAMETER = "its task does not accept a parameter of the job"
+    ROLES = "its task and the global model differ in which tensors are trained"
     SANDBOX = "it has no working sandbox for code"
     LIMIT = "the job's code has exceeded a limit of the site"
     INVALID = "its settings or its task do not fit the job; see its own log"

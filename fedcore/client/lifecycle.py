@@ -165,6 +165,9 @@ class Client:
         With a strategy's ``request``, the weights come from the request, and ``file`` is the blank
         reply to fill in.
         """
+        # A reply inherits its roles from the downloaded model.
+        downloaded = file if request is None else request.file
+        self._runner.check_roles(downloaded.layout)
         # Roll the client's state back to its last aggregated update. The task's part is restored in
         # place, and the codec's part is returned.
         codec_state = self._restore(order)

@@ -6,7 +6,7 @@ import time
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import numpy as np
@@ -16,7 +16,9 @@ from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.notes import leave_note
 from fedcore.aggregation.tensors.errors import WeightsMismatchError
-from fedcore.aggregation.tensors.request import RequestFile, model_file, model_tensors
+from fedcore.aggregation.tensors.request import RESERVED, RequestFile, model_file, model_tensors
+from fedcore.aggregation.tensors.roles import TensorRole
+from fedcore.aggregation.tensors.update import is_trained
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
 from fedcore.client.errors import EmptyClientError, WorkerExitError
@@ -34,7 +36,7 @@ from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.causes import Decline
 from fedcore.protocol.conflicts import BALANCED, find_conflict
-from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, OrderKind, UpdateReport
+from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, Order, OrderKind, UpdateReport
 from fedcore.tasks.batches import scale_steps
 from fedcore.tasks.client_methods import call_method, find_methods, prefer_in_place
 from fedcore.tasks.context import Context, creating_task
@@ -56,9 +58,10 @@ if TYPE_CHECKING:
     from pathlib import Path
     from threading import Event
 
+    from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.client.activity import Activity
     from fedcore.client.options import WorkerOptions
-    from fedcore.protocol.messages import Order, Welcome
+    from fedcore.protocol.messages import Welcome
     from fedcore.tasks.private_steps import PrivateSteps
     from fedcore.tasks.task import Task, Trained, Weights
 
@@ -82,6 +85,14 @@ class TaskProfile:
     """Whether the task heeds `Work.steps` and `Context.proximal_mu`."""
     batch_size: Annotated[int, Field(ge=1)] = 1
     """Samples in a step; 1 if the task does not say."""
+
+
+@dataclass(frozen=True, slots=True)
+class _TaskTensors:
+    """The roles that a task declares, and the names of its initial weights that hold floats."""
+
+    roles: Mapping[str, str]
+    floats: set[str]
 
 
 class TaskRunner:
@@ -140,6 +151,8 @@ class TaskRunner:
             self._task_index = welcome.replicas + welcome.evaluator
         self._secret = seed_secret(options, private=welcome.privacy is not None)
         self._has_warned_of_weight = False
+        self._has_own_clip_norm = options.clip_norm is not None
+        self._checks_roles = options.has_demands or self._has_own_clip_norm
         self.state: Weights = {}
         """The task's ``context.state``."""
 
@@ -316,6 +329,44 @@ class TaskRunner:
         if hasattr(self._task, "roles"):
             roles = {**(roles or {}), **self._task.roles()}
         return roles
+
+    def check_roles(self, layout: Layout) -> None:
+        """Raise `WorkerExitError` if a model exempts a tensor from training, but the task does not.
+
+        Such a tensor would not be clipped, or not be weighted. The worker cannot just use its own
+        roles, because all members of a masked sum have to encode each tensor in the same way.
+        """
+        if not self._checks_roles:
+            return
+        for tensor in layout.tensors:
+            if is_trained(layout, tensor) or tensor.name.startswith(RESERVED):
+                continue
+            role = layout.role(tensor.name)
+            if role is TensorRole.TRAINED:
+                # Integers need no role to escape clipping.
+                differs = self._has_own_clip_norm and tensor.name in self._own_tensors.floats
+            else:
+                differs = role != self._own_tensors.roles.get(tensor.name)
+            if differs:
+                raise WorkerExitError.invalid(
+                    f"the global model has {tensor.name[:MAX_REASON_CHARS]!r} as {tensor.dtype} "
+                    f"with the role {role}, but the task does not; correct task.initialWeights or "
+                    "the task's roles()",
+                    PublicCause.ROLES,
+                )
+
+    @cached_property
+    def _own_tensors(self) -> _TaskTensors:
+        """What the task says about its tensors. It may have to create a model for that."""
+        order = Order(kind=OrderKind.INIT, seed=self._job_seed, layout_only=True)
+        with (
+            self._user_code("creating the initial weights"),
+            seeded("init", order.seed, is_setup=True),
+        ):
+            weights = self._ask_for_weights(order)
+            roles = self._ask_for_roles(weights) or {}
+        floats = {name for name in weights if np.asarray(weights[name]).dtype.kind not in "biu"}
+        return _TaskTensors(roles, floats)
 
     def accepted(self, round_number: int) -> None:
         """Tell the task that its update for this round was aggregated."""

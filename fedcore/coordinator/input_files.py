@@ -115,7 +115,8 @@ def _open_checked(path: Path, spool: Path) -> tuple[SpoolFile, CheckedLayout]:
 def merge_layouts(start: Layout, task: Layout) -> Layout:
     """Return the start file's layout with the task's tensor order, and its roles if it has any."""
     roles = start.roles
-    if task.roles:
+    # A task that trains all its tensors overrules the file's roles too, which a site would refuse.
+    if task.roles is not None and (task.roles or start.roles):
         roles = {name: role for name, role in task.roles.items() if name in start.indices}
         # A tensor that the task does not have keeps its role from the file.
         for name, role in (start.roles or {}).items():

@@ -115,9 +115,20 @@ class Organizer:
         return self.heartbeat
 
     def order(
-        self, kind, number, age=0.0, *, epochs=1, method="", reduce="sum", config=None, **more
+        self,
+        kind,
+        number,
+        age=0.0,
+        *,
+        epochs=1,
+        method="",
+        reduce="sum",
+        config=None,
+        role=None,
+        dtype=float,
+        **more,
     ):
-        tensors = {"age": np.full(1, float(age))}
+        tensors = {"age": np.full(1, age, dtype)}
         if method:
             call = {
                 "method": method,
@@ -125,7 +136,7 @@ class Organizer:
                 "reply": {"age": {"dtype": "F64", "shape": [1], "reduce": reduce}},
             }
             tensors[REQUEST] = np.frombuffer(json.dumps(call).encode(), np.uint8)
-        body = bytes(WeightsFile.encode(tensors).body)
+        body = bytes(WeightsFile.encode(tensors, role and {"age": role}).body)
         base = {"id": xxhash.xxh3_128_hexdigest(body), "version": 0, "href": "", "bytes": len(body)}
         self._files[base["id"]] = body
         return {
