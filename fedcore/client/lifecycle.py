@@ -22,6 +22,7 @@ from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.state import StateStore, read_array
 from fedcore.protocol.messages import MAX_REASON_CHARS, OrderKind
+from fedcore.protocol.reasons import Rejection
 from fedcore.protocol.weighting import UpdateWeighting
 
 if TYPE_CHECKING:
@@ -74,12 +75,15 @@ class UploadSettings:
     weighting : UpdateWeighting
     as_reported : callable (UpdateReport) -> UpdateReport
         Returns a report with the amount of work that the site reveals.
+    has_own_clip_norm : bool
+        Whether the worker insists on clipping, whatever the job says.
     """
 
     clip_norm: float | None = None
     codec: Codec = PLAIN
     weighting: UpdateWeighting = field(default_factory=UpdateWeighting)
     as_reported: Callable[[UpdateReport], UpdateReport] = _unchanged
+    has_own_clip_norm: bool = False
 
     @classmethod
     def of_job(
@@ -95,7 +99,13 @@ class UploadSettings:
         limits = [limit for limit in (welcome.clip_norm, own_clip_norm) if limit is not None]
         codec = Quantization() if welcome.compression else PLAIN
         weighting = UpdateWeighting(bool(welcome.equal_weights), welcome.min_fraction or 1.0)
-        return cls(min(limits, default=None), codec, weighting, as_reported)
+        return cls(
+            min(limits, default=None),
+            codec,
+            weighting,
+            as_reported,
+            has_own_clip_norm=own_clip_norm is not None,
+        )
 
     def weight(self, report: UpdateReport) -> int:
         """Return the weight that the coordinator will give the update of this report."""
@@ -185,9 +195,9 @@ class Client:
 
         weight = self._upload.weight(report)
         update = Update(ModelBytes(file.layout, file.body), base_model, weight, state=codec_state)
-        self._clip(update)
+        unclippable = self._clip(update)
         codec = self._upload.codec
-        encoded = codec.encode(update)
+        encoded = unclippable or codec.encode(update)
         if isinstance(encoded, Rejected):
             rejection = {"rejection": encoded.reason, "detail": encoded.detail[:MAX_REASON_CHARS]}
             return Contribution(report.model_copy(update=rejection))
@@ -199,13 +209,18 @@ class Client:
             return Contribution(report, sealed=encoded, weights=file.body)
         return Contribution(report, encoded, codec.compression, weights=file.body)
 
-    def _clip(self, update: Update) -> None:
+    def _clip(self, update: Update) -> Rejected | None:
+        """Clip an update in place. Return a rejection if it must not leave."""
         limit = self._upload.clip_norm
         if limit is None:
-            return
+            return None
         norm = clip_update(update.weights, update.base, limit)
         if limit < norm < math.inf:
             log_event("update_clipped", norm=float(f"{norm:.4g}"), to=limit)
+        # One huge value in the global model can make the norm overflow, so that nothing is clipped.
+        if self._upload.has_own_clip_norm and not math.isfinite(norm):
+            return Rejected(Rejection.NON_FINITE, "its norm is not finite, so it cannot be clipped")
+        return None
 
     def _save_state(self, order: Order, codec_state: Weights, report: UpdateReport) -> UpdateReport:
         """Write the state after training as a pending snapshot, and note that in the report."""

@@ -64,3 +64,16 @@ def test_what_the_task_does_not_train_is_not_clipped(lead, task, model):
     lead.task = task
     lead.ask(lead.order("train", 1, **model))
     assert lead.audit("answered")[-1]["arrays"]["age"] == [50]
+
+
+class DecayingClinic(Clinic):
+    def train(self, weights, work):
+        return Trained({"age": weights["age"] * 0.5}, 40)
+
+
+def test_an_update_whose_norm_overflows_does_not_leave_unclipped(lead):
+    lead.task = DecayingClinic
+    (report,) = lead.ask(lead.order("train", 1, 1e200))
+    assert report.get("rejection")
+    assert not report.get("weights")
+    assert not report.get("sum")
