@@ -202,7 +202,7 @@ from fedcore.tasks import Trained
 class Task:
     def __init__(self, context): pass
     def samples(self): return 1
-    def roles(self): return {}
+    partial_work = True
     def initial_weights(self, seed): return {"w": np.zeros(1)}
     def train(self, weights, work):
         for batch in range(1, 101):

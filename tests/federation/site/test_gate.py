@@ -61,8 +61,7 @@ def test_more_work_than_approved_is_refused(lead):
 
 
 class StoppableClinic(Clinic):
-    def roles(self):
-        return {}
+    partial_work = True
 
     def train(self, weights, work):
         for batch in range(1, 38):

@@ -130,7 +130,7 @@ class History:
             terms["privacy"] = {"epsilon": 1, "delta": 1e-5, "clip": 1, "rounds": 5, "epochs": 2}
         if job.masked:
             # About half of the updates from half of the work pass.
-            limit = {"max_norm": self._random.choice([0.109, 0.106])}
+            limit = {"max_norm": self._random.choice([0.0771, 0.075])}
             terms["encoding"] = {"exact_bytes": 2**20 if job.methods else 80} | (
                 limit if self._does("limit the updates") else {}
             )

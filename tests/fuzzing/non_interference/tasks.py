@@ -158,6 +158,8 @@ class CarelessTask:
             else {}
         )
 
+    partial_work = True
+
     def roles(self):
         return {}
 
