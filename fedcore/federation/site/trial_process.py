@@ -22,15 +22,17 @@ from fedcore.client.options import WorkerOptions
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.admission import admit_offer
 from fedcore.federation.site.frozen_data import DataVault
+from fedcore.federation.site.gate.row_minimum import RowMinimum
 from fedcore.federation.site.job_folder import POLICY
 from fedcore.federation.site.pauses import find_storage_error
+from fedcore.federation.site.policy import WorkLimits
 from fedcore.federation.site.records import TrialOutcome
 from fedcore.federation.site.rows_per_person import has_one_row_per_person
 from fedcore.federation.site.trials import EXIT_STORAGE, OFFER, OUTCOME, TRIAL
 from fedcore.federation.site.verdicts import Finding, list_mismatches
 from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.privacy.task_runner import runner_class
-from fedcore.protocol.messages import Order, OrderKind, Welcome
+from fedcore.protocol.messages import Order, OrderKind, Welcome, WorkOrder
 from fedcore.protocol.seeds import init_seed
 from fedcore.sandbox.model_caches import find_cached_model
 from fedcore.shipping.requirements import missing_requirements
@@ -81,7 +83,9 @@ class _SiteTrial:
         self._site_dir = site_dir
         self._offer = offer = Offer.model_validate_json((folder / OFFER).read_bytes())
         self._policy = WorkerPolicy.read(folder / POLICY)
-        self._grant = grant = admit_offer(self._policy, None, offer)
+        # The agent has checked the site's limits. A worker's are in epochs, and would refuse steps.
+        without_limits = self._policy.model_copy(update={"limits": WorkLimits()})
+        self._grant = grant = admit_offer(without_limits, None, offer)
         # The secret is the worker's, so that the same people are held out. Unlike a worker,
         # this keeps the privacy ledger in the trial's folder.
         self._rules = replace(grant.dataset.rules, secret_file=site_dir / "secrets" / grant.name)
@@ -198,6 +202,8 @@ class _SiteTrial:
                 remedy="Check that the export is complete. If it is, decline the request.",
             )
             return
+        if training and not abilities.private:
+            yield from self._check_rows(training, abilities.batch_size)
         has_few_held_out = validation is not None and validation < self._rules.min_count
         if OrderKind.EVALUATE in abilities.tasks and has_few_held_out:
             self._warn(
@@ -210,6 +216,17 @@ class _SiteTrial:
         needs_hub = welcome.methods is not None or self._offer.initial_weights is not None
         if OrderKind.INIT in abilities.tasks and not needs_hub:
             self._train(runner, welcome)
+
+    def _check_rows(self, samples: int, batch_size: int) -> Iterator[Finding]:
+        """Yield a finding if the gate would refuse each round for using too few rows."""
+        minimum = RowMinimum(self._grant.min_rows("train"), samples, batch_size, self._offer.steps)
+        work = WorkOrder(epochs=self._offer.epochs, deadline_seconds=0)
+        shortage = minimum.describe_shortage(work)
+        if shortage:
+            yield Finding(
+                problem=f"The job trains too little: {shortage}.",
+                remedy="Ask the organizer for more epochs or steps in each round.",
+            )
 
     def _warn_of_uncached_models(self) -> None:
         approved = self._policy.approved

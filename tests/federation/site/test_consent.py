@@ -254,6 +254,17 @@ def test_a_missing_package_is_named_and_not_installed(site, is_declared):
 # -- code from the hub -----------------------------------------------------------------------------
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("steps", "outcome"), [(4, "passed"), (1, "failed")])
+def test_a_trial_counts_the_rows_in_the_steps_of_a_round(site, steps, outcome):
+    code = f"{TASK}    counts_steps = True\n    batch_size = 5\n"
+    offer = with_archive(site, pack_files({"task.py": code.encode(), "schema.json": b'["age"]'}))
+    site.offer(offer.model_copy(update={"steps": steps, "settings": {"local_steps": str(steps)}}))
+    review(site)
+    trial = site.approve().trial
+    assert (trial.state, trial.samples) == (outcome, 100), trial.errors
+
+
 def test_code_from_the_hub_is_off_by_default_and_is_not_even_downloaded(site, tmp_path):
     site.set_policy()
     job = site.offer(with_archive(site, marking_archive(tmp_path / "marker")))
