@@ -161,6 +161,8 @@ class ModelWarning(StrEnum):
     """Beside its model, the script has averaged the weights of its own training."""
     UNCHANGED = "left tensors unchanged"
     """Tensors that should train have never changed."""
+    IDLE_ROUND = "trained nothing in a round"
+    """In some round, no optimizer was seen to take a step, and no parameter has changed."""
     REPLACED_BUFFERS = "had buffers replaced by the global model"
     """The first global model has changed buffers that training leaves alone, such as a scaler."""
     KNOWN_FAULT = "used a setting that its library gets wrong"

@@ -41,6 +41,10 @@ _SCRIPT_ADVICE = {
         "ema}) wherever you pass the model"
     ),
     ModelWarning.UNCHANGED: "the worker's log names them",
+    ModelWarning.IDLE_ROUND: (
+        "unless the model has converged, look for an iterator that is used up, or for too little "
+        "data for one step"
+    ),
     ModelWarning.REPLACED_BUFFERS: (
         "that is harmless if they are random, but if each site fits them to its data, as with a "
         "scaler, the model may be wrong there; give all sites the same values"

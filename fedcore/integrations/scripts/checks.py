@@ -78,7 +78,7 @@ class LoopChecks:
             list(trained.values()), own_tensors | _parameter_ids(self._optimizers)
         )
         self._names_with_gradient: set[str] = set()
-        self._has_stepped = False
+        self.has_stepped = False
         self.has_trained_other = False
         """Whether, since the last load, an optimizer has stepped parameters that the script has not
         passed."""
@@ -110,7 +110,7 @@ class LoopChecks:
     def after_load(self) -> None:
         """Begin a round, whose global model has been loaded."""
         self.has_trained_other = False
-        self._has_stepped = False
+        self.has_stepped = False
         self.erasure.after_load()
         self.moving_average.after_load()
 
@@ -129,8 +129,8 @@ class LoopChecks:
         report_progress()
         self.erasure.after_step()
         # The script may clear its gradients before the round ends.
-        if not self._has_stepped:
-            self._has_stepped = True
+        if not self.has_stepped:
+            self.has_stepped = True
             self._note_gradients()
 
         if any(optimizer is passed for passed in self._passed_optimizers):

@@ -28,6 +28,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from xxhash import xxh3_128
@@ -175,7 +176,9 @@ class Loop:
         self._whole_epochs = whole_epochs
         self._connection = _process.connection
         self._files = ScriptFiles(Path(self.job.files))
-        self._state = ClientState([self, self.model, *objects], self._files)
+        # The loop itself is iterable, and would be taken for data.
+        counters = SimpleNamespace(state_dict=self.state_dict, load_state_dict=self.load_state_dict)
+        self._state = ClientState([counters, self.model, *objects], self._files)
         # After the client state, which must not save the generators that this gives to Opacus.
         self._opacus = OpacusTraining(model, objects)
 
@@ -467,7 +470,9 @@ class Loop:
 
     def _collect(self) -> ScriptSnapshot:
         should_change = self.model.before_send()
-        snapshot = replace(self._snapshot(), should_change=should_change)
+        snapshot = replace(
+            self._snapshot(), should_change=should_change, has_stepped=self.model.has_stepped()
+        )
         self.model.drop_gradients()  # the next round restores those that it needs
         release_freed_memory()  # for the worker, which now reads the weights
         return snapshot

@@ -119,6 +119,8 @@ class ScriptSnapshot:
     """None unless the script has trained with Opacus."""
     should_change: list[str] = field(default_factory=list)
     """After a round: the names of the tensors that training is expected to change."""
+    has_stepped: bool = False
+    """After a round: whether an optimizer is known to have taken a step."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,6 +74,10 @@ class ScriptModel:
         """Check a round's training, and return the names of the tensors that should change."""
         return list(self._trained_arrays())
 
+    def has_stepped(self) -> bool:
+        """Return whether an optimizer is known to have taken a step since `load`."""
+        return False
+
     def has_local_average(self) -> bool:
         """Return whether the script is known to keep a moving average of its local weights."""
         return False

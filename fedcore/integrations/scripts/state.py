@@ -23,6 +23,7 @@ from fedcore.integrations.scripts.model import ScriptModel, TreeModel
 from fedcore.integrations.scripts.opacus import OpacusState, is_from_opacus
 from fedcore.integrations.scripts.pickling import dump_state, load_state
 from fedcore.integrations.scripts.placement import place_like, torch_accelerators
+from fedcore.integrations.scripts.positions import find_position
 from fedcore.integrations.scripts.trees import is_tree
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
@@ -63,6 +64,7 @@ def has_state(value: Any) -> bool:
 class _Part(NamedTuple):
     get: Callable[[], Any]
     set: Callable[[Any], object]
+    is_position: bool = False
 
 
 class ClientState:
@@ -78,6 +80,8 @@ class ClientState:
         self._files = files
         # The modules of the global generators have the same accessors as a generator.
         self._parts = _parts_of_all([*objects, random, np.random])
+        # Positions come first, because restoring one may draw from any of the generators.
+        self._parts.sort(key=lambda part: not part.is_position)
         if "torch" in sys.modules:
             from fedcore.tasks.torch.devices import get_generator_states, set_generator_states
 
@@ -133,6 +137,9 @@ def _find_parts(value: Any) -> list[_Part] | None:
         return [_generator_part(value)]
     if is_from_opacus(value) and not is_torch(value, "nn.Module"):
         value = OpacusState(value)
+    position = find_position(value)
+    if position is not None:
+        return [_Part(position.save, position.restore, is_position=True)]
     for getter, setter in _ACCESSORS.items():
         if hasattr(value, getter) and hasattr(value, setter):
             return [_Part(getattr(value, getter), getattr(value, setter))]

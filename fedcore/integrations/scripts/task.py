@@ -63,6 +63,8 @@ if TYPE_CHECKING:
 _POLL_SECONDS = 0.1
 _EXIT_SECONDS = 5
 _ROUNDING = 1e-9
+_WAS_IDLE = "was-idle"
+"""Key of the client state, which is present once a round has trained nothing."""
 _IF_MISSING = {
     "{epochs}": "the coordinator has not sent it",
     "{data}": "set FEDCORE_DATA, or the dataset's path in the site's policy",
@@ -196,11 +198,24 @@ class ScriptTask:
         if self._unchanged is None:
             self._unchanged = first.should_change
         self._unchanged = _find_unchanged(self._unchanged, weights, trained)
+        if not first.has_stepped and not work.superseded():
+            self._warn_if_idle(work.round, weights, trained)
         self._buffers.after_round(map_arrays(self._initial_weights), weights, trained)
         self._checkpoints.save(_states(snapshots), is_paused=is_paused)
         metrics = _mean_metrics(snapshots)
         loss = metrics.pop("loss", None)
         return Trained(trained, first.samples, loss, metrics)
+
+    def _warn_if_idle(self, round_number: int, base: Weights, trained: Weights) -> None:
+        """Warn of the first round that has changed no parameter."""
+        if _WAS_IDLE in self._context.state:
+            return
+        parameters = trained.keys() - self.roles().keys()
+        # A model may consist only of buffers.
+        names = parameters or trained.keys()
+        if all(np.array_equal(trained[name], base.get(name, ())) for name in names):
+            self._context.state[_WAS_IDLE] = np.ones((), bool)
+            self._context.log(f"warning: the script trained nothing in round {round_number}")
 
     def _run_epochs(self, script: _Script, fractions: Sequence[float], work: Work) -> bool:
         """Run a round's epochs while they are needed, and return whether the script has paused."""
@@ -290,6 +305,8 @@ class ScriptTask:
         """Add what the worker has noticed to the warnings from the script's process."""
         if self._description.known_faults:
             self.model_warnings.append(ModelWarning.KNOWN_FAULT)
+        if _WAS_IDLE in self._context.state:
+            self.model_warnings.append(ModelWarning.IDLE_ROUND)
         replaced = self._buffers.names()
         self.replaced_buffers = replaced[:MAX_NAMED_BUFFERS]
         if replaced:

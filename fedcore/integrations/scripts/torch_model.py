@@ -117,6 +117,10 @@ class TorchModel(ScriptModel):
             self._proximal.before_send()
         return self._checks.before_send()
 
+    def has_stepped(self) -> bool:
+        """Return whether an optimizer is known to have taken a step since `load`."""
+        return self._checks.has_stepped
+
     def has_local_average(self) -> bool:
         """Return whether the script is known to keep a moving average of its local weights."""
         return self._checks.moving_average.has_local_average()
