@@ -14,6 +14,8 @@ NOTES = "strategy"
 """Key of a stored checkpoint that has the resulting `RoundNotes`."""
 CONTROL_PREFIX = "scaffold.control/"
 """Prefix of SCAFFOLD's control variates in requests, replies and the client state."""
+GENERATION = "generation"
+"""Key of a request's config that counts how often SCAFFOLD has reset its control variates."""
 FILE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,99}")
 """Names of result files."""
 FLOWER_ENTRYPOINTS = "fedcore.integrations.flower."
@@ -51,6 +53,8 @@ class StepOrder:
     samples: int = 0
     count: int = 0
     clients: tuple[int, ...] = ()
+    absent: tuple[int, ...] = ()
+    lost_state: tuple[int, ...] = ()
     client_samples: tuple[int, ...] = ()
     client_metrics: tuple[dict[str, float], ...] = ()
     metrics: dict[str, float] = field(default_factory=dict)

@@ -149,6 +149,8 @@ def _seeded_generators(
         order.samples,
         order.count,
         order.clients,
+        order.absent,
+        order.lost_state,
         order.client_samples,
         sorted(order.metrics.items()),
         [sorted(metrics.items()) for metrics in order.client_metrics],
@@ -197,6 +199,8 @@ def _next_state(
             metrics=order.metrics,
             client_metrics=order.client_metrics or None,
             weight=order.count if order.has_equal_weights else order.samples,
+            absent=order.absent,
+            lost_state=order.lost_state,
         )
         method = strategy.update
         state = strategy.update(decode_state(state_file, model), reduced)

@@ -128,6 +128,12 @@ class Replies(Mapping[str, NDArray[Any]]):
         The total weight behind each mean: ``samples``, or ``count`` with
         ``aggregation.weighting: equal``. It leaves out the additional weight that the policy
         ``balanced`` gives to partial work.
+    absent : sequence of int
+        Indexes of the clients without a reply that were asked for one, or are not connected. Empty
+        in a simulation.
+    lost_state : sequence of int
+        Indexes of the clients that have lost their client state, and have replied from the initial
+        one. Empty in a simulation.
     """
 
     tensors: Weights
@@ -138,6 +144,8 @@ class Replies(Mapping[str, NDArray[Any]]):
     metrics: Mapping[str, float] = field(default_factory=dict)
     client_metrics: Sequence[Mapping[str, float]] | None = None
     weight: int = 0
+    absent: Sequence[int] = ()
+    lost_state: Sequence[int] = ()
 
     def __getitem__(self, name: str) -> NDArray[Any]:
         return self.tensors[name]

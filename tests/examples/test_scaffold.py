@@ -55,6 +55,19 @@ class Unreliable(Logistic):
         return trained
 
 
+class Leaving(Logistic):
+    """A seventh client fails for good in round 3."""
+
+    def __init__(self, context):
+        super().__init__(context)
+        self.index = context.index
+
+    def train(self, weights, work):
+        if self.index == 6 and work.round >= 3:
+            raise OSError("the disk is gone")
+        return super().train(weights, work)
+
+
 class Plain(Logistic):
     """The same local steps without control variates, for FedAvg."""
 
@@ -137,6 +150,12 @@ def test_disturbed_workers_give_the_bytes_of_a_simulation(tmp_path, sampled):
         SCAFFOLD | SIMULATED | {"rounds": 8, "simulation.clientsPerRound": sampled},
     )
     assert record.model["w"].tobytes() == simulated.model["w"].tobytes()
+
+
+@pytest.mark.slow
+def test_it_reaches_the_optimum_of_the_remaining_clients(tmp_path):
+    job = {"task.entrypoint": f"{__name__}:Leaving", "workers.replicas": 7, "quorum.percent": 80}
+    assert distance(run(tmp_path / "job", SCAFFOLD | job).model) < 1e-6
 
 
 @pytest.mark.long

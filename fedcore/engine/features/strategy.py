@@ -48,6 +48,8 @@ class StrategyRounds(Feature):
         """Number of simulated clients that have contributed to the open round."""
         self._left_out = 0
         """Number of simulated clients that were left out of it."""
+        self._lost_state: set[int] = set()
+        """Indexes of the workers that have answered it without their client state."""
         self._first_sample_counts: dict[str, dict[str, int]] = {}
         """The sample count of each reply, by method and worker index, from the first round that
         needed all replies."""
@@ -90,12 +92,15 @@ class StrategyRounds(Feature):
         """Reset the counts."""
         self._simulated_replies = 0
         self._left_out = 0
+        self._lost_state = set()
 
-    def on_accept(self, worker: Worker, kind: OrderKind, content: ReportContent) -> None:  # noqa: ARG002 - as above
-        """Count the simulated clients behind an update."""
+    def on_accept(self, worker: Worker, kind: OrderKind, content: ReportContent) -> None:
+        """Count the simulated clients behind an update, and note a lost client state."""
         if kind is OrderKind.TRAIN:
             self._simulated_replies += content.clients
             self._left_out += content.clients_rejected + content.clients_spent
+            if content.lost_state:
+                self._lost_state.add(worker.index)
 
     def check_open(self, current: Round) -> EndRequest | None:
         """Fail the job if so many workers have refused the request that it cannot be answered."""
@@ -223,9 +228,11 @@ class StrategyRounds(Feature):
         if spec.simulation is None:
             clients = sorted(current.counted)
             reply_count = len(clients)
+            absent = self._find_absent(current)
         else:
             # The workers are only processes. The aggregator describes any single replies.
             clients = []
+            absent = []
             reply_count = self._simulated_replies
         results = [current.results[index] for index in clients]
         # With secure aggregation, a worker's result has only the mean metrics of its group.
@@ -236,7 +243,15 @@ class StrategyRounds(Feature):
             "samples": current.samples,
             "count": reply_count,
             "clients": tuple(clients),
+            "absent": tuple(absent),
+            "lost_state": tuple(index for index in clients if index in self._lost_state),
             "client_samples": tuple(result.samples for result in results),
             "client_metrics": tuple(client_metrics),
             "metrics": current.training.values_or_nan,
         }
+
+    def _find_absent(self, current: Round) -> list[int]:
+        """Return the workers without a reply, except the live ones that were not sampled."""
+        trainers = set(range(self.state.spec.workers.trainers))
+        not_sampled = self.state.members.live_indexes() - current.participants.keys()
+        return sorted(trainers.difference(current.counted, not_sampled))

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from fedcore.protocol.strategy import CONTROL_PREFIX
+from fedcore.protocol.strategy import CONTROL_PREFIX, GENERATION
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.torch.state import to_array
 
@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from fedcore.tasks.task import Weights, Work
+
+_OWN_GENERATION = "scaffold.generation"
+"""Key of the client state: the generation to which its control variates belong."""
 
 
 def has_control_variates(work: Work) -> bool:
@@ -46,7 +49,7 @@ class ControlVariates:
         The model's tensors as the optimizer sees them, of any shape.
     optimizer : Optimizer
     work : Work
-        Its ``extra`` has the server's control variates.
+        Its ``extra`` has the server's control variates, and its ``config`` their generation.
     state : dict of str to ndarray
         The client state, with this client's control variates. They have their tensors' shapes.
 
@@ -66,6 +69,7 @@ class ControlVariates:
         _check_plain_sgd(optimizer)
         if work.private is not None:
             raise TaskRefusedError("SCAFFOLD cannot be used with spec.privacy")
+        _enter_generation(state, work.config.get(GENERATION, 0))
         self._state = state
         self._server_controls = {
             name: array for name, array in work.extra.items() if name.startswith(CONTROL_PREFIX)
@@ -104,6 +108,16 @@ class ControlVariates:
             changes[name][...] = to_array(mean_gradient) - self._server_controls[name]
             self._state[name] = np.asarray(self._state.get(name, 0) + changes[name])
         return changes
+
+
+def _enter_generation(state: Weights, generation: int) -> None:
+    """Drop the client's control variates if the server has reset its own since they were made."""
+    if state.get(_OWN_GENERATION, 0) == generation:
+        return
+    outdated = [name for name in state if name.startswith(CONTROL_PREFIX)]
+    for name in outdated:
+        del state[name]
+    state[_OWN_GENERATION] = np.array(generation)
 
 
 def _check_plain_sgd(optimizer: torch.optim.Optimizer) -> None:

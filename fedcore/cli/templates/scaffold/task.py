@@ -11,10 +11,16 @@ from fedcore.tasks import Trained
 
 
 class Scaffold(Strategy):
-    def start(self, weights):
+    def start(self, weights, generation=0):
         # The server's control variate is the weighted mean of those of all clients that have taken
         # part: total / samples.
-        return {"w": weights["w"], "total": np.zeros_like(weights["w"]), "samples": 0.0}
+        return {
+            "w": weights["w"],
+            "total": np.zeros_like(weights["w"]),
+            "samples": 0.0,
+            "generation": generation,
+            "missed": np.zeros(self.context.clients),  # rounds in a row, by client
+        }
 
     def request(self, state, round):
         control = state["total"] / max(state["samples"], 1)
@@ -22,13 +28,22 @@ class Scaffold(Strategy):
             "train",
             {"w": state["w"]},
             extra={"control": control},
+            config={"generation": state["generation"]},
             reply={"w": state["w"], "change": control, "new": 0.0},
         )
 
     def update(self, state, replies):
+        missed = state["missed"]
+        missed[list(replies.clients or ())] = 0
+        missed[list(replies.absent)] += 1
+        # The control variate of a client that has gone, or lost its state, would stay in the total
+        # and push every later step. So all start again from zero, unless the absence is short.
+        has_gone = any(missed[client] == 10 for client in replies.absent)
+        if has_gone or replies.lost_state:
+            return self.start(replies, state["generation"] + 1) | {"missed": missed}
         total = state["total"] + replies.samples * replies["change"]
         samples = state["samples"] + replies.samples * replies["new"]
-        return {"w": replies["w"], "total": total, "samples": samples}
+        return state | {"w": replies["w"], "total": total, "samples": samples}
 
 
 class Logistic:
@@ -55,8 +70,10 @@ class Logistic:
         w = weights["w"].copy()
         steps = max(round(work.epochs), 1)
         rate = 0.2
-        new = "control" not in self.state  # whether this client takes part for the first time
-        client_control = self.state.get("control", 0.0)
+        # A client is new until it has taken part in the server's current generation.
+        new = self.state.get("generation") != work.config["generation"]
+        self.state["generation"] = np.array(work.config["generation"])
+        client_control = 0.0 if new else self.state["control"]
         for _ in range(steps):
             w -= rate * (self.gradient(w) - client_control + work.extra["control"])
         change = (weights["w"] - w) / (steps * rate) - work.extra["control"]
