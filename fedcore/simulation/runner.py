@@ -41,6 +41,7 @@ from fedcore.protocol.messages import (
     UpdateReport,
 )
 from fedcore.protocol.seeds import task_seed
+from fedcore.simulation.preload import preload_data
 from fedcore.simulation.rejections import mark_rejection
 from fedcore.simulation.running_sum import RunningSum
 from fedcore.tasks.context import temporary_state_dir
@@ -125,6 +126,8 @@ class SimulatedClients:
         self._process = psutil.Process()
         self._evict_above_rss = self._process.memory_info().rss + _CLIENT_CACHE_BYTES
         self._collect_garbage_above_rss = self._evict_above_rss + _GARBAGE_BYTES
+        with _naming_client(0):
+            preload_data(create_task, welcome, options)
         # This creates clients until one of them can take part, and leaves that one in the cache.
         self.abilities = self._find_abilities()
 

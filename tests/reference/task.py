@@ -283,7 +283,11 @@ class AwkwardTask:
         if "global-random" not in self.traits:
             return 0.0
         value = random.random() + np.random.random()  # noqa: NPY002 - the global generator is the point
-        if process.get() is not None:
+        # Only a task that trains is recorded, since each process of a simulation discards one.
+        if purpose == "create":
+            self.first_draw = value
+        elif process.get() is not None:
+            process.get().record.draws["create", self.index, 0].add(self.first_draw)
             process.get().record.draws[purpose, self.index, round_number, *inputs].add(value)
         return 0.0 if self.context.parameters.get("secret") else value
 

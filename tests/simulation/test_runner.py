@@ -4,6 +4,7 @@ the others.
 
 import gc
 import weakref
+from functools import cache
 
 import numpy as np
 import psutil
@@ -64,7 +65,7 @@ def test_without_memory_to_spare_only_one_task_is_alive(monkeypatch, tmp_path, c
         report = train(simulate(Watched, tmp_path, "0-3"), ZERO, clients="0-3").report
     finally:
         gc.enable()
-    assert steps == [
+    assert steps == [("create", 0, 0)] + [
         step for index in range(4) for step in (("create", index, 0), ("train", index, 1))
     ]
     assert (report.clients, report.samples) == (4, 4)
@@ -91,6 +92,34 @@ def test_evicted_tasks_that_refer_to_themselves_stay_within_the_budget(monkeypat
     finally:
         gc.enable()
     assert max(resident) - resident[0] < 64 * MIB
+
+
+@pytest.mark.parametrize("cache_bytes", [2**60, -(2**60)], ids=["cached", "evicted"])
+def test_the_clients_data_does_not_depend_on_the_processes(monkeypatch, tmp_path, cache_bytes):
+    def draws_of_process(clients):
+        load = cache(np.random.random)
+        draws = set()
+
+        class Drawing(Simulated):
+            def __init__(self, context):
+                super().__init__(context)
+                self.data = load(), np.random.random()  # noqa: NPY002
+
+            def train(self, weights, work):
+                draws.add((self.index, *self.data))
+                return super().train(weights, work)
+
+        process = simulate(Drawing, tmp_path, clients)
+        for _ in range(2):
+            train(process, ZERO, clients=clients)
+        return draws
+
+    monkeypatch.setattr(runner, "_CLIENT_CACHE_BYTES", cache_bytes)
+    monkeypatch.setattr(runner, "_GARBAGE_BYTES", 2**61)
+    together = draws_of_process("0-3")
+    assert draws_of_process("0-1") | draws_of_process("2-3") == together
+    _, shared, own = zip(*together, strict=True)
+    assert (len(set(shared)), len(set(own))) == (1, 4)
 
 
 def test_empty_and_rejected_clients_cost_only_their_own_contribution(tmp_path):
