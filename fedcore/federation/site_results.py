@@ -61,6 +61,7 @@ _SHARED = (
     "mode",
     "best",
     "target_round",
+    "degradation",
     "evaluators",
     "updates",
     "workers_left_out",
@@ -275,6 +276,7 @@ def _with_results(
     ]
     return replace(
         page,
+        is_degraded=shared.degradation is not None,
         notes=notes,
         facts=list_sites(shared),
         sections=[results_section(files, folder=""), *model],

@@ -72,6 +72,7 @@ def describe_caveats(summary: RunSummary, omitted_metrics: Collection[str] = ())
     ``omitted_metrics`` were computed, but are withheld from this summary.
     """
     return [
+        *_about_degradation(summary),
         *describe_absences(summary),
         *_about_workers(summary),
         *_about_sites(summary),
@@ -127,6 +128,17 @@ def describe_best_coverage(summary: RunSummary) -> str:
 def describe_note(site: str, note: str) -> str:
     """Quote a site's note, which is untrusted text."""
     return f'{site} says: "{printable(note)}"'
+
+
+def _about_degradation(summary: RunSummary) -> Iterator[str]:
+    found = summary.degradation
+    if found is None:
+        return
+    last = "NaN or infinity" if found.last is None else f"{found.last:.4g}"
+    yield (
+        f"the model is far worse than at the start: {printable(found.metric)} went from "
+        f"{found.first:.4g} to {last}; try a lower learning rate, and check the data of each site"
+    )
 
 
 def _about_workers(summary: RunSummary) -> Iterator[str]:

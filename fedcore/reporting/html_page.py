@@ -93,6 +93,8 @@ class Page:
     job: str = ""
     sections: Sequence[Section] = ()
     """They are shown before ``job``."""
+    is_degraded: bool = False
+    """Whether the model is far worse than at the start."""
     is_document: bool = False
     """Whether it has one narrow column, like a paper."""
 

@@ -98,6 +98,7 @@ def report_page(
         heading=summary.job,
         phase=summary.phase,
         ending=describe_ending(summary),
+        is_degraded=summary.degradation is not None,
         notes=messages,
         facts=list_sites(summary),
         sections=[

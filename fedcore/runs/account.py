@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names
-from fedcore.spec.status import MISSING_CHARS, SummaryStatus
+from fedcore.spec.status import MISSING_CHARS, DegradationStatus, SummaryStatus
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -42,4 +42,17 @@ def describe_absences(summary: RunSummary) -> Iterator[str]:
 def for_status(summary: RunSummary, resumption: Resumption | None = None) -> SummaryStatus:
     """Return the part of a summary that the operator copies into the status of a job."""
     absences = tuple(sentence[:MISSING_CHARS] for sentence in describe_absences(summary))
-    return SummaryStatus(rounds=summary.rounds_completed, absences=absences, resumption=resumption)
+    return SummaryStatus(
+        rounds=summary.rounds_completed,
+        absences=absences,
+        degradation=_degradation_status(summary),
+        resumption=resumption,
+    )
+
+
+def _degradation_status(summary: RunSummary) -> DegradationStatus | None:
+    found = summary.degradation
+    if found is None:
+        return None
+    last = "" if found.last is None else str(found.last)
+    return DegradationStatus(metric=found.metric, first=str(found.first), last=last)

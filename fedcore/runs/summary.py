@@ -22,6 +22,7 @@ from fedcore.protocol.reasons import (
     Uncompressed,
 )
 from fedcore.protocol.run_files import worker_name
+from fedcore.runs.degradation import Degradation, find_degradation
 from fedcore.runs.state import RunState
 from fedcore.spec.main_metric import MODES, TEST_PREFIX
 
@@ -157,6 +158,7 @@ class RunSummary(_SummaryModel):
     best: BestModel | None = None
     target_round: int | None = None
     target_unconfirmed: UnconfirmedTarget | None = None
+    degradation: Degradation | None = None
 
     evaluators: int = 0
     epsilon: float | None = None
@@ -544,6 +546,8 @@ def _add_sites(summary: RunSummary, state: RunState) -> None:
 
 
 def _add_flaws(summary: RunSummary, state: RunState) -> None:
+    if degradation := find_degradation(state):
+        summary.degradation = degradation
     if state.imprecise:
         summary.tensors_imprecise = sorted(state.imprecise)
     if state.outweighed:

@@ -185,6 +185,17 @@ class Resumption(StatusModel):
     """Human-readable explanation."""
 
 
+class DegradationStatus(StatusModel):
+    """A metric whose last value is far worse than its first."""
+
+    metric: Word
+    """Name of the metric."""
+    first: Number
+    """Its first value."""
+    last: Number = ""
+    """Its last value; empty for NaN or infinity."""
+
+
 class SummaryStatus(StatusModel):
     """The coordinator's own account of the run."""
 
@@ -192,6 +203,8 @@ class SummaryStatus(StatusModel):
     """Number of completed rounds."""
     absences: tuple[Annotated[str, Field(max_length=MISSING_CHARS)], ...] = Field((), max_length=2)
     """Sentences about the workers whose data is missing from the model, or underrepresented."""
+    degradation: DegradationStatus | None = None
+    """Set if the model has ended far worse than it began."""
     resumption: Resumption | None = None
     """Whether the run can go on after its end, provided that its storage is intact."""
 

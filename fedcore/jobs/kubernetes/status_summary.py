@@ -8,6 +8,7 @@ from fedcore.jobs.errors import INTERRUPTED
 from fedcore.jobs.kubernetes.snapshot import metric_values, number
 from fedcore.jobs.kubernetes.watcher import is_at_rest
 from fedcore.protocol.reasons import EndReason, Phase
+from fedcore.runs.degradation import Degradation
 from fedcore.runs.summary import BestModel, QuorumCounts, RunSummary
 
 if TYPE_CHECKING:
@@ -43,7 +44,18 @@ def summarize_status(snapshot: Snapshot, now: datetime) -> RunSummary:
     if snapshot.absences:
         summary.message = "; ".join(filter(None, [summary.message, *snapshot.absences]))
     _add_metrics(summary, snapshot)
+    _add_degradation(summary, snapshot)
     return summary
+
+
+def _add_degradation(summary: RunSummary, snapshot: Snapshot) -> None:
+    account = snapshot.status.summary
+    if account is None or account.degradation is None:
+        return
+    found = account.degradation
+    first = number(found.first)
+    if first is not None:
+        summary.degradation = Degradation(found.metric, first, number(found.last))
 
 
 def _add_phase(summary: RunSummary, snapshot: Snapshot) -> None:

@@ -508,9 +508,7 @@ class _Runs(list[Run]):
         lines = []
         for listed in self:
             job = listed._job  # noqa: SLF001
-            summary = job.summary()
-            completed = summary.rounds_completed
-            state = headline(summary.phase, summary.reason, completed, summary.duration_s)
+            state = headline(job.summary())
             lines.append(f"{job.name}  {state}")
         return "\n".join(lines) or "[]"
 

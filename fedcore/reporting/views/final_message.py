@@ -96,7 +96,7 @@ def _findings(summary: RunSummary) -> list[str]:
 def _result_line(summary: RunSummary) -> str:
     """Return the result, the first metrics, and those counts of faults that are not 0."""
     completed = summary.rounds_completed
-    parts = [headline(summary.phase, summary.reason, completed, summary.duration_s)]
+    parts = [headline(summary)]
     parts += describe_metrics(summary.metrics or {}, summary.main_metric)
     if summary.epsilon is not None:
         parts.append(f"epsilon {summary.epsilon:.2f}")
@@ -301,19 +301,23 @@ def describe_task_error(logs: Path) -> list[str]:
     return [f"  Error   {error.worker}: {text}"]
 
 
-def headline(phase: str, reason: str, completed: int, duration_s: float) -> str:
+def headline(summary: RunSummary) -> str:
     """Return the result and the duration."""
+    phase = summary.phase
+    reason = summary.reason
+    completed = summary.rounds_completed
     rounds = count(completed, "round")
-    duration = f"in {duration_s:.1f} s"
+    duration = f"in {summary.duration_s:.1f} s"
     if phase in {Phase.RUNNING, "Queued"}:
         return f"{phase}: {rounds} {duration} so far"
     if phase != Phase.SUCCEEDED:
         return f"✖ {describe_phase(phase, reason)} after {rounds} {duration}"
+    mark = "✔" if summary.degradation is None else "⚠"
     if reason != EndReason.COMPLETED:
-        return f"✔ Succeeded: {reason} after {rounds} {duration}"
+        return f"{mark} Succeeded: {reason} after {rounds} {duration}"
     if not completed:
-        return f"✔ Succeeded: evaluated {duration}"
-    return f"✔ Succeeded: {rounds} {duration}"
+        return f"{mark} Succeeded: evaluated {duration}"
+    return f"{mark} Succeeded: {rounds} {duration}"
 
 
 def explain_end(

@@ -452,7 +452,13 @@ def parse_summary(raw: Any) -> SummaryStatus | None:
     if resumption is not None:
         message = one_line(resumption.message)[:_MESSAGE_CHARS]
         resumption = resumption.model_copy(update={"message": message})
-    return SummaryStatus(rounds=summary.rounds, absences=absences, resumption=resumption)
+    degradation = summary.degradation
+    # Escaping control characters could make a text too long for the status.
+    if degradation is not None and not all(text.isprintable() for _, text in degradation):
+        degradation = None
+    return SummaryStatus(
+        rounds=summary.rounds, absences=absences, degradation=degradation, resumption=resumption
+    )
 
 
 def _typed(raw: Mapping[str, Any], name: str, kind: type) -> Any:

@@ -6,6 +6,10 @@ import pytest
 
 from fedcore.jobs.kubernetes.status_summary import summarize_status
 from fedcore.reporting.views.final_message import final_lines
+from fedcore.runs.account import for_status
+from fedcore.runs.degradation import Degradation
+from fedcore.runs.summary import RunSummary
+from fedcore_operator.controller.observation import parse_summary
 from support.fedjob_objects import NOW, VALID, ago, job, running, snapshot
 
 METRICS = [{"name": "f1", "value": "0.5"}, {"name": "accuracy", "value": "0.9"}]
@@ -71,3 +75,11 @@ def test_the_required_updates_follow_all_fields_of_the_quorum():
     quorum = {"workersPerRound": 4, "percent": 25, "minWorkers": 2}
     spec = {"workers": {"replicas": 20}, "quorum": quorum}
     assert snapshot(job(spec=spec)).required == 2
+
+
+@pytest.mark.parametrize("last", [7e8, None])
+def test_a_model_that_got_far_worse_is_known_from_the_status(last):
+    found = Degradation("loss", 1.5, last)
+    sent = for_status(RunSummary(degradation=found)).to_api()
+    raw = job(summary=parse_summary(sent).to_api())
+    assert summarize_status(snapshot(raw), NOW).degradation == found

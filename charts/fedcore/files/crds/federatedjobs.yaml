@@ -1956,6 +1956,23 @@ spec:
                       type: string
                       maxLength: 512
                     x-kubernetes-list-type: atomic
+                  degradation:
+                    description: Set if the model has ended far worse than it began.
+                    type: object
+                    properties:
+                      metric:
+                        description: Name of the metric.
+                        type: string
+                        maxLength: 128
+                      first:
+                        description: Its first value.
+                        type: string
+                        maxLength: 32
+                      last:
+                        description: Its last value; empty for NaN or infinity.
+                        type: string
+                        maxLength: 32
+                    required: [metric, first]
                   resumption:
                     description: Whether the run can go on after its end, provided that its storage is intact.
                     type: object
