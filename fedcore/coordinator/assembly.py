@@ -115,8 +115,7 @@ def _select_features(
         features.append(StrategyRounds(state))
     if spec.workload.is_balanced:
         features.append(Balancing(state))
-    # Whether a strategy allows that policy depends on its requests.
-    elif spec.strategy is None and find_conflict([*options_of(spec), BALANCED]) is None:
+    elif _could_be_balanced(spec):
         features.append(BalancingAdvice(state))
     if spec.evaluation.baselines:
         features.append(BaselineComparison(state))
@@ -124,6 +123,17 @@ def _select_features(
     if spec.privacy_plan is not None:
         features.append(PrivateRounds(state, protocol))
     return features
+
+
+def _could_be_balanced(spec: Spec) -> bool:
+    """Return whether the same job would surely be accepted with the policy ``balanced``."""
+    # Whether a strategy allows that policy depends on its requests.
+    if spec.strategy is not None:
+        return False
+    terms = None if spec.study is None else spec.study.terms
+    if terms is not None and not terms.results_by_site:
+        return False
+    return find_conflict([*options_of(spec), BALANCED]) is None
 
 
 def _client_features(state: SharedState, curator: Curator | None) -> list[Feature]:

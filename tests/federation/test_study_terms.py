@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from fedcore.coordinator.assembly import build_engine
+from fedcore.engine.features.balancing import BalancingAdvice
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.agent.consent import runs_same_code
 from fedcore.federation.study_terms import find_excess
@@ -203,3 +205,11 @@ def test_an_analysis_ignores_the_terms_of_training_but_keeps_its_strategy():
     assert exceeded(analysis | {"task": task, "strategy.entrypoint": "own:Own"}) == [
         "resultsBySite"
     ]
+
+
+@pytest.mark.parametrize("terms", [{}, ALLOW_BY_SITE])
+def test_balancing_is_advised_only_if_the_terms_allow_it(terms):
+    features = build_engine(make_spec(terms), "run", now=0).dispatcher.features
+    is_advised = any(isinstance(feature, BalancingAdvice) for feature in features)
+    is_allowed = not exceeded(terms | ATTEMPTS["workload.policy"])
+    assert is_advised == is_allowed
