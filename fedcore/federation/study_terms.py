@@ -218,6 +218,9 @@ def _find_revealing_settings(
     # worker takes a strategy's requests only if its settings have methods.
     if offer.custom_strategy or (is_training and "methods" in offer.settings):
         yield "a strategy"
+    # A limit can restart only the slowest site, and a restart can change how it shuffles.
+    if is_training and offer.has_stall_limit:
+        yield "task.stallSeconds"
 
     cohort = offer.cohort
     if cohort is None:

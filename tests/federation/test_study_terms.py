@@ -69,6 +69,7 @@ ATTEMPTS = {
     "evaluation.metric": {"evaluation.metric": "rmse"},
     "evaluation.baselines": {"evaluation.baselines": True},
     "privacy": {"privacy.epsilon": 1, "study.terms.privacy": {"epsilon": 1, "unit": "patient"}},
+    "task.stallSeconds": {"task.stallSeconds": 2},
     "workload.policy": {"workload.policy": "balanced"},
     "workload.minEpochs": {"workload": {"policy": "balanced", "minEpochs": 0.92}},
     "aggregation.weighting": {"aggregation.weighting": "equal"},
@@ -191,6 +192,19 @@ def test_a_search_over_learning_rates_needs_one_approval(rate):
     changes = {"task.parameters.lr": rate, "rounds": 20, "transport.compression": True}
     assert not exceeded(changes)
     assert not needs_review(changes)
+
+
+def test_the_review_of_a_script_covers_one_length_of_its_schedule():
+    def offer(rounds, rate):
+        changes = {
+            "rounds": rounds,
+            "task.script.args": ["--lr", rate],
+            "study.terms.arguments": {"--lr": ["0.01..1"]},
+        }
+        return make_offer(make_spec(ATTEMPTS["task.script"] | changes), None)
+
+    assert runs_same_code(offer(2, "0.1"), offer(2, "0.5"))
+    assert not runs_same_code(offer(2, "0.1"), offer(1, "0.1"))
 
 
 def test_the_terms_can_let_the_rate_of_the_server_vary():

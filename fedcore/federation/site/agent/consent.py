@@ -21,6 +21,7 @@ from fedcore.federation.study_terms import (
     list_terms,
     split_arguments,
 )
+from fedcore.tasks.project_lookup import is_script
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Sequence
@@ -245,7 +246,12 @@ def runs_same_code(reviewed: Offer, offer: Offer) -> bool:
 
     def describe(job: Offer) -> tuple[object, ...]:
         ranges = job.study.terms and job.study.terms.arguments
-        return job.project, job.entrypoint, job.methods, ranges, split_arguments(job).fixed
+        arguments = split_arguments(job).fixed
+        # A script is told the job's length for its schedule. With another length, only the last
+        # steps of the largest site may change, and the difference would show their rows.
+        has_schedule = job.study.terms is not None and is_script(job.entrypoint)
+        rounds = job.rounds if has_schedule else None
+        return job.project, job.entrypoint, job.methods, ranges, arguments, rounds
 
     return describe(reviewed) == describe(offer)
 
