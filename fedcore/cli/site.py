@@ -196,6 +196,14 @@ def add_dataset(
         Path | None,
         typer.Argument(help="File or folder with the data. Optional if the dataset exists."),
     ] = None,
+    link_target: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="FOLDER",
+            help="Folder to which links in the data may lead. Approved code can read all of it. "
+            "Repeatable; replaces the earlier ones.",
+        ),
+    ] = None,
     person: Annotated[
         str | None,
         typer.Option(
@@ -268,6 +276,8 @@ def add_dataset(
     if columns is not None:
         names = [column.strip() for column in columns.split(",") if column.strip()]
         rules["columns"] = names or None
+    if link_target is not None:
+        rules["linkTargets"] = [str(Path(target).absolute()) for target in link_target if target]
     if epsilon is not None:
         rules["privacy"] = {"epsilon": epsilon}
     with _reporting():

@@ -66,6 +66,7 @@ class PublicCause(StrEnum):
     PARAMETER = "its task does not accept a parameter of the job"
     ROLES = "its task and the global model differ in which tensors are trained"
     SANDBOX = "it has no working sandbox for code"
+    LINK = "its dataset has a link that confined code cannot follow"
     LIMIT = "the job's code has exceeded a limit of the site"
     INVALID = "its settings or its task do not fit the job; see its own log"
     FAILED = "it failed; see its own log"

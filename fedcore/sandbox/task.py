@@ -13,12 +13,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus
+from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.integrations.scripts.opacus import StepLedger
 from fedcore.metrics.gain_interval import is_keeping_samples
 from fedcore.metrics.registry import SampleTerms
 from fedcore.metrics.statistic import MAX_TERMS, Statistic
 from fedcore.sandbox import channel
+from fedcore.sandbox.dataset_links import find_broken_link
 from fedcore.sandbox.messages import (
     MAX_TEXT_CHARS,
     REPLY,
@@ -55,11 +56,14 @@ def start_task(
     hidden: Sequence[Path],
     context: Context,
     models: Sequence[str] = (),
+    *,
+    link_targets: Sequence[Path] = (),
 ) -> Task:
     """Start a child, and let it import the entrypoint and create the task.
 
     The child can write to ``context.job_dir``, which therefore has to be a copy of the project.
-    Of the cached pretrained models, it sees those that ``models`` names.
+    Of the cached pretrained models, it sees those that ``models`` names. ``link_targets`` are the
+    parts of the dataset outside its folder; `WorkerExitError` is raised if it links to others.
     """
     assert context.job_dir is not None
     project = context.job_dir.resolve()
@@ -74,6 +78,19 @@ def start_task(
         names = [data.name, f"{data.name}.format.yaml", f".{data.name}.typed"]
         candidates = [data.with_name(name) for name in names]
     readable = [path for path in candidates if path.exists()]
+
+    # Data is added while a study runs, so its links are checked at each start.
+    if data is not None and settings.enabled:
+        own_paths = {data, *(path.resolve() for path in link_targets)}
+        hidden = [path for path in hidden if path.resolve() not in own_paths]
+        broken = find_broken_link(data, link_targets, settings.read, hidden)
+        if broken is not None:
+            cause = PublicCause.LINK
+            message = f"{cause}: {broken}"
+            status = ExitStatus(ExitReason.INVALID, message, cause=cause, specifics=str(broken))
+            raise WorkerExitError(status)
+        present = [path for path in link_targets if path.exists()]
+        settings = settings.model_copy(update={"read": (*settings.read, *present)})
 
     ledger = StepLedger(records / "opacus.json")
     process = TaskProcess(

@@ -409,3 +409,18 @@ def test_a_privacy_budget_stays_with_its_dataset(site, offered, tmp_path):
     assert "set privacy.unit" in site("add-dataset", "scans", "--person", "id")[1], (
         "what was spent on records says nothing about people"
     )
+
+
+def test_a_link_target_has_to_exist_and_belongs_to_one_dataset(site, tmp_path):
+    def link_targets():
+        return SitePolicy.read(tmp_path / "site.yaml").datasets["mri"].link_targets
+
+    for name in "images", "archive/ct":
+        (tmp_path / name).mkdir(parents=True)
+    assert site("add-dataset", "mri", "images", "--link-target=archive")[0] == 0
+    assert site("add-dataset", "mri", "--link-target=gone")[0] == 2
+    assert site("add-dataset", "ct", "archive/ct")[0] == 2
+    assert site("add-dataset", "mri", "--min-count=20")[0] == 0
+    assert link_targets() == (tmp_path / "archive",)
+    site("add-dataset", "mri", "--link-target=")
+    assert link_targets() == ()

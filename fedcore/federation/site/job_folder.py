@@ -94,6 +94,8 @@ def _provide_files(
     frozen = job.data.frozen if job.data else None
     if frozen is not None:
         files["path"] = frozen.path
+        # The sources of a copy have the real ids, and the columns that are not offered.
+        files["link_targets"] = ()
         # The rule `columns` names the source's columns, but such a copy has a codebook's variables.
         if frozen.codebook is not None:
             files["columns"] = None

@@ -148,8 +148,9 @@ def add_dataset(
         checked = _check(policy, file).datasets[name]
         if checked.path is None:
             raise ValueError(f"the new dataset {name} needs a path")
-        if not checked.path.exists():
-            raise ValueError(f"{checked.path} does not exist")
+        for part in checked.paths:
+            if not part.exists():
+                raise ValueError(f"{part} does not exist")
         # A format makes any single file a table.
         if checked.path.is_dir() or not table_format:
             check_column_rules(checked)

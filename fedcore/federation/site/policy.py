@@ -203,14 +203,18 @@ def locate_policy(policy: _Policy, file: Path) -> _Policy:
         privacy = dataset.privacy
         if privacy is not None:
             privacy = privacy.model_copy(update={"ledger": located(privacy.ledger)})
-        files = {"path": located(dataset.path), "roster": located(dataset.roster)}
+        files = {
+            "path": located(dataset.path),
+            "link_targets": tuple(map(located, dataset.link_targets)),
+            "roster": located(dataset.roster),
+        }
         datasets[name] = dataset.model_copy(update={**files, "privacy": privacy})
 
-    paths = {name: dataset.path.resolve() for name, dataset in datasets.items() if dataset.path}
-    for inner, outer in permutations(paths, 2):
-        if paths[inner].is_relative_to(paths[outer]):
+    paths = [(name, path.resolve()) for name, dataset in datasets.items() for path in dataset.paths]
+    for (inner, inner_path), (outer, outer_path) in permutations(paths, 2):
+        if inner != outer and inner_path.is_relative_to(outer_path):
             raise ValueError(
-                f"{file}: the datasets {inner} and {outer} share {paths[inner]}; the same data "
+                f"{file}: the datasets {inner} and {outer} share {inner_path}; the same data "
                 "must have one set of rules"
             )
     hubs = tuple(

@@ -42,6 +42,9 @@ class SiteDataset(Model):
     path: Path | None = None
     """File or folder that is passed to the task. If the site has only one dataset, the default is
     ``FEDCORE_DATA``."""
+    link_targets: tuple[Path, ...] = ()
+    """Files and folders outside ``path`` to which its symbolic links may lead. Code that is
+    approved for the dataset can read all that is in them."""
     person: str | None = Field(None, min_length=1)
     """Column that identifies a person. Thresholds count its distinct values, and it is never sent.
     If unset, each row is one person."""
@@ -108,6 +111,11 @@ class SiteDataset(Model):
                 "forbids; remove one of the two"
             )
         return self
+
+    @property
+    def paths(self) -> tuple[Path, ...]:
+        """All files and folders that belong to the dataset."""
+        return tuple(filter(None, [self.path, *self.link_targets]))
 
     @property
     def has_column_rules(self) -> bool:

@@ -46,7 +46,7 @@ class SiteSettings:
         paths = [self.key, self.policy, self.state_dir, policy.audit]
         paths += [hub.site_key for hub in policy.hubs]
         for dataset in policy.datasets.values():
-            paths += [dataset.path, dataset.privacy.ledger if dataset.privacy else None]
+            paths += [*dataset.paths, dataset.privacy.ledger if dataset.privacy else None]
         return tuple(path for path in paths if path is not None)
 
     def read_policy(self) -> SitePolicy:

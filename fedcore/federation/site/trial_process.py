@@ -57,6 +57,11 @@ _SANDBOX_REMEDIES = {
         "Send this error to your administrator. If the policy has a launcher, the sandbox has to "
         "work inside it."
     ),
+    PublicCause.LINK: (
+        "The job would leave that data out. Ask your administrator to repair or remove the link. "
+        "If its target belongs to the dataset, they can allow it with: fedcore site add-dataset "
+        "NAME --link-target FOLDER"
+    ),
     PublicCause.LIMIT: (
         "Ask the organizer what the code needs. If that is reasonable, your administrator can "
         "change the limits in the sandbox section of the site's policy."

@@ -97,7 +97,15 @@ class WorkerPolicy(SitePolicy):
 
         approved = self.approved
         context = _with_holdout_draws(context)
-        return start_task(entrypoint, sandbox, approved.hidden, context, approved.pretrained_models)
+        [dataset] = self.offered_to(None).values()
+        return start_task(
+            entrypoint,
+            sandbox,
+            approved.hidden,
+            context,
+            approved.pretrained_models,
+            link_targets=dataset.link_targets,
+        )
 
     def pin(self, entrypoint: str, welcome: Welcome) -> Welcome:
         """Return a welcome with the approved values of the terms that may change while a job runs.

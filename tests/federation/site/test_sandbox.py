@@ -23,9 +23,9 @@ from tests.federation.site.test_consent import (
 # ruff: noqa: F811 - tests name that fixture
 
 
-def offer_code(site, first_lines=""):
+def offer_code(site, first_lines="", **fields):
     files = {"task.py": (first_lines + TASK).encode(), "schema.json": b'["age"]'}
-    return site.offer(with_archive(site, pack_files(files)))
+    return site.offer(with_archive(site, pack_files(files)).model_copy(update=fields))
 
 
 @pytest.fixture
@@ -157,3 +157,48 @@ def test_a_study_names_the_cached_models_that_its_code_sees(site, tmp_path, monk
     assert trial.state == "passed", trial.errors
     (warning,) = [each for each in trial.warnings if "pretrained" in each.problem]
     assert "public/absent" in warning.problem
+
+
+@pytest.mark.slow
+def test_linked_images_stop_the_trial_until_the_steward_allows_their_folder(site, tmp_path):
+    program("bwrap")
+    images, archive = tmp_path / "images", tmp_path / "archive"
+    for folder in images / "2025", archive:
+        folder.mkdir(parents=True)
+        (folder / "scan.img").touch()
+    (images / "2026").symlink_to(archive)
+    site.set_policy(**site.rules | {"datasets": {"mri": {"path": images}}}, sandbox={})
+    offer_code(site, f"import glob; assert len(glob.glob('{images}/*/*.img')) == 2\n")
+    review(site)
+    job = site.approve()
+    (error,) = job.trial.errors
+    assert str(archive) in error.problem
+    assert not site.started
+    assert not site.steward.study(job.study_id).refusals
+    assert str(archive) not in str(site.reports)
+
+    dataset = {"path": images, "linkTargets": ["archive"]}
+    site.set_policy(**site.rules | {"datasets": {"mri": dataset}}, sandbox={})
+    site.look()
+    assert (site.started, site.signals) == (["worker-0"], [])
+
+    # A worker that runs does not keep a target that is no longer allowed.
+    site.set_policy(**site.rules | {"datasets": {"mri": {"path": images}}}, sandbox={})
+    site.look()
+    assert job.id in site.signals
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("owner", ["stays", "mri"])
+def test_code_with_a_frozen_table_sees_no_link_target(site, tmp_path, owner):
+    program("bwrap")
+    source = tmp_path / "shared/archive/source.csv"
+    source.parent.mkdir(parents=True)
+    source.touch()
+    datasets = {"stays": {"path": "stays.csv"}, "mri": {"path": "images"}}
+    datasets[owner]["linkTargets"] = [source.parent]
+    site.set_policy(**site.rules | {"datasets": datasets}, sandbox={"read": ["shared"]})
+    offer_code(site, f"import os; assert not os.path.exists('{source}')\n", dataset="stays")
+    review(site)
+    trial = site.approve().trial
+    assert trial.state == "passed", trial.errors
