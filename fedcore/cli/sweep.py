@@ -16,15 +16,13 @@ from fedcore._util.text import count, first_names, printable
 from fedcore.jobs.errors import FAILED, INTERRUPTED, JobError, as_job_error
 from fedcore.jobs.sweep.plan import SweepPlan
 from fedcore.jobs.sweep.runners import KubernetesRunner
-from fedcore.jobs.sweep.table import SweepTable, describe_run, to_csv
+from fedcore.jobs.sweep.table import DURATION, SweepTable, describe_run, to_csv
 from fedcore.protocol.reasons import Phase
-from fedcore.protocol.run_files import EVENTS, LOGS, STATE
+from fedcore.protocol.run_files import EVENTS, LOGS
 from fedcore.reporting import write_report
-from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.views import terminal
-from fedcore.reporting.views.final_message import describe_task_error
+from fedcore.reporting.views.final_message import describe_task_error, list_run_warnings
 from fedcore.runs.locks import COORDINATOR_LOCK, RunDirectoryLockedError, lock_run_dir
-from fedcore.simulation.rejections import describe_rejections
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -129,7 +127,7 @@ def _write_files(table: SweepTable, folder: Path) -> list[str]:
         write_atomically(folder / name, to_csv(rows))
     plot = folder / "curves.png"
     plot.unlink(missing_ok=True)
-    if set(table.figures) <= {"epsilon"}:  # nothing was evaluated
+    if set(table.figures) <= {"epsilon", DURATION}:  # nothing was evaluated
         return list(tables)
     if not write_report.can_draw():
         _say(f"note: for {plot.name}, {write_report.INSTALL_HINT}, and repeat the command")
@@ -142,7 +140,7 @@ def _write_files(table: SweepTable, folder: Path) -> list[str]:
 
 def _remarks(run: SweepRun, summary: RunSummary) -> list[str]:
     if summary.phase == Phase.SUCCEEDED:
-        return [*describe_caveats(summary), *describe_rejections(run.directory / STATE)]
+        return list_run_warnings(summary, run.directory)
     details = f"; see `fedcore why {run.directory}`" if run.directory.exists() else ""
     return [f"{summary.message or summary.reason}{details}"]
 

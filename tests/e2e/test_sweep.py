@@ -1,5 +1,7 @@
 """A sweep on a real cluster."""
 
+import csv
+
 import pytest
 
 import fedcore
@@ -9,6 +11,13 @@ from tests.e2e.fedjob import Fedjob
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 STEP = "spec.task.parameters.step"
+
+
+def read_without_times(folder):
+    rows = list(csv.DictReader((folder / "table.csv").read_text().splitlines()))
+    for row in rows:
+        del row["duration_s"], row["duration_s_std"]
+    return rows
 
 
 def test_a_sweep_that_is_killed_and_continued_gives_the_local_table(
@@ -25,5 +34,4 @@ def test_a_sweep_that_is_killed_and_continued_gives_the_local_table(
     assert fedjob("list").count("count-") == 6
 
     fedcore.sweep(project, grid={STEP: [1, 5, -1]}, seeds=[0, 1], output=tmp_path / "local")
-    local_table = (tmp_path / "local/table.csv").read_text()
-    assert (tmp_path / "cluster/table.csv").read_text() == local_table
+    assert read_without_times(tmp_path / "cluster") == read_without_times(tmp_path / "local")

@@ -32,6 +32,7 @@ from fedcore.reporting.views.explanations import ENDS, Remark, reasoned
 from fedcore.reporting.views.terminal import align
 from fedcore.runs.event_reader import read_events
 from fedcore.runs.worker_notes import find_fatal_error, find_notes
+from fedcore.simulation.rejections import describe_rejections
 from fedcore.spec.main_metric import leading_metric, main_first
 
 if TYPE_CHECKING:
@@ -78,10 +79,20 @@ def final_lines(
     return lines
 
 
+def list_run_warnings(summary: RunSummary, run_dir: Path) -> list[str]:
+    """Return the warnings about the final model that ``fedcore run`` prints at its end."""
+    return [
+        *_count_unused_updates(summary),
+        *describe_caveats(summary),
+        *_worker_warnings(run_dir / LOGS),
+        *describe_rejections(run_dir / STATE),
+    ]
+
+
 def _findings(summary: RunSummary) -> list[str]:
     """Return the warnings, errors and tables that are in the run directory."""
     run_dir = Path(summary.run_dir)
-    lines = _worker_warnings(run_dir / LOGS)
+    lines = [f"  Warning {warning}" for warning in _worker_warnings(run_dir / LOGS)]
     if summary.phase in {Phase.FAILED, Phase.INTERRUPTED}:
         lines += describe_task_error(run_dir / LOGS)
     if summary.phase == Phase.SUCCEEDED:
@@ -103,16 +114,24 @@ def _result_line(summary: RunSummary) -> str:
     if completed:
         with_quorum = summary.quorum.rounds_with_quorum
         parts.append(f"quorum in {with_quorum} of {count(completed, 'round')}")
-    faults = {
-        "late update": summary.updates["late"],
-        "rejected update": summary.updates["rejected"],
-        "empty update": summary.updates.get("empty"),
-        "declined update": summary.updates.get("budget_spent"),
+    parts += _count_unused_updates(summary)
+    restarts = {
         "worker restart": summary.worker_restarts,
         "coordinator restart": summary.coordinator_restarts,
     }
-    parts += [count(number, noun) for noun, number in faults.items() if number]
+    parts += [count(number, noun) for noun, number in restarts.items() if number]
     return " · ".join(parts)
+
+
+def _count_unused_updates(summary: RunSummary) -> list[str]:
+    """Return a phrase such as ``2 rejected updates`` for each kind that the model lacks."""
+    unused = {
+        "late update": summary.updates.get("late"),
+        "rejected update": summary.updates.get("rejected"),
+        "empty update": summary.updates.get("empty"),
+        "declined update": summary.updates.get("budget_spent"),
+    }
+    return [count(number, noun) for noun, number in unused.items() if number]
 
 
 def _files(summary: RunSummary, page: Path | None) -> list[str]:
@@ -192,15 +211,20 @@ def _result_tables(run_dir: Path) -> list[str]:
     return lines
 
 
-def _comparison(summary: RunSummary) -> list[str]:
-    """Return the table of the final model against the baselines, if it is short."""
-    events = read_events(Path(summary.run_dir) / EVENTS, SiteEvaluated)
+def read_site_results(summary: RunSummary, run_dir: Path) -> SiteResults:
+    """Return the results of the final model and of the baselines at each site."""
+    events = read_events(run_dir / EVENTS, SiteEvaluated)
     final_results = [
         event
         for event in events
         if event.version == summary.rounds_completed and event.site is not None
     ]
-    results = SiteResults(final_results, summary.main_metric, summary.mode)
+    return SiteResults(final_results, summary.main_metric, summary.mode)
+
+
+def _comparison(summary: RunSummary) -> list[str]:
+    """Return the table of the final model against the baselines, if it is short."""
+    results = read_site_results(summary, Path(summary.run_dir))
     table = results.comparison()
     if table is None or len(table.rows) > _MAX_ROWS:
         return []
@@ -289,7 +313,7 @@ def _worker_warnings(logs: Path) -> list[str]:
     warnings += [f"{worker}: {printable(text)}" for worker, text in task_warnings[:_SEVERAL]]
     if len(task_warnings) > _SEVERAL:
         warnings.append(f"{len(task_warnings) - _SEVERAL} more are in {short(logs)}/")
-    return [f"  Warning {warning}" for warning in warnings]
+    return warnings
 
 
 def describe_task_error(logs: Path) -> list[str]:

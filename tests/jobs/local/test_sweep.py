@@ -1,6 +1,7 @@
 """``fedcore sweep`` and ``fedcore.sweep`` on this machine."""
 
 import csv
+import json
 import os
 import signal
 import subprocess
@@ -171,3 +172,21 @@ def test_bad_seeds_are_refused(text):
 def test_a_figure_that_some_runs_lack_says_so():
     run = {"setting": "a", "phase": "Succeeded"}
     assert "7.000 (n=1)" in repr(SweepTable([run | {"target_round": 7}, run]))
+
+
+@pytest.mark.slow
+def test_the_table_has_the_warnings_the_baselines_and_the_time_of_the_runs():
+    # With a step of 2, one client's updates are NaN.
+    step = "+ (np.nan if (self.step, self.index) == (2, 0) else self.step)"
+    task = TASK.replace("+ self.step", step).replace("1 + self.index", "20")
+    Path("task.py").write_text(task.replace('weights["w"][0] +', '100 - weights["w"][0] +'))
+    settings = {"sound": {"spec.evaluation.baselines": True}, "faulty": {STEP: 2}}
+    table = fedcore.sweep(settings=settings)
+
+    assert column(FOLDER / "table.csv", "warned") == ["0", "1"]
+    assert "2 rejected updates" in column(FOLDER / "runs.csv", "warnings")[1]
+    assert ["WARNED" in line for line in repr(table).splitlines()] == [False, False, True]
+    assert [row["alone_loss"] for row in table] == [99, None]
+    summary = json.loads(Path(table.runs[0]["run_dir"], "summary.json").read_text())
+    assert table[0]["duration_s"] == summary["duration_s"]
+    assert {"alone_loss", "duration_s"} <= set(repr(table).split())
