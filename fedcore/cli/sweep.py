@@ -54,6 +54,7 @@ def sweep(request: SweepRequest, runner: Runner, *, as_json: bool) -> int:
     for run in plan.runs:
         for remark in _remarks(run, summaries[run.digest]):
             _say(f"{run.setting}, seed {run.seed}: {remark}")
+    _name_written_files(plan)
     _say(f"in {plan.folder}/: {', '.join(files)}, and the run directories")
     return FAILED if any(row["failed"] for row in table) else 0
 
@@ -92,6 +93,20 @@ def _announce(plan: SweepPlan) -> None:
         )
 
 
+def _name_written_files(plan: SweepPlan) -> None:
+    outputs = plan.version.list_outputs()
+    if outputs:
+        names = first_names(outputs, _MAX_NAMES)
+        _say(f"note: taken as output of the runs, and not as a change of the project: {names}")
+    edits = plan.version.list_edits_during_runs()
+    if edits:
+        _say(
+            f"warning: {first_names(edits, _MAX_NAMES)} changed during a run, so the runs may not "
+            "be comparable, and the next sweep repeats them; list files that do not matter in "
+            ".fedcoreignore"
+        )
+
+
 def _complete(plan: SweepPlan, runner: Runner) -> dict[str, RunSummary]:
     """Carry out the runs that have not ended, and return the summaries of all by digest."""
     results = {run.digest: run.result() for run in plan.runs}
@@ -110,7 +125,7 @@ def _complete(plan: SweepPlan, runner: Runner) -> dict[str, RunSummary]:
     console = Console(stderr=True, quiet=not has_bar)
     with Progress(*columns, console=console, transient=True, disable=not has_bar) as progress:
         bar = progress.add_task("", total=total, completed=len(summaries))
-        for run, summary in runner.run(missing()):
+        for run, summary in runner.run(missing(), plan.version):
             summaries[run.digest] = summary
             progress.advance(bar)
             if not has_bar or summary.phase != Phase.SUCCEEDED:

@@ -81,7 +81,9 @@ class Runner(Protocol):
     def describe_data(self, version: ProjectVersion, /) -> object:
         """Return JSON values that change if the runs would get other data."""
 
-    def run(self, runs: Iterator[SweepRun]) -> Iterator[tuple[SweepRun, RunSummary]]:
+    def run(
+        self, runs: Iterator[SweepRun], version: ProjectVersion, /
+    ) -> Iterator[tuple[SweepRun, RunSummary]]:
         """Start or continue the runs, and yield each when it has ended."""
 
 

@@ -54,23 +54,35 @@ class LocalRunner:
         data = data.resolve()
         # The folder may contain the project, and with it the runs of this sweep.
         paths = walk_project(data, read_ignore_files=False) if data.is_dir() else [data]
-        files = version.select_inputs(path for path in paths if path.is_file())
+        files = version.select_data(path for path in paths if path.is_file())
         stats = {str(path): path.stat() for path in files}
         return {name: (stat.st_size, stat.st_mtime_ns) for name, stat in stats.items()}
 
-    def run(self, runs: Iterator[SweepRun]) -> Iterator[tuple[SweepRun, RunSummary]]:
+    def run(
+        self, runs: Iterator[SweepRun], version: ProjectVersion
+    ) -> Iterator[tuple[SweepRun, RunSummary]]:
         """Carry out the runs in turn. Raise KeyboardInterrupt if one is stopped."""
-        project = self.file.resolve().parent
         for run in runs:
-            options = RunOptions(run.assignments, run.directory, simulate=self.simulate)
-            with (
-                open_plan(self.file, project, options, self.launcher, self.messenger) as plan,
-                open_view(plan.job, ViewOptions(quiet=True), "") as view,
-            ):
-                summary = run_job(plan, view, self.launcher, on_stop=_interrupt)
+            # A script runs in the project's folder, and may save its model there.
+            before = version.stamp_files()
+            has_succeeded = False
+            try:
+                summary = self._carry_out(run)
+                has_succeeded = summary.phase == Phase.SUCCEEDED
+            finally:
+                version.record_run(before, has_succeeded=has_succeeded)
             if summary.reason == EndReason.INTERRUPTED:
                 raise KeyboardInterrupt
             yield run, summary
+
+    def _carry_out(self, run: SweepRun) -> RunSummary:
+        project = self.file.resolve().parent
+        options = RunOptions(run.assignments, run.directory, simulate=self.simulate)
+        with (
+            open_plan(self.file, project, options, self.launcher, self.messenger) as plan,
+            open_view(plan.job, ViewOptions(quiet=True), "") as view,
+        ):
+            return run_job(plan, view, self.launcher, on_stop=_interrupt)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +108,9 @@ class KubernetesRunner:
         """Return where the runs are, because the data there cannot be inspected."""
         return [self.backend.kubectl.context, self.backend.kubectl.namespace]
 
-    def run(self, runs: Iterator[SweepRun]) -> Iterator[tuple[SweepRun, RunSummary]]:
+    def run(
+        self, runs: Iterator[SweepRun], _version: ProjectVersion
+    ) -> Iterator[tuple[SweepRun, RunSummary]]:
         """Submit the runs, or follow the jobs that an earlier start has submitted."""
         existing = {job.name: job for job in self.backend.jobs()}
         active: list[tuple[SweepRun, KubernetesJob]] = []

@@ -12,6 +12,7 @@ import pytest
 
 import fedcore
 from fedcore.jobs.errors import JobError
+from fedcore.jobs.sweep.project_version import ProjectVersion
 from fedcore.jobs.sweep.settings import combine, format_axis, parse_axis, parse_seeds, read_settings
 from fedcore.jobs.sweep.table import SweepTable
 from support.limits import HANG_SECONDS
@@ -190,3 +191,50 @@ def test_the_table_has_the_warnings_the_baselines_and_the_time_of_the_runs():
     summary = json.loads(Path(table.runs[0]["run_dir"], "summary.json").read_text())
     assert table[0]["duration_s"] == summary["duration_s"]
     assert {"alone_loss", "duration_s"} <= set(repr(table).split())
+
+
+@pytest.mark.slow
+def test_runs_that_write_to_the_project_are_kept(monkeypatch):
+    monkeypatch.setenv("FEDCORE_DATA", str(Path.cwd()))
+    Path("model.txt").write_text("of a run before the sweep")
+    save = "Path('model.txt').write_text(str(self.seed)); Path(f'{self.seed}.txt').touch()"
+    Path("task.py").write_text(TASK.replace("return Trained", f"{save}; return Trained"))
+    sweep("--seeds=0")
+    sweep("--seeds=0-1")
+    assert len(list(FOLDER.glob("*/model.safetensors"))) == 2
+
+
+def append_to(names):
+    for name in names.split():
+        with Path(name).open("a") as file:
+            file.write("more")
+
+
+@pytest.mark.parametrize(
+    ("during_runs", "afterwards", "changed"),
+    [
+        pytest.param(["0.pt", "1.pt"], "", [], id="a new file for each run"),
+        pytest.param(["old", "old"], "", [], id="overwritten by each run"),
+        pytest.param(["old", None], "", [], id="but not by one that fails"),
+        pytest.param(["new", "new"], "new", [], id="and by a run outside the sweep"),
+        pytest.param(["old", ""], "", ["old"], id="edited during the first run"),
+        pytest.param(["", "old"], "", ["old"], id="edited during the last run"),
+        pytest.param(["new"], "new", ["new"], id="created during a run and edited later"),
+        pytest.param(["new.py"], "", ["new.py"], id="code"),
+    ],
+)
+def test_output_is_told_from_edits(tmp_path, during_runs, afterwards, changed):
+    append_to("old")
+    digests = set()
+    for names in during_runs:
+        version = ProjectVersion(Path.cwd(), tmp_path, [])
+        digests.add(version.digest)
+        before = version.stamp_files()
+        append_to(names or "")
+        version.record_run(before, has_succeeded=names is not None)
+    assert version.list_edits_during_runs() == [name for name in changed if name == "old"]
+
+    append_to(afterwards)
+    later = ProjectVersion(Path.cwd(), tmp_path, [])
+    assert later.changed == changed
+    assert (digests == {later.digest}) == (not changed)
