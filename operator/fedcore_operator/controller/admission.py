@@ -60,7 +60,7 @@ def judge_spec(
         return DryRunResult(Reason.INVALID_JOB, job.problem)
     if is_over:
         # Such a job gets no more workers, so its pods are only judged when it continues.
-        return _forbidden_change(job) or _too_late(job)
+        return _forbidden_change(job) or refuse_other_delivery_pod(job) or _too_late(job)
 
     refusal = _refusal(job, settings)
     if refusal is not None:
@@ -150,6 +150,25 @@ def _forbidden_change(job: Job) -> DryRunResult | None:
             Reason.INVALID_JOB, "spec.workers.data: entries can only be added while the job runs"
         )
     return None
+
+
+def refuse_other_delivery_pod(job: Job) -> DryRunResult | None:
+    """Refuse a change to the pods of a job that has ended, while sites still lack its model.
+
+    The coordinator that delivers the model passes neither a dry run nor Kueue, so it has to be the
+    one that the job has run with.
+    """
+    status = job.status
+    if status.delivery is None or not status.delivery.sites or status.accepted_spec is None:
+        return None
+    has_same_pods = _pod_fields(job.raw_spec) == _pod_fields(json.loads(status.accepted_spec))
+    if has_same_pods and job.queue == status.queue:
+        return None
+    return DryRunResult(
+        Reason.CHANGE_REFUSED,
+        "some sites still lack the final model, so the job's pods and its queue can change only "
+        "if it continues; undo the change, or continue the job",
+    )
 
 
 def _too_late(job: Job) -> DryRunResult:

@@ -15,7 +15,7 @@ from fedcore.protocol.reasons import SUCCESSES, EndReason
 from fedcore.spec.status import MESSAGE_CHARS, Ending
 from fedcore_operator.api import names
 from fedcore_operator.api.names import Role
-from fedcore_operator.controller.admission import pod_refusal
+from fedcore_operator.controller.admission import pod_refusal, refuse_other_delivery_pod
 from fedcore_operator.controller.exit_causes import attempt_end, has_ended
 from fedcore_operator.controller.restarts import describe_exit
 from fedcore_operator.resources.checkpoint_volume import has_checkpoint_volume, keeps_checkpoints
@@ -94,8 +94,13 @@ def _obstacle(status: Status, job: Job, settings: OperatorSettings) -> str:
             f"spec.rounds was raised from {status.progress.total_rounds}, but the job does not "
             "continue"
         )
-    # The pods of a job that has ended may have been edited without being judged.
-    refusal = pod_refusal(job, settings)
+    # A coordinator may succeed while it is being stopped, when the job can already be edited.
+    was_admitted = status.workload is not None and bool(status.workload.pod_sets)
+    if job.queue is not None and not was_admitted:
+        return "the job had no admission from Kueue when it ended; continue it to deliver the model"
+    # The operator's settings may have changed. And if a newer operator cannot read the accepted
+    # spec, this job has the edited one.
+    refusal = pod_refusal(job, settings) or refuse_other_delivery_pod(job)
     return "" if refusal is None else refusal.message
 
 

@@ -7,13 +7,17 @@ from datetime import timedelta
 
 import pytest
 
+from fedcore_operator.api.conditions import ConditionType, Reason, condition
 from fedcore_operator.api.names import ATTEMPT_LABEL
 from fedcore_operator.controller.events import delivery_events
 from support.cluster_model import Operator, secret_of
 from tests.operator.controller.test_continuation import change, job_input, settle, started
+from tests.operator.controller.test_kueue import admitted
 
 SITES = ("bank", "clinic")
 DELIVERING = "mnist-coordinator-2"
+_GPUS = {"name": "coordinator", "resources": {"limits": {"nvidia.com/gpu": 8}}}
+WITH_GPUS = {"template": {"spec": {"containers": [_GPUS]}}}
 
 
 def report(cluster, *undelivered, reason="Completed"):
@@ -175,17 +179,19 @@ def test_nobody_waits_for_a_site_that_leaves_or_is_suspended():
             "no checkpoint volume or bucket",
         ),
         ({}, {"suspend": True}, "suspended"),
-        (
-            {},
-            {"coordinator": {"template": {"spec": {"serviceAccountName": "admin"}}}},
-            "serviceAccountName",
-        ),
     ],
 )
 def test_it_says_why_the_model_cannot_be_delivered(spec, later, obstacle):
     cluster = succeeded(**spec)
     change(cluster, **later)
     assert obstacle in see(cluster, *SITES).obstacle
+    assert running(cluster) == []
+
+
+def test_a_pod_that_the_operator_no_longer_allows_delivers_nothing():
+    cluster = succeeded(coordinator=WITH_GPUS)
+    cluster.settings = cluster.settings.model_copy(update={"templates": "none"})
+    assert "spec.coordinator.template" in see(cluster, *SITES).obstacle
     assert running(cluster) == []
 
 
@@ -208,3 +214,61 @@ def test_the_ttl_deletes_a_job_whose_sites_have_not_returned():
     assert cluster.pods
     wait(cluster, days=1)
     assert cluster.pods == {}
+
+
+def delivering_pod(cluster):
+    see(cluster, "bank")
+    return cluster.pods[DELIVERING]["spec"]
+
+
+@pytest.mark.parametrize(
+    "coordinator",
+    [
+        pytest.param(WITH_GPUS, id="resources"),
+        pytest.param({"image": "other:1"}, id="image"),
+        pytest.param({"template": {"spec": {"nodeSelector": {"pool": "gpu"}}}}, id="nodes"),
+        pytest.param({"template": {"spec": {"serviceAccountName": "admin"}}}, id="account"),
+    ],
+)
+def test_an_edit_after_the_end_does_not_reach_the_pod_that_delivers(coordinator):
+    cluster = succeeded()
+    change(cluster, coordinator=coordinator)
+    status = change(cluster, cleanPodPolicy="All")  # a later edit must not carry it in
+    assert delivering_pod(cluster) == delivering_pod(succeeded())
+    assert condition(status, ConditionType.ACCEPTED).reason == Reason.CHANGE_REFUSED
+
+
+def test_such_an_edit_takes_effect_when_the_job_continues():
+    cluster = succeeded()
+    change(cluster, coordinator={"image": "other:1"})
+    change(cluster, rounds=8)
+    assert cluster.pods_of("coordinator")[-1]["spec"]["containers"][0]["image"] == "other:1"
+
+
+def admitted_by_kueue():
+    site = {"name": "bank", "indexes": "0", "publicKey": f"ed25519:{'b' * 43}="}
+    cluster = admitted(
+        {"rounds": 5, "workers.sites": [site], "security.secureAggregation.mode": "off"}
+    ).cluster
+    cluster.absent_sites = frozenset(SITES)
+    return cluster
+
+
+def test_the_pod_that_delivers_has_the_resources_and_the_flavor_that_kueue_admitted():
+    cluster = admitted_by_kueue()
+    first = cluster.pods_of("coordinator")[0]["spec"]
+    report(cluster, "bank")
+    change(cluster, coordinator=WITH_GPUS)
+    pod = delivering_pod(cluster)
+    assert pod["nodeSelector"] == first["nodeSelector"]
+    assert pod["containers"][0]["resources"] == first["containers"][0]["resources"]
+
+
+def test_an_edit_while_the_last_coordinator_stops_gets_no_pod_without_an_admission():
+    cluster = admitted_by_kueue()
+    change(cluster, suspend=True)
+    change(cluster, coordinator=WITH_GPUS)
+    report(cluster, "bank")
+    assert change(cluster, suspend=False).phase == "Succeeded"
+    assert see(cluster, "bank").obstacle
+    assert running(cluster) == []
