@@ -17,6 +17,8 @@ BY_TEST := --dist load --maxschedchunk 1 --max-worker-restart 0
 # Selects the lane or shard that the current target names (tests/lanes/table.py). RESUME=1 skips its tests that have passed.
 GROUP = --quiet --group=$(patsubst lane-%,%,$(@:shard-%=%)) $(if $(RESUME),--resume)
 SHARD_OPTIONS = $(GROUP) --timeout 3600
+# Decides the order of the tests in a run with a time budget. BUDGET gives its seconds; with 0, all tests run.
+COMMIT ?= $(shell git rev-parse HEAD)
 # Some tests call make themselves.
 PYTEST := MAKEFLAGS= $(BIN)/python -m pytest
 TOGETHER := --no-print-directory --jobs --keep-going
@@ -28,7 +30,7 @@ PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
-.PHONY: help run numpy demo demo-down bench test test-all lane-fast lane-installations lane-processes lane-cluster shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events golden metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
+.PHONY: help run numpy demo demo-down bench test test-all lane-fast lane-installations lane-processes lane-cluster sample shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events golden metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
 
 help: ## Show the targets
 	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-19s %s\n", $$1, $$2 }'
@@ -89,6 +91,9 @@ lane-processes: $(VENV)/.dev optional bytecode ## Run the slower tests of privac
 lane-cluster: $(VENV)/.dev optional bytecode programs ## Install the chart on a real Kubernetes, apply jobs and kill their pods
 	$(PYTEST) $(GROUP)
 
+sample: $(VENV)/.dev optional bytecode ## Run the slow tests of the shards for 150 seconds, in an order that the commit's hash decides
+	$(PYTEST) $(SHARD_OPTIONS) --commit=$(COMMIT) --budget=$(or $(BUDGET),150) --numprocesses $(CORES) $(BY_FILE)
+
 list-shards: ## Name the shards, each of which `make shard-NAME` runs; SINCE=commit names those for what has changed
 	@$(PYTHON) -m tests.lanes $(SINCE)
 
@@ -100,11 +105,8 @@ shards: ## Run those shards, one after the other; RESUME=1 skips the tests that 
 shard-%: $(VENV)/.dev optional bytecode
 	$(PYTEST) $(SHARD_OPTIONS) --numprocesses $(TEST_PROCESSES) $(BY_FILE)
 
-shard-random-%: $(VENV)/.dev bytecode
-	$(PYTEST) $(SHARD_OPTIONS) --numprocesses $(CORES) $(BY_TEST)
-
-shard-fuzzing-%: $(VENV)/.dev optional bytecode
-	$(PYTEST) $(SHARD_OPTIONS) --numprocesses $(CORES) $(BY_TEST)
+shard-random shard-fuzzing: $(VENV)/.dev optional bytecode
+	$(PYTEST) $(SHARD_OPTIONS) --commit=$(COMMIT) --budget=$(or $(BUDGET),600) --numprocesses $(CORES) $(BY_TEST)
 
 shard-cluster-%: $(VENV)/.dev optional bytecode programs
 	$(PYTEST) $(SHARD_OPTIONS)
@@ -119,7 +121,7 @@ shard-examples-flower: flower ;
 
 test-all: ## Run every lane and shard, and the shorter cluster tests on three more versions of Kubernetes (many hours)
 	@$(MAKE) $(IN_TURN) test types lane-installations lane-processes lane-cluster
-	@$(MAKE) --no-print-directory shards FEDCORE_KUBERNETES=$(EKS_VERSION)
+	@$(MAKE) --no-print-directory shards BUDGET=0 FEDCORE_KUBERNETES=$(EKS_VERSION)
 	@for version in 1.31 $(EKS_VERSION) 1.37; do $(MAKE) --no-print-directory e2e FEDCORE_KUBERNETES=$$version || exit; done
 
 examples: ## Run the shards that need further packages: templates of `fedcore init`, trainers, R and Flower

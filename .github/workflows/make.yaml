@@ -16,7 +16,7 @@ jobs:
   make:
     name: ${{ matrix.target }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 300 # all random seeds take hours
     container:
       image: python:3.11-bookworm
       options: --privileged --init --cgroupns=host

@@ -34,4 +34,4 @@ jobs:
   lanes:
     uses: ./.github/workflows/make.yaml
     with:
-      targets: '["types", "lane-installations", "lane-processes", "lane-cluster"]'
+      targets: '["types", "lane-installations", "lane-processes", "lane-cluster", "sample"]'

@@ -1,4 +1,4 @@
-# Runs every lane and shard. A release calls it too.
+# Runs every lane and shard, with all random seeds. A release calls it too.
 name: All tests
 
 on:
@@ -23,7 +23,7 @@ jobs:
         with:
           persist-credentials: false
       - id: list
-        run: echo "targets=$(make list-shards | jq -cnR '[inputs | "shard-" + .]')" >> "$GITHUB_OUTPUT"
+        run: echo "targets=$(make list-shards | jq -cnR '[inputs | "shard-" + . + " BUDGET=0"]')" >> "$GITHUB_OUTPUT"
 
   shards:
     needs: list

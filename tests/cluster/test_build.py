@@ -81,7 +81,7 @@ def test_the_long_tests_run_on_the_version_of_the_eks_example():
 
 
 def test_the_weekly_workflow_has_the_version_that_the_gang_scheduler_needs():
-    shard = group_of("e2e/test_gang_scheduling.py::test_", "long-e2e", tenth=1)
+    shard = group_of("e2e/test_gang_scheduling.py::test_", "long-e2e")
     minor_version = SCHEDULER_PLUGINS.version.split(".")[1]
     workflow = (REPOSITORY / ".github/workflows/weekly.yaml").read_text()
     assert f"shard-{shard.name} FEDCORE_KUBERNETES=1.{minor_version}" in workflow

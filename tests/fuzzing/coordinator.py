@@ -415,5 +415,9 @@ def play(seed):
 
 
 def play_quietly(seed):
-    with redirect_stderr(io.StringIO()):
-        return play(seed)
+    try:
+        with redirect_stderr(io.StringIO()):
+            return play(seed)
+    except Exception as error:
+        error.add_note(f"replay: python -m tests.fuzzing {seed}")
+        raise

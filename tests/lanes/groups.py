@@ -6,7 +6,6 @@ from functools import cache
 from pathlib import Path
 
 TESTS = Path(__file__).parents[1]
-TENTHS = range(1, 11)
 _MARKED_AS_A_WHOLE = re.compile(
     r"^pytestmark = .*mark\.(slow|apiserver|e2e|examples|long)", re.MULTILINE
 )
@@ -41,16 +40,13 @@ class Group:
     """Prefixes of test ids, without ``tests/``; empty for all tests of the tiers."""
     covers: str = ""
     """Prefixes of the product's files that it tests, besides the packages that its tests mirror."""
-    tenth: int | None = None
-    """Which tenth of each test's seeds it takes."""
 
     @property
     def prefixes(self):
         return tuple(self.tests.split()) or ("",)
 
-    def takes(self, test_id, tier, tenth):
-        is_listed = tier in self.tiers.split() and test_id.startswith(self.prefixes)
-        return is_listed and self.tenth in {None, tenth}
+    def takes(self, test_id, tier):
+        return tier in self.tiers.split() and test_id.startswith(self.prefixes)
 
     def collects(self, file):
         """Return whether a test file, named without ``tests/``, may have tests of this group."""

@@ -4,37 +4,52 @@ from collections import Counter
 
 import pytest
 
-from tests.lanes.groups import TENTHS, TESTS, tier_of
-from tests.lanes.table import GROUPS, group_of
+from tests.lanes.budget import TimeBudget, shuffle_files, shuffle_tests
+from tests.lanes.groups import TESTS, tier_of
+from tests.lanes.table import GROUPS, SAMPLED, group_of
+
+_SAMPLE = "sample"
 
 
 def pytest_addoption(parser):
-    parser.addoption("--group", choices=GROUPS, metavar="NAME", help="run one lane or shard")
+    names = [*GROUPS, _SAMPLE]
+    parser.addoption("--group", choices=names, metavar="NAME", help="run one lane or shard")
     parser.addoption("--resume", action="store_true", help="skip the group's tests that passed")
+    parser.addoption("--commit", metavar="HASH", help="shuffle the group's tests by this text")
+    parser.addoption("--budget", type=int, metavar="SECONDS", help="end the group's run by then")
 
 
 def pytest_configure(config):
-    if config.getoption("group"):
-        config.pluginmanager.register(GroupRun(config))
-    elif config.getoption("resume"):
-        raise pytest.UsageError("--resume needs --group")
+    if not config.getoption("group"):
+        for option in "resume", "commit", "budget":
+            if config.getoption(option):
+                raise pytest.UsageError(f"--{option} needs --group")
+        return
+    config.pluginmanager.register(GroupRun(config))
+
+    seconds = config.getoption("budget")
+    if seconds and not hasattr(config, "workerinput"):
+        if seconds < 0 or not config.getoption("numprocesses", None):
+            raise pytest.UsageError("--budget needs positive seconds, and --numprocesses")
+        config.pluginmanager.register(TimeBudget(seconds))
+
+
+def selected_groups(name):
+    """Return the groups that a value of ``--group`` stands for."""
+    names = SAMPLED if name == _SAMPLE else [name]
+    return [GROUPS[name] for name in names]
 
 
 def assign(items):
     """Return the group of each test. Raise if no lane or shard would ever run one of them."""
-    tiers = {item: tier_of({marker.name for marker in item.iter_markers()}) for item in items}
-    families = {item: (item.nodeid.partition("[")[0], tiers[item]) for item in items}
-    family_sizes = Counter(families.values())
-    seen = Counter()
     groups = {}
-    for item, family in families.items():
-        tenth = TENTHS[len(TENTHS) * seen[family] // family_sizes[family]]
-        seen[family] += 1
+    for item in items:
+        tier = tier_of({marker.name for marker in item.iter_markers()})
         test_id = item.nodeid.removeprefix("tests/")
-        group = group_of(test_id, tiers[item], tenth)
+        group = group_of(test_id, tier)
         if group is None or not group.collects(test_id.partition("::")[0]):
             raise pytest.UsageError(
-                f"{item.nodeid} ({tiers[item]}) is in no lane or shard; see tests/lanes/table.py"
+                f"{item.nodeid} ({tier}) is in no lane or shard; see tests/lanes/table.py"
             )
         groups[item] = group
     return groups
@@ -44,15 +59,17 @@ def assign(items):
 def pytest_collection_modifyitems(config, items):
     groups = assign([item for item in items if item.path.is_relative_to(TESTS)])
     if name := config.getoption("group"):
-        items[:] = [item for item, group in groups.items() if group.name == name]
+        selected = selected_groups(name)
+        items[:] = [item for item, group in groups.items() if group in selected]
 
 
 class GroupRun:
     """Imports only a group's files, and writes a line for each test that has passed."""
 
     def __init__(self, config):
-        self._group = GROUPS[config.getoption("group")]
-        self._record = config.rootpath / "build/lanes" / f"{self._group.name}.tsv"
+        self._name = config.getoption("group")
+        self._groups = selected_groups(self._name)
+        self._record = config.rootpath / "build/lanes" / f"{self._name}.tsv"
         self._keeps_record = not hasattr(config, "workerinput") and not config.option.collectonly
         self._seconds = Counter()
         self._unsuccessful = set()
@@ -74,10 +91,17 @@ class GroupRun:
             files = [collection_path]
         else:
             return None
-        is_needed = any(self._group.collects(file.relative_to(TESTS).as_posix()) for file in files)
+        names = (file.relative_to(TESTS).as_posix() for file in files)
+        is_needed = any(group.collects(name) for name in names for group in self._groups)
         return None if is_needed else True
 
-    def pytest_collection_modifyitems(self, items):
+    @pytest.hookimpl(wrapper=True)
+    def pytest_collection_modifyitems(self, config, items):
+        yield  # other plugins sort the tests too
+        commit = config.getoption("commit")
+        if commit is not None:
+            shuffle = shuffle_files if self._name == _SAMPLE else shuffle_tests
+            items[:] = shuffle(items, commit)
         items[:] = [item for item in items if item.nodeid not in self._passed_before]
 
     def pytest_runtest_logreport(self, report):

@@ -3,7 +3,7 @@
 A shard should take about ten minutes on two cores. build/lanes/ has the time of each test.
 """
 
-from tests.lanes.groups import TENTHS, Group
+from tests.lanes.groups import Group
 
 _PRIVACY_AND_CONSENT = """
     privacy/ fuzzing/ sandbox/ federation/ devices/
@@ -141,29 +141,25 @@ SHARDS = [
     ),
     Group("examples-libraries", "examples", "examples/test_library_", _FRAMEWORKS),
     Group("examples-recipes", "examples", "examples/ integrations/scripts/", _FRAMEWORKS),
-    # Random seeds.
-    *(
-        Group(f"random-{tenth}", "seeds", "reference/ operator/", f"{_TRAINING} {_SCRIPTS}", tenth)
-        for tenth in TENTHS
-    ),
-    *(
-        Group(f"fuzzing-{tenth}", "seeds", "fuzzing/ analyses/ federation/", _SITES, tenth)
-        for tenth in TENTHS
-    ),
+    # Random seeds. The Makefile gives these two a time budget.
+    Group("random", "seeds", "reference/ operator/", f"{_TRAINING} {_SCRIPTS}"),
+    Group("fuzzing", "seeds", "fuzzing/ analyses/ federation/", _SITES),
 ]
 GROUPS = {group.name: group for group in LANES + SHARDS}
+
+SAMPLED = ("mutations", "training", "devices", "faults", "jobs", "studies", "docs", "tools")
+"""The shards from which `make sample` draws. They need no cluster or environment of their own."""
 
 _USED_BY_ALL = ("pyproject.toml", "requirements.lock", "tests/conftest.py", "tests/support/")
 
 
-def group_of(test_id, tier, tenth):
+def group_of(test_id, tier):
     """Return the lane or shard of a test, or None."""
-    return next((group for group in GROUPS.values() if group.takes(test_id, tier, tenth)), None)
+    return next((group for group in GROUPS.values() if group.takes(test_id, tier)), None)
 
 
 def shards_for(changed_paths):
-    """Return the shards that test these files, with the first tenth of the random seeds."""
-    shards = [shard for shard in SHARDS if shard.tenth in {None, 1}]
+    """Return the shards that test these files."""
     if any(path.startswith(_USED_BY_ALL) for path in changed_paths):
-        return shards
-    return [shard for shard in shards if any(map(shard.is_affected_by, changed_paths))]
+        return SHARDS
+    return [shard for shard in SHARDS if any(map(shard.is_affected_by, changed_paths))]

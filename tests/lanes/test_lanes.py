@@ -1,13 +1,16 @@
 """No test falls between the lanes and shards, and a change finds its shards."""
 
+import fcntl
 import shutil
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
+from tests.lanes.budget import shuffle_files, shuffle_tests
 from tests.lanes.groups import TESTS
-from tests.lanes.table import GROUPS, shards_for
+from tests.lanes.table import GROUPS, SAMPLED, SHARDS, shards_for
 
 _SETTINGS = """
 [pytest]
@@ -58,17 +61,85 @@ def test_a_test_without_a_shard_is_refused(tmp_path):
 def test_a_resumed_shard_repeats_only_what_has_not_passed(tmp_path):
     source = """
 @pytest.mark.seeds
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(3, 6))
 def test_it(seed):
     assert seed != 4 or os.path.exists("fixed")
 """
     create_suite(tmp_path, {"reference/test_it.py": source, "other/conftest.py": "import absent"})
     (tmp_path / ".venv").mkdir()
     (tmp_path / ".venv/test_of_a_package.py").touch()
-    assert "\n1 failed, 2 passed" in run_pytest(tmp_path, "--group=random-2").stdout
+    assert "\n1 failed, 2 passed" in run_pytest(tmp_path, "--group=random").stdout
     (tmp_path / "fixed").touch()
-    assert "\n1 passed" in run_pytest(tmp_path, "--group=random-2", "--resume").stdout
-    assert run_pytest(tmp_path, "--group=random-2", "--resume").returncode == 0
+    assert "\n1 passed" in run_pytest(tmp_path, "--group=random", "--resume").stdout
+    assert run_pytest(tmp_path, "--group=random", "--resume").returncode == 0
+
+
+@pytest.mark.parametrize("shuffle", [shuffle_tests, shuffle_files])
+def test_each_test_comes_first_at_some_commit(shuffle):
+    tests = [SimpleNamespace(path=number // 5, number=number) for number in range(20)]
+    orders = [[test.number for test in shuffle(tests, f"{commit:x}")] for commit in range(200)]
+    assert {order[0] for order in orders} == set(range(20))
+    assert all(sorted(order) == list(range(20)) for order in orders)
+
+
+def test_the_sample_draws_from_all_slow_shards_that_install_no_environment():
+    slow = {shard.name for shard in SHARDS if set(shard.tiers.split()) <= {"slow", "long"}}
+    assert set(SAMPLED) == slow - {"floors"}
+
+
+@pytest.mark.slow
+def test_a_commit_decides_the_order_of_a_sample_that_repeats_no_lane(tmp_path):
+    source = "@pytest.mark.slow\n@pytest.mark.parametrize('n', range(9))\ndef test_it(n): pass"
+    create_suite(tmp_path, {f"{name}/test_it.py": source for name in ("jobs", "docs", "sandbox")})
+
+    def order(commit):
+        listing = run_pytest(tmp_path, "--group=sample", "--collect-only", f"--commit={commit}")
+        return [line for line in listing.stdout.splitlines() if "::test_it" in line]
+
+    first = order("a1")
+    assert order("a1") == first != order("b2")
+    assert {test_id.split("/")[1] for test_id in first} == {"jobs", "docs"}
+
+
+_ENDLESS = """
+import fcntl, signal, subprocess
+
+@pytest.mark.slow
+def test_first(): assert {passes}
+
+@pytest.fixture
+def daemon():
+    lock = os.open("lock", os.O_CREAT | os.O_RDWR)
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    subprocess.run("tail -f /dev/null &", shell=True, pass_fds=[lock], start_new_session=True)
+
+@pytest.mark.slow
+def test_endless(daemon): signal.pause()
+"""
+_FAST_FORWARD = """
+import signal
+
+def pytest_runtest_logreport(report):
+    is_controller = hasattr(report, "node")
+    if is_controller and report.nodeid.endswith("test_endless"):
+        assert 0 < signal.alarm(0) <= 3600
+        signal.raise_signal(signal.SIGALRM)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("passes", [True, False])
+def test_a_budget_cuts_off_an_endless_test_and_keeps_the_earlier_result(tmp_path, passes):
+    files = {"jobs/test_it.py": _ENDLESS.format(passes=passes), "conftest.py": _FAST_FORWARD}
+    create_suite(tmp_path, files)
+    run = run_pytest(tmp_path, "--group=sample", "--budget=3600", "--numprocesses=1")
+    assert run.returncode == (0 if passes else 1), run.stdout
+    assert "cut off: tests/jobs/test_it.py::test_endless" in run.stdout
+    assert ("FAILED tests/jobs/test_it.py::test_first" in run.stdout) != passes
+    assert "test_endless" not in (tmp_path / "build/lanes/sample.tsv").read_text()
+    # The lock is free once the test's daemon has ended too.
+    with (tmp_path / "lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
 
 
 @pytest.mark.slow

@@ -314,9 +314,14 @@ def check_seeds(seeds):
     """
     found, reached = {}, defaultdict(Counter)
     for seed in seeds:
-        with redirect_stderr(io.StringIO()):
-            history = History(seed)
-            problems, own = check(history, [play(history, records) for records in history.records])
+        try:
+            with redirect_stderr(io.StringIO()):
+                history = History(seed)
+                messages = [play(history, records) for records in history.records]
+                problems, own = check(history, messages)
+        except Exception as error:
+            error.add_note(f"replay: python -m tests.fuzzing.non_interference {seed}")
+            raise
         found |= {seed: problems} if problems else {}
         reached[history.kind].update(["histories", *own])
     return found, reached

@@ -354,7 +354,7 @@ def play(seed):
     history = History(seed)
     try:
         return history.play()
-    except AssertionError as error:
+    except Exception as error:
         error.add_note("\n".join([f"seed {seed}", *history.log]))
         raise
 
