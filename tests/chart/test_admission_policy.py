@@ -9,6 +9,7 @@ import pytest
 from fedcore.spec.crd import JOBS, definition_yaml
 from fedcore_operator.resources.pods import dry_run_manifests
 from fedcore_operator.resources.preflight import preflight_job
+from fedcore_operator.resources.template_merge import strategic_merge
 from support.operator_objects import SETTINGS, make_job
 from support.waiting import eventually
 from tests.cluster.errors import ClusterError
@@ -124,6 +125,108 @@ def test_no_template_gets_further_through_the_operator(release, template, words)
     refusal = release.refusal(pod)
     assert "forbidden" in refusal, "403, which the operator reports as PodForbidden"
     assert words in refusal
+
+
+_SECURE = {
+    "allowPrivilegeEscalation": False,
+    "capabilities": {"drop": ["ALL"]},
+    "runAsNonRoot": True,
+    "runAsUser": 1000,
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
+_SHARED_CONTEXTS = [
+    {"appArmorProfile": {"type": "Unconfined"}},
+    {"appArmorProfile": {"type": "RuntimeDefault"}},
+    {"appArmorProfile": {"type": "Localhost", "localhostProfile": "own"}},
+    {"seLinuxOptions": {"type": "marker_t"}},
+    {"seLinuxOptions": {"user": "marker_u"}},
+    {"seLinuxOptions": {"role": "marker_r"}},
+    {"seLinuxOptions": {"type": "container_t", "level": "s0:c1"}},
+    {"seLinuxOptions": {"type": "container_engine_t"}},
+    {"seccompProfile": {"type": "Unconfined"}},
+    {"seccompProfile": {"type": "Localhost", "localhostProfile": "own"}},
+    {"runAsNonRoot": False},
+    {"runAsUser": 0},
+    {"runAsGroup": 0},
+]
+"""Settings that both a pod and a container can have."""
+_CONTAINER_CONTEXTS = [
+    {"allowPrivilegeEscalation": True},
+    {"allowPrivilegeEscalation": True, "privileged": True},
+    {"capabilities": {"drop": ["CHOWN"]}},
+    {"capabilities": {"drop": ["ALL"], "add": ["CHOWN"]}},
+    {"capabilities": {"drop": ["ALL"], "add": ["NET_BIND_SERVICE"]}},
+]
+_VOLUMES = [
+    {"hostPath": {"path": "/marker"}},
+    {"nfs": {"server": "nfs.invalid", "path": "/marker"}},
+    {"csi": {"driver": "marker"}},
+    {"persistentVolumeClaim": {"claimName": "marker"}},
+]
+
+
+def in_sidecars(**fields):
+    """Return a patch for each kind of container that a template can add."""
+    sidecar = {"name": "sidecar", "image": "i", "securityContext": _SECURE, **fields}
+    return [
+        {"spec": {"containers": [sidecar]}},
+        {"spec": {"initContainers": [sidecar | {"restartPolicy": "Always"}]}},
+    ]
+
+
+def pod_patches():
+    """Yield changes to a pod on both sides of the Pod Security Standards' rules."""
+    for context in _SHARED_CONTEXTS:
+        # A pod's setting counts even if all its containers override it.
+        yield {"spec": {"securityContext": context, **worker(**_SECURE)}}
+    for context in _SHARED_CONTEXTS + _CONTAINER_CONTEXTS:
+        yield from in_sidecars(securityContext=_SECURE | context)
+    yield from in_sidecars(ports=[{"containerPort": 1, "hostPort": 1}])
+    for name in "hostNetwork", "hostPID", "hostIPC", "shareProcessNamespace":
+        yield {"spec": {name: True}}
+    for name in "net.core.somaxconn", "net.ipv4.tcp_keepalive_time":
+        yield {"spec": {"securityContext": {"sysctls": [{"name": name, "value": "1024"}]}}}
+    for source in _VOLUMES:
+        yield {"spec": {"volumes": [{"name": "marker", **source}]}}
+    for profile in "unconfined", "runtime/default", "localhost/own":
+        annotations = {"container.apparmor.security.beta.kubernetes.io/worker": profile}
+        yield {"metadata": {"annotations": annotations}}
+    yield from probe_patches(host="")
+
+
+def probe_patches(host):
+    for action in "httpGet", "tcpSocket":
+        handler = {action: {"host": host, "port": 1}}
+        for probe in "livenessProbe", "readinessProbe", "startupProbe":
+            yield from in_sidecars(**{probe: handler})
+        for hook in "postStart", "preStop":
+            yield from in_sidecars(lifecycle={hook: handler})
+
+
+def refused_by(judge, release, namespace, patches, *who):
+    """Return the patches with which ``judge`` refuses a worker's pod. Nobody else may refuse it."""
+    _, pod = release.pods(namespace=namespace)
+    refused = []
+    for patch in patches:
+        refusal = release.refusal(strategic_merge(pod, patch), *who)
+        if refusal:
+            assert judge in refusal
+            refused.append(json.dumps(patch))
+    return set(refused)
+
+
+def test_the_policy_judges_pods_as_the_level_restricted_does(release, apiserver):
+    patches = list(pod_patches())
+    # Older versions of the level have no rule for the host of a probe.
+    version = json.loads(apiserver.kubectl("get", "--raw=/version"))
+    if int(version["minor"].rstrip("+")) >= 34:
+        patches += probe_patches(host="marker.invalid")
+
+    somebody = ("--as=somebody", "--as-group=system:masters")
+    with apiserver.namespace(level="restricted") as restricted:
+        expected = refused_by("violates PodSecurity", release, restricted, patches, *somebody)
+    assert 0 < len(expected) < len(patches)
+    assert refused_by("ValidatingAdmissionPolicy", release, release.jobs, patches) == expected
 
 
 def test_only_pods_of_jobs_and_none_beside_the_authority(release):

@@ -85,7 +85,7 @@ class DataEntry(Model):
     worker its own claim."""
     volume: Volume | None = None
     """Volume source to mount: one of csi, nfs, ephemeral, image, configMap and secret. hostPath is
-    not allowed."""
+    not allowed. By default, the chart's admission policy refuses nfs; use a claim for it."""
     mount_path: (
         Annotated[
             str,

@@ -586,7 +586,7 @@ spec:
                           minLength: 1
                           maxLength: 253
                         volume:
-                          description: 'Volume source to mount: one of csi, nfs, ephemeral, image, configMap and secret. hostPath is not allowed.'
+                          description: 'Volume source to mount: one of csi, nfs, ephemeral, image, configMap and secret. hostPath is not allowed. By default, the chart''s admission policy refuses nfs; use a claim for it.'
                           type: object
                           minProperties: 1
                           maxProperties: 1
