@@ -12,14 +12,6 @@ if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
 
 
-def is_resent(trip_seconds: float, train_seconds: float) -> bool:
-    """Return whether an update was trained before its order was last sent, as after a restart.
-
-    It then comes back in far less time than its training has taken, and has no round trip.
-    """
-    return trip_seconds < train_seconds / 2
-
-
 class RoundTripTimer:
     """Tracks when each worker was sent its last two training orders, and if it has answered."""
 

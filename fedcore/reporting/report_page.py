@@ -213,8 +213,8 @@ def _participation(summary: RunSummary) -> Table:
     share_names = ["share of the data"]
     is_balanced = any(worker.effective_share for _, worker in workers)
     if is_balanced:
-        share_names.append("effective share")
-        note += " The effective share is a worker's weight in the mean, averaged over the rounds."
+        share_names.append("weight in the mean")
+        note += " The weight is an average over the rounds. It rises for a worker that stops early."
     activities = ("training", "transfer", "waiting", "missed")
     rows = []
     for name, worker in workers:
