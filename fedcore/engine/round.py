@@ -45,12 +45,23 @@ class Participant:
     """The time from then until an exchange began, if there is one."""
     sent_at: float | None = None
     """When the order was last sent; None before that, and after a restart of the coordinator."""
+    is_order_repeated: bool = False
+    """Whether it may have had the order before, from this coordinator or the last one."""
     done: float = 0.0
     """Fraction of the order that is done, as last reported."""
     answered: Answered | None = None
     decline: Decline | None = None
     """Why it last declined. This stays set if it is asked again."""
     rejections: int = 0
+
+    def has_resent(self, train_seconds: float) -> bool:
+        """Return whether its accepted update was trained before the order was last sent.
+
+        Such an update comes back in far less time than its training has taken.
+        """
+        if self.trip_seconds is None:
+            return True
+        return self.is_order_repeated and self.trip_seconds < train_seconds / 2
 
     def ask_again(self) -> None:
         """Let a worker that has declined, or whose updates were rejected, answer again."""

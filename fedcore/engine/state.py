@@ -27,7 +27,7 @@ from fedcore.engine.membership import Members, silence_seconds
 from fedcore.engine.quorum import QuorumState
 from fedcore.engine.rejoin import Rejoin
 from fedcore.engine.repeated_failures import Failures
-from fedcore.engine.round_trips import RoundTripTimer, is_resent
+from fedcore.engine.round_trips import RoundTripTimer
 from fedcore.engine.slots import sites_by_slot
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RoundDeadlineMissed, UpdateReceived
 from fedcore.protocol.messages import Base, weights_path
@@ -365,15 +365,14 @@ class SharedState:
         trip_seconds = None
         if result in {Result.ACCEPTED, Result.STALE}:
             trip_seconds = self.trips.complete(worker, round_number, arrived)
-        order_fields = self._order_fields(worker, round_number, result)
-        if trip_seconds is not None and content is not None:
-            # Under masks, the trip includes the wait for the other members.
-            own_seconds = trip_seconds - (order_fields.get("wait_s") or 0.0)
-            if is_resent(own_seconds, content.seconds):
-                trip_seconds = None
         weight = None
-        if result is Result.ACCEPTED and content is not None and self.spec.workload.is_balanced:
-            weight = self.spec.weighting.weight(content)
+        if result is Result.ACCEPTED:
+            assert self.round is not None
+            assert content is not None
+            if self.round.participants[worker.index].has_resent(content.seconds):
+                trip_seconds = None
+            if self.spec.workload.is_balanced:
+                weight = self.spec.weighting.weight(content)
         staleness = 0
         if result is Result.STALE:
             staleness = max(self.current_round - round_number, 0)
@@ -395,7 +394,7 @@ class SharedState:
             bytes=size_bytes,
             staleness_rounds=staleness,
             base_version=round_number - 1,
-            **order_fields,
+            **self._order_fields(worker, round_number, result),
             **_reported_fields(content),
         )
         self.record(event)

@@ -119,6 +119,7 @@ class TrainingRounds:
         """Add a worker to the round."""
         may_be_hung = worker.index in self._unresponsive
         participant = Participant(waited_for, has_long_grace=not may_be_hung)
+        participant.is_order_repeated = worker.index in self._state.rejoin.expected
         self._round.participants[worker.index] = participant
         self._state.rejoin.expected.discard(worker.index)
         return participant
@@ -152,6 +153,7 @@ class TrainingRounds:
 
         assert state.model is not None
         evaluate = current.evaluate_base and OrderKind.EVALUATE in worker.kinds
+        participant.is_order_repeated |= participant.sent_at is not None
         participant.sent_at = now
         participant.done = 0.0  # the fraction of the order
         self._unresponsive.discard(worker.index)

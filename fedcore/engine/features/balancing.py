@@ -10,7 +10,6 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine.feature import Feature
-from fedcore.engine.round_trips import is_resent
 from fedcore.engine.state import rounded
 from fedcore.engine.workload import Flexibility, Pace, median_training, plan_round
 from fedcore.protocol.messages import OrderKind
@@ -196,7 +195,7 @@ def _flexibility(worker: Worker, spec: Spec) -> Flexibility:
 def _measure(participant: Participant, content: ReportContent) -> Pace | None:
     """Return the pace that an accepted update shows, if it shows one."""
     trip_seconds = participant.trip_seconds
-    if trip_seconds is None or is_resent(trip_seconds, content.seconds):
+    if trip_seconds is None or participant.has_resent(content.seconds):
         return None
     # A worker need not report its time.
     train_seconds = max(content.seconds or trip_seconds, _MIN_SECONDS)
