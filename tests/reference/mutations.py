@@ -31,7 +31,7 @@ MUTATIONS = {
     "a restarted task draws another data split": ("client/task_runner.py", ", seeding:", ":"),
     "a start file loses the roles of the task": (
         "coordinator/input_files.py",
-        "    if task.roles:",
+        "    if task.roles is not None and (task.roles or start.roles):",
         "    if False:",
     ),
     "a simulation process evaluates only if its first client does": (

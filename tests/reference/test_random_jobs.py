@@ -223,7 +223,7 @@ def test_a_job_with_crashes_replays_from_its_seed():
         for one in map(draw, SHORT_RUN)
         if one.faults.coordinator_crashes and one.faults.worker_crashes
     )
-    varying = {"time", "opened_at", "run_id"}
+    varying = {"time", "opened_at", "paused_s", "run_id"}  # random, or from the wall clock
     first, second = (
         [{key: event[key] for key in event.keys() - varying} for event in run(scenario)[0].events]
         for _ in range(2)

@@ -430,10 +430,8 @@ def test_the_image_of_a_job_never_delivers_its_model_with_the_credentials_of_ano
     cluster.edit(lambda spec: (spec.update(profile="gpu"), spec["coordinator"].pop("image")))
     assert see(cluster, "bank").serving == ("bank",)
     pod = cluster.pods_of("coordinator")[-1]["spec"]
-    assert (pod["serviceAccountName"], pod["containers"][0]["image"]) == (
-        "checkpoints",
-        SETTINGS.profiles["gpu"].coordinator.image,
-    )
+    assert pod["containers"][0]["image"] == "mine:1"
+    assert "serviceAccountName" not in pod
 
 
 def test_a_request_of_the_job_is_not_capped_by_a_limit_of_the_profile():
