@@ -371,6 +371,8 @@ class Offer(_Request):
         Annotated[str, Field(max_length=64)], Annotated[str, Field(max_length=256)]
     ] = Field({}, max_length=16)
     """``spec.aggregation.parameters``."""
+    server_optimizer: str | None = Field(None, max_length=64)
+    """``spec.aggregation.serverOptimizer``."""
     has_stall_limit: bool = False
     """Whether a job with terms sets ``task.stallSeconds``."""
     custom_strategy: bool = False
@@ -520,6 +522,7 @@ class Offer(_Request):
             steps=spec.workload.steps if trains else None,
             algorithm=spec.algorithm_name,
             algorithm_parameters=spec.aggregation.parameters,
+            server_optimizer=spec.aggregation.server_optimizer,
             has_stall_limit=study.terms is not None and spec.task.stall_seconds is not None,
             custom_strategy=has_custom_strategy(spec),
             methods=spec.strategy.methods if trains and spec.strategy is not None else (),

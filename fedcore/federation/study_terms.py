@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 ANALYSIS_NAMES = {analysis.task: name for name, analysis in BUILT_IN_ANALYSES.items()}
 """By entrypoint. No other name for the same function counts as built in."""
+_COMPRESSION_SETTINGS = ("steps", "compression", "encoding.compressed_terms")
+"""Those of a welcome that compress downloads, plain uploads and masked uploads."""
 
 
 class TermDifference(NamedTuple):
@@ -250,10 +252,14 @@ def _check_fixed_settings(terms: StudyTerms, offer: Offer) -> Iterator[TermDiffe
     start_file = offer.initial_weights
     if start_file == "":
         start_file = "a file without task.initialWeightsSha256"
+    is_compressed = any(name in offer.settings for name in _COMPRESSION_SETTINGS)
     fixed = {
         "epochs": (offer.epochs, terms.epochs),
         "steps": (offer.steps, terms.steps),
         "initialWeightsSha256": (start_file, terms.initial_weights_sha256),
+        # Two nearly equal models differ in the few rows for which a ReLU switches.
+        "serverOptimizer": (offer.server_optimizer, terms.server_optimizer),
+        "compression": (is_compressed, terms.compression),
         # The worker holds the coordinator to these settings, which are JSON texts.
         "seed": (offer.settings.get("seed", "0"), json.dumps(terms.seed)),
         "proximalMu": (offer.settings.get("proximal_mu", "0.0"), json.dumps(terms.proximal_mu)),

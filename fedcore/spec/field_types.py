@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
 
@@ -48,3 +48,4 @@ PublicKey = Annotated[
     Field(max_length=52, json_schema_extra={"pattern": _PUBLIC_KEY}),
     AfterValidator(_check_public_key),
 ]
+ServerOptimizerName = Literal["fedavgm", "fedadagrad", "fedadam", "fedyogi"]

@@ -23,6 +23,7 @@ DIGEST = "1" * 64
 START = {"task.initialWeights": "start.safetensors", "task.initialWeightsSha256": DIGEST}
 SERVER_RATE = {
     "aggregation.serverOptimizer": "fedavgm",
+    "study.terms.serverOptimizer": "fedavgm",
     "aggregation.parameters": {"learningRate": "2"},
 }
 STATISTICS = {"task": {"analysis": "statistics", "dataset": "stays"}}
@@ -58,6 +59,11 @@ ATTEMPTS = {
     "task.initialWeights": {"task.initialWeights": "/start.safetensors"},
     "task.initialWeightsSha256": START | {"study.terms.initialWeightsSha256": "2" * 64},
     "aggregation.parameters": SERVER_RATE,
+    "aggregation.serverOptimizer": {
+        "aggregation.serverOptimizer": "fedyogi",
+        "study.terms.serverOptimizer": "fedadam",
+    },
+    "transport.compression": {"transport.compression": True},
     "task.parameters": {"task.parameters.batch": "4"},
     "task.entrypoint": {"task.entrypoint": "task:other"},
     "task.script": {"task": {"script": {"path": "task.py"}, "dataset": "stays"}},
@@ -173,6 +179,8 @@ def test_a_field_that_singles_out_a_site_needs_results_by_site(field):
         ({"workload.steps": 10}, "steps", 10),
         ({"workload.proximalMu": 0.01}, "proximalMu", 0.01),
         ({"seed": 7}, "seed", 7),
+        ({"aggregation.serverOptimizer": "fedadam"}, "serverOptimizer", "fedadam"),
+        ({"transport.compression": True}, "compression", True),
         (START, "initialWeightsSha256", DIGEST),
     ],
 )
@@ -189,7 +197,7 @@ def test_terms_cannot_have_both_steps_and_epochs():
 
 @pytest.mark.parametrize("rate", ["0.01", "0.3", "1"])
 def test_a_search_over_learning_rates_needs_one_approval(rate):
-    changes = {"task.parameters.lr": rate, "rounds": 20, "transport.compression": True}
+    changes = {"task.parameters.lr": rate, "rounds": 20}
     assert not exceeded(changes)
     assert not needs_review(changes)
 

@@ -10,7 +10,7 @@ from pydantic import AfterValidator, ConfigDict, Field, model_validator
 
 from fedcore._util.files.strict_model import Model
 from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
-from fedcore.spec.field_types import Name
+from fedcore.spec.field_types import Name, ServerOptimizerName
 from fedcore.spec.rules import broken_rule, broken_rules, rule, rules
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class Aggregation(Model):
     """The weight of an update in the mean, also with a strategy: its number of samples, or 1.
     Metrics are weighted by samples either way. ``trimmedmean`` and client-level privacy always use
     equal weights."""
-    server_optimizer: Literal["fedavgm", "fedadagrad", "fedadam", "fedyogi"] | None = None
+    server_optimizer: ServerOptimizerName | None = None
     """Optimizer that steps from the global model towards the result of ``algorithm``. Without one,
     that result is the next model."""
     parameters: dict[Name, Annotated[str, Field(max_length=256)]] = Field({}, max_length=16)

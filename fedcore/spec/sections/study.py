@@ -14,7 +14,7 @@ from fedcore._util.files.strict_model import Model
 from fedcore.protocol.disclosure import DATASET_NAME, Level
 from fedcore.protocol.messages import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
 from fedcore.spec.analyses import JobKind
-from fedcore.spec.field_types import JobName, Name
+from fedcore.spec.field_types import JobName, Name, ServerOptimizerName
 from fedcore.spec.rules import broken_rule, rule, rules
 from fedcore.spec.sections.codebook import Codebook
 
@@ -117,17 +117,21 @@ class StudyTerms(Model):
     rounds: int = Field(50, ge=1, le=1_000_000)
     """Maximum number of rounds in a job. The default is enough for statistics and regressions."""
     epochs: float = Field(1.0, gt=0)
-    """``workload.epochs`` of every training job. This and the next four terms are exact, because
+    """``workload.epochs`` of every training job. This and the next six terms are exact, because
     the models of two nearly equal jobs can be subtracted."""
     steps: int | None = Field(None, ge=1, le=10**6)
     """``workload.steps`` of every training job, in place of ``epochs``."""
     proximal_mu: float = Field(0.0, ge=0, le=10**6)
     """``workload.proximalMu`` of every training job."""
+    server_optimizer: ServerOptimizerName | None = None
+    """``aggregation.serverOptimizer`` of every training job."""
+    compression: bool = False
+    """``transport.compression`` of every training job."""
     seed: int = Field(0, ge=0, le=2**31 - 1)
     """``seed`` of every training job."""
     initial_weights_sha256: str | None = Field(None, max_length=64, pattern="^[0-9a-f]{64}$")
-    """SHA-256 of the ``task.initialWeights`` of every training job. If unset, the reviewed code
-    creates the initial model."""
+    """SHA-256 of the ``task.initialWeights`` of every training job. If unset, one site's worker
+    creates the initial model, which the others cannot verify."""
     privacy: StudyBudget | None = None
     """One privacy budget for the whole study."""
     until: Annotated[

@@ -63,11 +63,15 @@ def test_a_study_is_one_request_with_all_of_its_terms(site):
 
 
 def test_the_request_and_the_receipt_say_what_the_terms_fix(site):
-    fixed = terms(seed=7, proximal_mu=0.5, initial_weights_sha256="1" * 64)
+    fixed = terms(
+        seed=7, proximal_mu=0.5, initial_weights_sha256="1" * 64, server_optimizer="fedadam"
+    )
     settings = {"seed": "7", "proximal_mu": "0.5"}
-    job = site.ask_with_code(terms=fixed, settings=settings, initial_weights="1" * 64)
+    job = site.ask_with_code(
+        terms=fixed, settings=settings, initial_weights="1" * 64, server_optimizer="fedadam"
+    )
     for text in site.read_request().text, site.run("receipt", job.id)[1]:
-        assert re.search("1 pass .* seed 7, .* mu 0.5, .* start file 1{12}", text)
+        assert re.search("1 pass .* seed 7, .* mu 0.5, .* fedadam, .* start file 1{12}", text)
 
 
 def test_a_single_job_counts_the_answers_of_all_slots(site):

@@ -294,7 +294,7 @@ spec:
                     maximum: 1000000
                     default: 50
                   epochs:
-                    description: '``workload.epochs`` of every training job. This and the next four terms are exact, because the models of two nearly equal jobs can be subtracted.'
+                    description: '``workload.epochs`` of every training job. This and the next six terms are exact, because the models of two nearly equal jobs can be subtracted.'
                     type: number
                     default: 1.0
                     minimum: 0
@@ -310,6 +310,14 @@ spec:
                     minimum: 0
                     maximum: 1000000
                     default: 0.0
+                  serverOptimizer:
+                    description: '``aggregation.serverOptimizer`` of every training job.'
+                    type: string
+                    enum: [fedavgm, fedadagrad, fedadam, fedyogi]
+                  compression:
+                    description: '``transport.compression`` of every training job.'
+                    type: boolean
+                    default: false
                   seed:
                     description: '``seed`` of every training job.'
                     type: integer
@@ -317,7 +325,7 @@ spec:
                     maximum: 2147483647
                     default: 0
                   initialWeightsSha256:
-                    description: SHA-256 of the ``task.initialWeights`` of every training job. If unset, the reviewed code creates the initial model.
+                    description: SHA-256 of the ``task.initialWeights`` of every training job. If unset, one site's worker creates the initial model, which the others cannot verify.
                     type: string
                     pattern: ^[0-9a-f]{64}$
                     maxLength: 64
