@@ -48,9 +48,9 @@ __all__ = [
 
 TYPE_CHECKING = False  # importing typing for this would take a few milliseconds
 if TYPE_CHECKING:
-    from fedcore.integrations.scripts.epochs import epochs
-    from fedcore.integrations.scripts.loop import log
-    from fedcore.integrations.scripts.sync import Synced, sync
+    from fedcore.integrations.scripts.script_side.epochs import epochs
+    from fedcore.integrations.scripts.script_side.loop import log
+    from fedcore.integrations.scripts.script_side.sync import Synced, sync
     from fedcore.integrations.scripts.trainers import federate
     from fedcore.jobs.python_api.errors import RunError
     from fedcore.jobs.python_api.runs import Run, list_runs, run
@@ -78,15 +78,15 @@ else:
 
             return Study
         if name == "epochs":
-            from fedcore.integrations.scripts.epochs import epochs
+            from fedcore.integrations.scripts.script_side.epochs import epochs
 
             return epochs
         if name in {"Synced", "sync"}:
-            from fedcore.integrations.scripts import sync
+            from fedcore.integrations.scripts.script_side import sync
 
             return getattr(sync, name)
         if name == "log":
-            from fedcore.integrations.scripts.loop import log
+            from fedcore.integrations.scripts.script_side.loop import log
 
             return log
         if name == "federate":

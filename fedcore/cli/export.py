@@ -15,7 +15,7 @@ import typer
 from fedcore._util.files.project import is_tool_folder
 from fedcore._util.text import first_names, printable
 from fedcore.cli.finished_model import REFUSALS, locate_model, refuse
-from fedcore.integrations.scripts.export import export_script
+from fedcore.integrations.scripts.export.run import export_script
 from fedcore.jobs.evaluation_project import find_code
 from fedcore.protocol.run_files import EVENTS, JOB, SITE_REPORT
 from fedcore.shipping.errors import ProjectError

@@ -24,7 +24,7 @@ from fedcore.client.exit_status import CREATING_TASK, ExitReason, PublicCause
 from fedcore.client.metrics import read_evaluation, read_training
 from fedcore.client.task_runner import explain_failure, log_task_line, read_profile
 from fedcore.integrations.scripts.opacus import PrivacySpent
-from fedcore.integrations.scripts.task import ScriptTask
+from fedcore.integrations.scripts.worker_side.task import ScriptTask
 from fedcore.metrics.gain_interval import join_batches, keeping_samples
 from fedcore.metrics.registry import SampleTerms
 from fedcore.privacy.noise import GaussianMechanism

@@ -37,7 +37,7 @@ def load_code(
     try:
         if is_script(entrypoint):
             # Import this only here, so that workers without a script start faster.
-            from fedcore.integrations.scripts.task import load_script
+            from fedcore.integrations.scripts.worker_side.task import load_script
 
             return load_script(entrypoint, job_dir)
         with seeded("import", secret=secret, is_setup=True):

@@ -5,8 +5,8 @@ import pytest
 import torch
 
 from fedcore.integrations.scripts.files import ScriptFiles
-from fedcore.integrations.scripts.state import ClientState, wrap_model
-from fedcore.integrations.scripts.task import load_script
+from fedcore.integrations.scripts.script_side.state import ClientState, wrap_model
+from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.tasks import Context, Work
 from support.devices import counting_traffic
 from tests.reference.scripts.compare import check

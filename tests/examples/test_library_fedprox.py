@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedcore.integrations.scripts.task import load_script
+from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.tasks import Context, Work
 
 pytestmark = pytest.mark.examples

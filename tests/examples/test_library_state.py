@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from fedcore.integrations.scripts.task import load_script
+from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.protocol.fingerprints import named_hashes
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskRefusedError

@@ -19,7 +19,7 @@ import torch
 from safetensors.numpy import load_file
 
 import fedcore
-from fedcore.integrations.scripts.sync import EpochsAlone
+from fedcore.integrations.scripts.script_side.sync import EpochsAlone
 from tests.cluster.places import REPOSITORY
 
 pytestmark = [
@@ -46,7 +46,7 @@ from pathlib import Path
 sys.path.append({repository!r})
 {imports}
 import fedcore
-from fedcore.integrations.scripts.loop import Loop
+from fedcore.integrations.scripts.script_side.loop import Loop
 from tests.examples.recipes.{module} import Site
 
 index = int(os.environ["FEDCORE_WORKER_INDEX"])

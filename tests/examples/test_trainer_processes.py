@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from fedcore.integrations.scripts.task import ScriptTask
+from fedcore.integrations.scripts.worker_side.task import ScriptTask
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 

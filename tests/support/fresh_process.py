@@ -15,7 +15,7 @@ from multiprocessing.connection import Connection, Pipe
 import pytest
 
 MARKER = "fresh_process"
-_HOOK_INSTALLERS = {"checks": "_watchers", "optimizers": "_watch_steps"}
+_HOOK_INSTALLERS = {"checks.loop_checks": "_watchers", "script_side.optimizers": "_watch_steps"}
 
 
 def pytest_addoption(parser):

@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from fedcore.integrations.scripts.export_check import ExportedModel
+    from fedcore.integrations.scripts.export.check import ExportedModel
     from fedcore.integrations.scripts.opacus import PrivacySpent
     from fedcore.protocol.reasons import ModelWarning
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from fedcore.integrations.scripts.loaders import is_torch
+from fedcore.integrations.scripts.script_side.loaders import is_torch
 
 
 def reduce_placed(value: Any) -> Any:

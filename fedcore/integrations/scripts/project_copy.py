@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.project import is_tool_folder
 from fedcore._util.process.landlock import landlock_version, restrict_writes
-from fedcore.integrations.scripts.saved_models import file_stamp
+from fedcore.integrations.scripts.checks.saved_models import file_stamp
 from fedcore.tasks.context import temporary_state_dir
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.tasks.project_lookup import Project

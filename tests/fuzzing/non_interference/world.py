@@ -13,7 +13,7 @@ from fedcore.aggregation.tensors.request import RequestFile
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.analyses.tables import reading
 from fedcore.client.transport.errors import HttpStatusError, TransientError
-from fedcore.integrations.scripts import loop
+from fedcore.integrations.scripts.script_side import loop
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat
 from fedcore.privacy.secure_aggregation.member import Member, MemberState
 from fedcore.privacy.secure_aggregation.trust import Trust

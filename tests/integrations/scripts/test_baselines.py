@@ -16,7 +16,7 @@ import yaml
 from fedcore._util.files.project import walk_project
 from fedcore._util.process.landlock import landlock_version
 from fedcore.integrations.scripts import project_copy
-from fedcore.integrations.scripts.task import load_script
+from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.worker.pipeline import OrderPipeline

@@ -17,7 +17,7 @@ from safetensors.numpy import save_file
 
 from fedcore._util.process.landlock import landlock_version
 from fedcore.cli.export import ScriptOptions, export
-from fedcore.integrations.scripts import main
+from fedcore.integrations.scripts.script_side import main
 from fedcore.jobs.local.launch import save_launch
 from support import warm
 from support.coordinator import FEDCORE

@@ -9,7 +9,7 @@ import pytest
 
 from fedcore.integrations.scripts.files import ScriptFiles
 from fedcore.integrations.scripts.pickling import dump_state, load_state, state_file
-from fedcore.integrations.scripts.task import load_script
+from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskSetupError
 from tests.reference.harness import run_job

@@ -5,7 +5,11 @@ The random scripts in tests/reference/scripts cover the usual samplers in a job.
 
 import pytest
 
-from fedcore.integrations.scripts.loaders import loader_samples, site_samples, unwrap_loaders
+from fedcore.integrations.scripts.script_side.loaders import (
+    loader_samples,
+    site_samples,
+    unwrap_loaders,
+)
 
 data = pytest.importorskip("torch.utils.data")
 pytestmark = pytest.mark.torch

@@ -17,9 +17,10 @@ pytest.importorskip("torch")
 
 import torch
 
-from fedcore.integrations.scripts import checks, task
+from fedcore.integrations.scripts.checks import loop_checks
 from fedcore.integrations.scripts.messages import ScriptJob
-from fedcore.integrations.scripts.state import wrap_model
+from fedcore.integrations.scripts.script_side.state import wrap_model
+from fedcore.integrations.scripts.worker_side import task
 from fedcore.tasks.errors import TaskRefusedError
 from tests.reference.scripts.threads import run_script
 
@@ -353,10 +354,10 @@ def test_a_constant_array_is_only_a_warning(tmp_path, capsys):
 
 def test_steps_and_forward_passes_count_as_progress(monkeypatch):
     reports = []
-    monkeypatch.setattr(checks, "report_progress", lambda: reports.append(None))
+    monkeypatch.setattr(loop_checks, "report_progress", lambda: reports.append(None))
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    watcher = checks.LoopChecks(model, [optimizer], {})
+    watcher = loop_checks.LoopChecks(model, [optimizer], {})
     for work in (optimizer.step, lambda: model(torch.ones(1))):
         reports.clear()
         work()
@@ -369,7 +370,7 @@ def test_a_bias_that_a_normalization_cancels_is_not_expected_to_change():
     model = torch.nn.Sequential(
         torch.nn.Embedding(5, 3, sparse=True), torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3)
     )
-    watcher = checks.LoopChecks(model, [], dict(model.named_parameters()))
+    watcher = loop_checks.LoopChecks(model, [], dict(model.named_parameters()))
     (model(torch.arange(5)) - torch.randn(5, 3)).square().mean().backward()
     assert model[1].bias.grad.any()  # rounding error
     assert watcher.before_send() == ["0.weight", "1.weight", "2.bias", "2.weight"]

@@ -11,7 +11,7 @@ import pytest
 from fedcore.client.lifecycle import Client
 from fedcore.integrations.known_faults import warn_of_faults
 from fedcore.integrations.scripts.opacus import PrivacySpent, StepLedger
-from fedcore.integrations.scripts.task import load_script
+from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.reporting.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
 from fedcore.tasks import Context, Work

@@ -16,7 +16,7 @@ from pydantic import ValidationError
 
 from fedcore.engine.welcome import make_welcome
 from fedcore.federation.site.worker_policy import ApprovedJob, WorkerPolicy
-from fedcore.integrations.scripts.task import load_script
+from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.spec import Spec
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import EntrypointError, TaskSetupError

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 import fedcore
-from fedcore.integrations.scripts.model import TreeModel
-from fedcore.integrations.scripts.sync import EpochsAlone
-from fedcore.integrations.scripts.task import load_script
+from fedcore.integrations.scripts.script_side.model import TreeModel
+from fedcore.integrations.scripts.script_side.sync import EpochsAlone
+from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.reporting.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
 from fedcore.tasks import Context, Work
@@ -178,7 +178,7 @@ def test_the_rest_of_an_epoch_is_undone_with_its_update_and_survives_a_later_res
 @pytest.mark.slow
 @pytest.mark.parametrize("masking", ["off", "required"])
 def test_the_result_names_an_epoch_whose_rest_was_skipped(tmp_path, monkeypatch, masking):
-    from fedcore.integrations.scripts.task import ScriptTask
+    from fedcore.integrations.scripts.worker_side.task import ScriptTask
     from tests.reference.harness import Killed
     from tests.reference.task import process
 

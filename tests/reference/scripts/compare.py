@@ -18,7 +18,7 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from fedcore.integrations.scripts.sync import EpochsAlone
+from fedcore.integrations.scripts.script_side.sync import EpochsAlone
 from tests.reference.scripts.idioms import RATE, draw, steps_after_training
 from tests.reference.scripts.threads import get_generators, run_script, set_generators
 

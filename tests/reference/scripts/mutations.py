@@ -10,12 +10,16 @@ import sys
 from tests.support.mutations import report, run_mutated
 
 _SCRIPTS = "integrations/scripts"
-_FRACTIONS = f"{_SCRIPTS}/loop.py", "whole_epochs: bool = True", "whole_epochs: bool = False"
+_FRACTIONS = (
+    f"{_SCRIPTS}/script_side/loop.py",
+    "whole_epochs: bool = True",
+    "whole_epochs: bool = False",
+)
 MUTATIONS = {
     "a straggler's loader ends early": [
         _FRACTIONS,
         (
-            f"{_SCRIPTS}/epochs.py",
+            f"{_SCRIPTS}/script_side/epochs.py",
             "            yield values.at(position)\n",
             """\
             own, batches = type(loader), max(1, round(loop.fraction * len(loader)))
@@ -37,30 +41,38 @@ MUTATIONS = {
         ("protocol/weighting.py", " / math.sqrt(self.fraction(report))", "")
     ],
     "a straggler's schedule counts only its own epochs": [
-        (f"{_SCRIPTS}/loop.py", "fast_forward(self.objects, reached, self.trained)", "pass")
+        (
+            f"{_SCRIPTS}/script_side/loop.py",
+            "fast_forward(self.objects, reached, self.trained)",
+            "pass",
+        )
     ],
     "a continued run restores the old length of a schedule": [
-        (f"{_SCRIPTS}/schedules.py", "if plan == self._plan:", "if True:")
+        (f"{_SCRIPTS}/script_side/schedules.py", "if plan == self._plan:", "if True:")
     ],
     "the state at the end of a paused epoch is not saved": [
-        (f"{_SCRIPTS}/task.py", "self._checkpoints.amend(states)", "pass")
+        (f"{_SCRIPTS}/worker_side/task.py", "self._checkpoints.amend(states)", "pass")
     ],
     "requires_grad is not restored": [
-        (f"{_SCRIPTS}/torch_model.py", "parameter.requires_grad = requires_grad", "pass")
+        (
+            f"{_SCRIPTS}/script_side/torch_model.py",
+            "parameter.requires_grad = requires_grad",
+            "pass",
+        )
     ],
     "accumulated gradients are cleared between rounds": [
-        (f"{_SCRIPTS}/optimizers.py", "gradient.to(parameter.device)", "None")
+        (f"{_SCRIPTS}/script_side/optimizers.py", "gradient.to(parameter.device)", "None")
     ],
     "a batch sampler counts the whole dataset": [
         (
-            f"{_SCRIPTS}/loaders.py",
+            f"{_SCRIPTS}/script_side/loaders.py",
             "if is_stream or",
             "if not loader.batch_size or",
         )
     ],
     "the generator of a batch sampler is not restored": [
         (
-            f"{_SCRIPTS}/loaders.py",
+            f"{_SCRIPTS}/script_side/loaders.py",
             '"generator", None) for part in (loader, *samplers)',
             '"generator", None) for part in (loader, loader.sampler)',
         )

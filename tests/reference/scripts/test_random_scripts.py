@@ -30,7 +30,7 @@ pytest.importorskip("torch")
 
 from torch.utils.data import DataLoader
 
-from fedcore.integrations.scripts.optimizers import PendingGradients
+from fedcore.integrations.scripts.script_side.optimizers import PendingGradients
 from tests.reference.scripts.compare import ScriptCopy, check, check_seed
 from tests.reference.scripts.threads import run_script
 

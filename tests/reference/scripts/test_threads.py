@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from fedcore.integrations.scripts.task import load_script
+from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.tasks.context import Context
 from tests.reference.scripts.threads import script_threads
 

@@ -22,8 +22,9 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from fedcore.integrations.scripts import loop, main, task
 from fedcore.integrations.scripts.messages import ScriptCommand
+from fedcore.integrations.scripts.script_side import loop, main
+from fedcore.integrations.scripts.worker_side import task
 from fedcore.tasks.errors import TaskRefusedError
 from tests.reference import task as reference_task
 from tests.reference.harness import Record, run_job

@@ -5,7 +5,7 @@ import pytest
 torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402
 
-from fedcore.integrations.scripts.state import wrap_model  # noqa: E402
+from fedcore.integrations.scripts.script_side.state import wrap_model  # noqa: E402
 from fedcore.tasks import TorchTask, Work  # noqa: E402
 from fedcore.tasks.context import Context, creating_task  # noqa: E402
 from fedcore.tasks.errors import TaskSetupError  # noqa: E402

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypeVar
 
-from fedcore.integrations.scripts.loop import current_job
+from fedcore.integrations.scripts.script_side.loop import current_job
 from fedcore.integrations.scripts.trainers.training import refuse
 
 if TYPE_CHECKING:

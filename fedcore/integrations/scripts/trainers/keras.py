@@ -20,7 +20,7 @@ from keras.src.random.seed_generator import global_seed_generator
 from keras.src.trainers.data_adapters import array_slicing, get_data_adapter
 from xxhash import xxh3_128_hexdigest
 
-from fedcore.integrations.scripts.loaders import is_loader, loader_samples
+from fedcore.integrations.scripts.script_side.loaders import is_loader, loader_samples
 from fedcore.integrations.scripts.trainers.training import (
     EARLY_STOPPING,
     NO_LENGTH,

@@ -17,7 +17,7 @@ from unittest.mock import patch
 import torch
 from torch.utils.data import DistributedSampler
 
-from fedcore.integrations.scripts.loaders import loader_samples
+from fedcore.integrations.scripts.script_side.loaders import loader_samples
 from fedcore.integrations.scripts.trainers.training import (
     EARLY_STOPPING,
     JOB_DECIDES_LENGTH,

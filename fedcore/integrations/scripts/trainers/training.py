@@ -7,8 +7,8 @@ import os
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.text import count
-from fedcore.integrations.scripts.loop import ROUNDING, Loop, current_job
-from fedcore.integrations.scripts.schedules import with_schedules
+from fedcore.integrations.scripts.script_side.loop import ROUNDING, Loop, current_job
+from fedcore.integrations.scripts.script_side.schedules import with_schedules
 from fedcore.metrics import ratio
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 

@@ -21,9 +21,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fedcore._util.text import count
-from fedcore.integrations.scripts.checkpoints import ScriptCheckpoints
+from fedcore.integrations.scripts.checks.fitted_buffers import ReplacedBuffers
 from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
-from fedcore.integrations.scripts.fitted_buffers import ReplacedBuffers
 from fedcore.integrations.scripts.messages import (
     JOB_VARIABLE,
     Description,
@@ -34,18 +33,19 @@ from fedcore.integrations.scripts.messages import (
     ScriptReply,
     ScriptSnapshot,
 )
-from fedcore.integrations.scripts.model import check_shapes
 from fedcore.integrations.scripts.opacus import StepLedger
 from fedcore.integrations.scripts.project_copy import (
     copy_project,
     require_confinement,
     writable_folders,
 )
+from fedcore.integrations.scripts.script_side.model import check_shapes
 from fedcore.integrations.scripts.torchrun import (
     launcher_arguments,
     launcher_variables,
     requested_processes,
 )
+from fedcore.integrations.scripts.worker_side.checkpoints import ScriptCheckpoints
 from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.project_lookup import find_script
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
     from pathlib import Path
 
-    from fedcore.integrations.scripts.export_check import ExportedModel
+    from fedcore.integrations.scripts.export.check import ExportedModel
     from fedcore.tasks.context import Context
 
 _POLL_SECONDS = 0.1
@@ -572,7 +572,12 @@ def _rebuild_error(failure: ScriptFailure) -> TaskSetupError:
 
 
 def _start(folder: Path, job: ScriptJob) -> subprocess.Popen[bytes]:
-    command = [sys.executable, *launcher_arguments(job), "-m", "fedcore.integrations.scripts.main"]
+    command = [
+        sys.executable,
+        *launcher_arguments(job),
+        "-m",
+        "fedcore.integrations.scripts.script_side.main",
+    ]
     environment = {
         # The first three are defaults, which the worker's own environment overrides.
         "OMP_NUM_THREADS": os.environ.get("FEDCORE_TORCH_THREADS", "1"),
@@ -592,7 +597,7 @@ def _start(folder: Path, job: ScriptJob) -> subprocess.Popen[bytes]:
 
 def _end(process: subprocess.Popen[bytes], connections: Sequence[Connection]) -> None:
     assert process.stdin is not None
-    process.stdin.close()  # see `fedcore.integrations.scripts.main`
+    process.stdin.close()  # see `fedcore.integrations.scripts.script_side.main`
     try:
         process.wait(_EXIT_SECONDS)
     except subprocess.TimeoutExpired:

@@ -8,7 +8,7 @@ from fedcore._util.text import first_names
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
-    from fedcore.integrations.scripts.model import ScriptModel
+    from fedcore.integrations.scripts.script_side.model import ScriptModel
     from fedcore.tasks.task import Weights
 
 _MAX_NAMES = 5
@@ -20,7 +20,8 @@ class ExportedModel(NamedTuple):
 
     initial_marker: bytes
     global_marker: bytes
-    """See `fedcore.integrations.scripts.saved_models`. Empty if no marker tells the two apart."""
+    """See `fedcore.integrations.scripts.checks.saved_models`. Empty if no marker tells the two
+    apart."""
     personal: list[str]
     frozen: list[str]
     """The names of the tensors that the global model does not supply."""

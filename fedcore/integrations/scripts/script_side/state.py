@@ -12,19 +12,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from fedcore.integrations.scripts.loaders import (
+from fedcore.integrations.scripts.opacus import OpacusState, is_from_opacus
+from fedcore.integrations.scripts.pickling import dump_state, load_state
+from fedcore.integrations.scripts.placement import place_like, torch_accelerators
+from fedcore.integrations.scripts.script_side.loaders import (
     is_fastai_loader,
     is_loader,
     is_torch,
     loader_objects,
     unwrap_loader,
 )
-from fedcore.integrations.scripts.model import ScriptModel, TreeModel
-from fedcore.integrations.scripts.opacus import OpacusState, is_from_opacus
-from fedcore.integrations.scripts.pickling import dump_state, load_state
-from fedcore.integrations.scripts.placement import place_like, torch_accelerators
-from fedcore.integrations.scripts.positions import find_position
-from fedcore.integrations.scripts.trees import is_tree
+from fedcore.integrations.scripts.script_side.model import ScriptModel, TreeModel
+from fedcore.integrations.scripts.script_side.positions import find_position
+from fedcore.integrations.scripts.script_side.trees import is_tree
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:
@@ -42,7 +42,7 @@ def wrap_model(model: Any, share: Share | None, objects: Sequence[Any]) -> Scrip
     raise `TaskSetupError`.
     """
     if is_torch(model, "nn.Module"):
-        from fedcore.integrations.scripts.torch_model import TorchModel
+        from fedcore.integrations.scripts.script_side.torch_model import TorchModel
 
         return TorchModel(model, share, objects)
     if share not in (None, "all"):

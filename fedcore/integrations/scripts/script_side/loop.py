@@ -34,9 +34,9 @@ from typing import TYPE_CHECKING, Any
 from xxhash import xxh3_128
 
 from fedcore._util.process.memory import release_freed_memory
-from fedcore.integrations.scripts.export_check import ExportCheck
+from fedcore.integrations.scripts.checks.saved_models import SavedModels
+from fedcore.integrations.scripts.export.check import ExportCheck
 from fedcore.integrations.scripts.files import ScriptFiles, raw_bytes
-from fedcore.integrations.scripts.loaders import is_torch, site_samples
 from fedcore.integrations.scripts.messages import (
     Description,
     ScriptCommand,
@@ -46,9 +46,9 @@ from fedcore.integrations.scripts.messages import (
     ScriptSnapshot,
 )
 from fedcore.integrations.scripts.opacus import History, OpacusTraining
-from fedcore.integrations.scripts.saved_models import SavedModels
-from fedcore.integrations.scripts.schedules import can_fast_forward, fast_forward
-from fedcore.integrations.scripts.state import ClientState, wrap_model
+from fedcore.integrations.scripts.script_side.loaders import is_torch, site_samples
+from fedcore.integrations.scripts.script_side.schedules import can_fast_forward, fast_forward
+from fedcore.integrations.scripts.script_side.state import ClientState, wrap_model
 from fedcore.integrations.scripts.torchrun import refuse_in_child
 from fedcore.protocol.reasons import ModelWarning
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fedcore.integrations.scripts.saved_models import MARKER_VALUES, choose_marker_tensor
-from fedcore.integrations.scripts.trees import map_leaves, named_leaves
+from fedcore.integrations.scripts.checks.saved_models import MARKER_VALUES, choose_marker_tensor
+from fedcore.integrations.scripts.script_side.trees import map_leaves, named_leaves
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:

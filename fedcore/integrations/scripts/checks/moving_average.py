@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
-from fedcore.integrations.scripts.erasure import sample_values
+from fedcore.integrations.scripts.checks.erasure import sample_values
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence

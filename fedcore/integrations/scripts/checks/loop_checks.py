@@ -22,9 +22,9 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from fedcore.integrations.scripts.erasure import ErasureCheck
-from fedcore.integrations.scripts.moving_average import MovingAverageCheck
-from fedcore.integrations.scripts.schedules import scheduled_optimizers
+from fedcore.integrations.scripts.checks.erasure import ErasureCheck
+from fedcore.integrations.scripts.checks.moving_average import MovingAverageCheck
+from fedcore.integrations.scripts.script_side.schedules import scheduled_optimizers
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.stall_clock_reset import report_progress
 

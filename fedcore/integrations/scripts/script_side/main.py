@@ -11,7 +11,6 @@ import traceback
 from multiprocessing.connection import Client
 from pathlib import Path
 
-from fedcore.integrations.scripts import loop
 from fedcore.integrations.scripts.messages import (
     JOB_VARIABLE,
     ScriptEnd,
@@ -20,6 +19,7 @@ from fedcore.integrations.scripts.messages import (
     ScriptReply,
 )
 from fedcore.integrations.scripts.project_copy import confine, explain_denial
+from fedcore.integrations.scripts.script_side import loop
 from fedcore.integrations.scripts.torchrun import reporting_refused_children
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError, describe_error
 from fedcore.tasks.seeds import SeedSecret, seeded

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from copy import deepcopy
 from typing import Any
 
-from fedcore.integrations.scripts.loaders import is_torch
+from fedcore.integrations.scripts.script_side.loaders import is_torch
 
 _HUGGING_FACE_STREAMS = "datasets.iterable_dataset"
 

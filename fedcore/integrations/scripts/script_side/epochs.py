@@ -11,12 +11,16 @@ from operator import length_hint
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import count as pluralize
-from fedcore.integrations.scripts.loaders import unwrap_loaders
-from fedcore.integrations.scripts.loop import ROUNDING, Loop, current_job
-from fedcore.integrations.scripts.model import TreeModel
-from fedcore.integrations.scripts.replaced_arrays import ReplacementCheck
-from fedcore.integrations.scripts.schedules import has_length, rates_set_by_hand, with_schedules
-from fedcore.integrations.scripts.sync import EpochsAlone, check_loads_in_place
+from fedcore.integrations.scripts.checks.replaced_arrays import ReplacementCheck
+from fedcore.integrations.scripts.script_side.loaders import unwrap_loaders
+from fedcore.integrations.scripts.script_side.loop import ROUNDING, Loop, current_job
+from fedcore.integrations.scripts.script_side.model import TreeModel
+from fedcore.integrations.scripts.script_side.schedules import (
+    has_length,
+    rates_set_by_hand,
+    with_schedules,
+)
+from fedcore.integrations.scripts.script_side.sync import EpochsAlone, check_loads_in_place
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from fedcore.integrations.scripts.files import raw_bytes
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
-    from fedcore.integrations.scripts.model import TreeModel
+    from fedcore.integrations.scripts.script_side.model import TreeModel
 
 
 class ReplacementCheck:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from fedcore.integrations.scripts.loaders import unwrap_loaders
-from fedcore.integrations.scripts.loop import Loop, current_job, current_loop
-from fedcore.integrations.scripts.schedules import with_schedules, without_schedules
-from fedcore.integrations.scripts.state import has_state
+from fedcore.integrations.scripts.script_side.loaders import unwrap_loaders
+from fedcore.integrations.scripts.script_side.loop import Loop, current_job, current_loop
+from fedcore.integrations.scripts.script_side.schedules import with_schedules, without_schedules
+from fedcore.integrations.scripts.script_side.state import has_state
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:

@@ -17,17 +17,17 @@ from typing import TYPE_CHECKING, NamedTuple
 from fedcore._util.text import first_names
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.weights_file import WeightsFile
-from fedcore.integrations.scripts.model import find_mismatch
+from fedcore.integrations.scripts.checks.saved_models import contains_marker
 from fedcore.integrations.scripts.project_copy import copy_project, stamp_files, writable_folders
-from fedcore.integrations.scripts.saved_models import contains_marker
-from fedcore.integrations.scripts.task import ScriptTask
+from fedcore.integrations.scripts.script_side.model import find_mismatch
+from fedcore.integrations.scripts.worker_side.task import ScriptTask
 from fedcore.tasks.context import Context
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
-    from fedcore.integrations.scripts.export_check import ExportedModel
+    from fedcore.integrations.scripts.export.check import ExportedModel
     from fedcore.spec import Spec
     from fedcore.tasks.task import Weights
 

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from fedcore.integrations.scripts.checks import LoopChecks
-from fedcore.integrations.scripts.fedprox import ProximalHook
-from fedcore.integrations.scripts.model import ScriptModel
+from fedcore.integrations.scripts.checks.loop_checks import LoopChecks
+from fedcore.integrations.scripts.checks.saved_models import MARKER_VALUES, choose_marker_tensor
 from fedcore.integrations.scripts.opacus import is_from_opacus
-from fedcore.integrations.scripts.optimizers import AddedGroups, PendingGradients
-from fedcore.integrations.scripts.saved_models import MARKER_VALUES, choose_marker_tensor
+from fedcore.integrations.scripts.script_side.fedprox import ProximalHook
+from fedcore.integrations.scripts.script_side.model import ScriptModel
+from fedcore.integrations.scripts.script_side.optimizers import AddedGroups, PendingGradients
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.torch.precision import half_precision_parameters
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing, default_share

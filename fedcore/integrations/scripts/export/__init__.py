@@ -1,0 +1,1 @@
+"""``fedcore export``: `run` a script only to save a finished model, and `check` it meanwhile."""
