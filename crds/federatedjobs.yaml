@@ -97,7 +97,7 @@ spec:
                         pattern: ^([A-Za-z0-9_][-A-Za-z0-9_.]*/)*[A-Za-z0-9_][-A-Za-z0-9_.]*\.py$
                         maxLength: 256
                       args:
-                        description: Its arguments. ``{index}``, ``{replicas}``, ``{data}``, ``{epochs}`` and ``{seed}`` are replaced by the worker's index, the number of workers, the worker's data path, the number of epochs in the whole job, and ``spec.seed``.
+                        description: Its arguments. ``{index}``, ``{replicas}``, ``{data}`` and ``{seed}`` are replaced by the worker's index, the number of workers, the worker's data path, and ``spec.seed``. ``{epochs}``, or with ``workload.steps``, ``{steps}`` is replaced by the length of the whole job.
                         type: array
                         maxItems: 64
                         default: []
@@ -807,7 +807,7 @@ spec:
                     minimum: 0.01
                     maximum: 1000
                   steps:
-                    description: Optimizer steps per round, in place of ``epochs``. Each round continues where the last one has stopped in the shuffled data. It needs a task that counts steps, such as ``TorchTask``.
+                    description: Optimizer steps per round, in place of ``epochs``. Each round continues where the last one has stopped in the shuffled data. It needs a ``TorchTask``, a trainer, or a script that uses ``fedcore.batches``.
                     type: integer
                     minimum: 1
                     maximum: 1000000
@@ -1180,6 +1180,8 @@ spec:
               rule: self.workers.evaluators == self.workers.replicas || has(self.rounds) || has(self.task.analysis)
             - message: a job in which all workers are evaluators needs task.initialWeights, and has no rounds
               rule: '!(self.workers.evaluators == self.workers.replicas) || has(self.task.initialWeights) && !has(self.rounds)'
+            - message: a script gets {steps} if the job has workload.steps, and otherwise {epochs}
+              rule: '!has(self.task.script) || !has(self.task.script.args) || !self.task.script.args.exists(word, word.contains(has(self.workload.steps) ? ''{epochs}'' : ''{steps}''))'
             - message: a strategy needs an entrypoint
               rule: '!has(self.strategy) || has(self.strategy.entrypoint) || has(self.task.analysis)'
             - message: quorum.minWorkers must not be greater than workers.replicas, without the evaluators
@@ -1218,6 +1220,8 @@ spec:
               rule: '!(has(self.quorum.workersPerRound) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
             - message: 'privacy.revealMetrics cannot be used with privacy.unit record or patient: it needs to publish exact metrics, but those would reveal records; use privacy.metrics instead, such as [{name: accuracy, max: 1}]'
               rule: '!(has(self.privacy) && has(self.privacy.revealMetrics) && self.privacy.revealMetrics != false && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''record'', ''patient''])'
+            - message: 'task.script cannot be used with privacy.unit record or patient: it currently needs to take its own optimizer steps, but FedCore has to add noise to each step; write the script as a task (task.entrypoint)'
+              rule: '!(has(self.task.script) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''record'', ''patient''])'
             - message: 'aggregation.algorithm other than fedavg cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm != ''fedavg'' && (has(self.task.analysis) || has(self.strategy)))'
             - message: 'aggregation.serverOptimizer cannot be used with strategy: it needs the coordinator to compute the next global model, but a strategy does that itself; remove one of the two'
@@ -1240,22 +1244,28 @@ spec:
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'workload.policy balanced cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; set workload.policy to fixed'
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
-            - message: 'task.script cannot be used with a strategy that does more than train: it needs updates that start from the global model, but such a strategy''s replies may be anything; write the script as a task (task.entrypoint)'
+            - message: 'task.script cannot be used with a strategy that does more than train: it needs replies that are trained models, but such a strategy''s replies may be anything; write the script as a task (task.entrypoint)'
               rule: '!(has(self.task.script) && (has(self.task.analysis) || has(self.strategy) && has(self.strategy.methods) && self.strategy.methods != [''train'']))'
             - message: 'evaluation.baselines cannot be used with privacy: it needs to train and evaluate without noise, but the privacy budget does not cover that; remove one of the two'
               rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.privacy))'
             - message: 'workload.policy balanced cannot be used with privacy: it needs slow workers to stop early and get more weight, but the noise is calibrated for the full work and the usual weights; set workload.policy to fixed'
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.privacy))'
-            - message: 'task.script cannot be used with privacy: it currently needs to train and evaluate without noise, but the privacy budget does not cover that; write the script as a task (task.entrypoint)'
-              rule: '!(has(self.task.script) && has(self.privacy))'
             - message: 'strategy.entrypoint fedcore.strategy:Scaffold cannot be used with privacy: it needs to train and evaluate without noise, but the privacy budget does not cover that; remove one of the two'
               rule: '!(has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''] && has(self.privacy))'
             - message: 'evaluation.target cannot be used with evaluation.everyRounds 0: it needs to stop training after an evaluation, but only the final model is evaluated; remove one of the two'
               rule: '!(has(self.evaluation.target) && has(self.evaluation.everyRounds) && self.evaluation.everyRounds in [0])'
             - message: 'evaluation.patience cannot be used with evaluation.everyRounds 0: it needs to stop training after an evaluation, but only the final model is evaluated; remove one of the two'
               rule: '!(has(self.evaluation.patience) && has(self.evaluation.everyRounds) && self.evaluation.everyRounds in [0])'
-            - message: 'workload.steps cannot be used with task.script: it needs to end a round after a number of steps, but a script has its own loop; remove it; a script can call fedcore.sync after any number of steps'
-              rule: '!(has(self.workload.steps) && has(self.task.script))'
+            - message: 'aggregation.clipNorm cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs updates that start from the global model, but SCAFFOLD''s replies also have control variates; remove one of the two'
+              rule: '!(has(self.aggregation.clipNorm) && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
+            - message: 'transport.compression cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs updates that start from the global model, but SCAFFOLD''s replies also have control variates; remove one of the two'
+              rule: '!(has(self.transport.compression) && self.transport.compression != false && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
+            - message: 'aggregation.maxNorm cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs updates that start from the global model, but SCAFFOLD''s replies also have control variates; remove one of the two'
+              rule: '!(has(self.aggregation.maxNorm) && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
+            - message: 'privacy.unit client cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs updates that start from the global model, but SCAFFOLD''s replies also have control variates; remove one of the two'
+              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
+            - message: 'evaluation.baselines cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs updates that start from the global model, but SCAFFOLD''s replies also have control variates; remove one of the two'
+              rule: '!(has(self.evaluation.baselines) && self.evaluation.baselines != false && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
             - message: 'workload.policy balanced cannot be used with strategy.entrypoint fedcore.strategy:Scaffold: it needs slow workers to stop early and get more weight, but control variates assume the full work; set workload.policy to fixed'
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.strategy) && has(self.strategy.entrypoint) && self.strategy.entrypoint in [''fedcore.strategy:Scaffold''])'
           status:

@@ -20,6 +20,7 @@ Everything else is private, and may change without notice.
 - `Study`: analyzes the tables of several sites as one, from a notebook
 - `RunError`: raised if a run cannot start, or fails
 - `epochs`: lets the loop of a training script take part in a job
+- `batches`: lets a round end within an epoch of that loop
 - `sync`: exchanges the model where it stands: inside that loop, or in any other
 - `Synced`: its result
 - `log`: reports metrics from inside a loop
@@ -37,6 +38,7 @@ __all__ = [
     "Study",
     "Synced",
     "__version__",
+    "batches",
     "epochs",
     "federate",
     "list_runs",
@@ -48,6 +50,7 @@ __all__ = [
 
 TYPE_CHECKING = False  # importing typing for this would take a few milliseconds
 if TYPE_CHECKING:
+    from fedcore.integrations.scripts.script_side.batches import batches
     from fedcore.integrations.scripts.script_side.epochs import epochs
     from fedcore.integrations.scripts.script_side.loop import log
     from fedcore.integrations.scripts.script_side.sync import Synced, sync
@@ -61,7 +64,7 @@ if TYPE_CHECKING:
     """The version of FedCore, with a checksum of its sources."""
 else:
 
-    def __getattr__(name: str) -> object:
+    def __getattr__(name: str) -> object:  # noqa: PLR0911 - a table of names
         """Import the run API lazily, because workers and commands need only the version."""
         if name == "__version__":
             return _build_version()
@@ -77,6 +80,10 @@ else:
             from fedcore.jobs.study.session import Study
 
             return Study
+        if name == "batches":
+            from fedcore.integrations.scripts.script_side.batches import batches
+
+            return batches
         if name == "epochs":
             from fedcore.integrations.scripts.script_side.epochs import epochs
 

@@ -16,7 +16,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 4)
 
 for epoch in fedcore.epochs(4, model, optimizer, scheduler, loader):
-    for inputs, targets in loader:
+    for inputs, targets in fedcore.batches(loader):
         loss = nn.functional.cross_entropy(model(inputs), targets)
         optimizer.zero_grad()
         loss.backward()

@@ -55,8 +55,6 @@ class Abilities:
     samples_unknown: bool = False
     """See `fedcore.protocol.messages.Hello.samples_unknown`."""
     eval_samples_unknown: bool = False
-    whole_epochs: bool = False
-    """See `fedcore.protocol.messages.Hello.whole_epochs`."""
     partial_work: bool = False
     """See `fedcore.protocol.messages.Hello.partial_work`."""
     batch_size: int = 1

@@ -21,6 +21,7 @@ from fedcore.aggregation.tensors.update import ModelBytes, Update
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.state import StateStore, read_array
+from fedcore.client.task_profile import read_notes
 from fedcore.protocol.messages import MAX_REASON_CHARS, OrderKind
 from fedcore.protocol.reasons import Rejection
 from fedcore.protocol.weighting import UpdateWeighting
@@ -57,6 +58,8 @@ class Contribution:
     weights: memoryview | None = None
     """The update as a safetensors file, before it was compressed or sealed. It is for the site's
     own records."""
+    rows: int | None = None
+    """See `fedcore.client.task_profile.ScriptNotes.rows`."""
 
 
 def _unchanged(report: UpdateReport) -> UpdateReport:
@@ -187,7 +190,7 @@ class Client:
         base_model = ModelBytes(file.layout, base)
 
         report = self._runner.train(order, file, activity, request)
-        report = self._annotate(report)
+        report = self._annotate(report, file)
         if report.declined:
             return Contribution(report)
         if activity.superseded.is_set():
@@ -204,10 +207,11 @@ class Client:
 
         # Save the client's state before the update is sent, because the update may count at once.
         report = self._save_state(order, update.state, report)
+        rows = read_notes(self.task).rows
         # `weights` is the update before encoding, which the site needs for its own records.
         if isinstance(encoded, SealedUpdate):
-            return Contribution(report, sealed=encoded, weights=file.body)
-        return Contribution(report, encoded, codec.compression, weights=file.body)
+            return Contribution(report, sealed=encoded, weights=file.body, rows=rows)
+        return Contribution(report, encoded, codec.compression, weights=file.body, rows=rows)
 
     def _clip(self, update: Update) -> Rejected | None:
         """Clip an update in place. Return a rejection if it must not leave."""
@@ -236,20 +240,18 @@ class Client:
     def evaluate(self, order: Order, file: WeightsFile) -> UpdateReport:
         """Evaluate the global model in ``file``."""
         self._restore(order)
-        return self._annotate(self._runner.evaluate(order, file))
+        return self._annotate(self._runner.evaluate(order, file), file)
 
     def finish(self, order: Order, file: WeightsFile) -> UpdateReport:
         """Hand over the final model in ``file``."""
         self._restore(order)
-        return self._annotate(self._runner.finish(order, file))
+        return self._annotate(self._runner.finish(order, file), file)
 
-    def _annotate(self, report: UpdateReport) -> UpdateReport:
-        """Add any gap in the client state, and the epsilon that a script claims."""
+    def _annotate(self, report: UpdateReport, file: WeightsFile) -> UpdateReport:
+        """Add any gap in the client state, and what a script notes and claims."""
+        report = self._runner.annotate(report, file.layout)
         if self._lost_state:
             report = report.model_copy(update={"lost_state": True})
-        # Only the task of a script has this attribute.
-        elif getattr(self.task, "skipped_rest", False) is True:
-            report = report.model_copy(update={"skipped_rest": True})
         if self._claimed_epsilon:
             report = report.model_copy(update={"claimed_epsilon": self._claimed_epsilon})
         return report

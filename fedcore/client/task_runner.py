@@ -7,10 +7,9 @@ from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Annotated, Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
-from pydantic import Field
 
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.log import log_event, log_failure
@@ -32,6 +31,13 @@ from fedcore.client.exit_status import (
 from fedcore.client.metrics import read_evaluation, read_training
 from fedcore.client.partial_work import Cutoff
 from fedcore.client.state_dir import seed_secret
+from fedcore.client.task_profile import (
+    NO_NOTES,
+    OptionalMethod,
+    TaskProfile,
+    read_notes,
+    read_profile,
+)
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.causes import Decline
@@ -39,7 +45,7 @@ from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, Order, OrderKind, UpdateReport
 from fedcore.tasks.batches import scale_steps
 from fedcore.tasks.client_methods import call_method, find_methods, prefer_in_place
-from fedcore.tasks.context import Context, creating_task
+from fedcore.tasks.context import Context, creating_task, planned_work
 from fedcore.tasks.errors import (
     DeclinedError,
     InvalidParameterError,
@@ -63,28 +69,7 @@ if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.messages import Welcome
     from fedcore.tasks.private_steps import PrivateSteps
-    from fedcore.tasks.task import Task, Trained, Weights
-
-
-@dataclass(frozen=True, slots=True)
-class TaskProfile:
-    """What a new task says about itself. The bounds are checked if it comes from a sandbox."""
-
-    samples: int
-    """1 if the task knows the count only after training; 0 if the worker only evaluates."""
-    eval_samples: Annotated[int, Field(le=MAX_SAMPLES)]
-    samples_unknown: bool
-    eval_samples_unknown: bool
-    fingerprint: Annotated[str, Field(max_length=1024)]
-    private_batch_size: int
-    """Batch size of the task's steps with differential privacy; 0 if it makes none."""
-    partial_work: bool | None = None
-    """Whether the task can stop early; None if it does not say."""
-    counts_steps: bool = False
-    adds_proximal_term: bool = False
-    """Whether the task heeds `Work.steps` and `Context.proximal_mu`."""
-    batch_size: Annotated[int, Field(ge=1)] = 1
-    """Samples in a step; 1 if the task does not say."""
+    from fedcore.tasks.task import Finishes, HasRoles, Task, Trained, Weights
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +109,7 @@ class TaskRunner:
         The task cannot be created, or does not fit the job.
     """
 
-    _EVALUATION_METHOD = "evaluate"
+    _EVALUATION_METHOD: OptionalMethod = "evaluate"
 
     def __init__(
         self,
@@ -164,6 +149,7 @@ class TaskRunner:
         with self._user_code(CREATING_TASK), creating_task(context), seeding:
             self._task = create_task(context)
             profile = read_profile(self._task, trains=self._trains)
+        self._methods = profile.methods
 
         # 2. Refuse a task that does not fit the job.
         self._check_samples(profile)
@@ -174,9 +160,9 @@ class TaskRunner:
             self._check_methods(welcome.methods)
 
         # 3. Find out what the worker can offer.
-        evaluates = eval_samples > 0 and hasattr(self._task, self._EVALUATION_METHOD)
+        evaluates = eval_samples > 0 and self._EVALUATION_METHOD in self._methods
         self._has_independent_rows = evaluates and options.has_independent_rows(context)
-        self.wants_accepted = getattr(self._task, "accepted", None) is not None
+        self.wants_accepted = "accepted" in self._methods
         self.abilities = Abilities(
             samples,
             max(eval_samples, 0),
@@ -186,7 +172,6 @@ class TaskRunner:
             samples_unknown=profile.samples_unknown,
             eval_samples_unknown=profile.eval_samples_unknown,
             batch_size=profile.batch_size,
-            whole_epochs=getattr(self._task, "whole_epochs", False) is True,
             partial_work=_offers_partial_work(welcome, profile),
         )
 
@@ -213,7 +198,7 @@ class TaskRunner:
             parameters=welcome.parameters,
             data_dir=options.data_dir,
             job_dir=options.job_dir,
-            planned_epochs=welcome.planned_epochs,
+            **planned_work(welcome.planned_epochs, welcome.local_steps),
             proximal_mu=welcome.proximal_mu or 0.0,
             is_baseline=is_baseline,
             state_dir=state_dir,
@@ -225,7 +210,7 @@ class TaskRunner:
     def _check_samples(self, profile: TaskProfile) -> None:
         """Raise `WorkerExitError` unless the task has the samples that this worker needs."""
         if not self._trains:
-            if profile.eval_samples > 0 and hasattr(self._task, "evaluate"):
+            if profile.eval_samples > 0 and "evaluate" in self._methods:
                 return
             raise WorkerExitError.invalid(
                 "this worker only evaluates (workers.evaluators), but its task has no validation "
@@ -277,11 +262,11 @@ class TaskRunner:
         if self._trains:
             kinds.add(OrderKind.TRAIN)
             # A strategy can do without initial weights from the task.
-            if not self._has_strategy or hasattr(self._task, "initial_weights"):
+            if not self._has_strategy or "initial_weights" in self._methods:
                 kinds.add(OrderKind.INIT)
         if evaluates:
             kinds.add(OrderKind.EVALUATE)
-        wants_final_model = hasattr(self._task, "finish") or self._model_file is not None
+        wants_final_model = "finish" in self._methods or self._model_file is not None
         # The task learns whether its last update was aggregated only from a later order, so make
         # sure that there is one.
         needs_later_order = self.wants_accepted and not evaluates
@@ -314,7 +299,7 @@ class TaskRunner:
         if not order.layout_only:
             return self._task.initial_weights(order.seed)
         # The job has a start file, so the task need not be able to create weights.
-        if not hasattr(self._task, "initial_weights"):
+        if "initial_weights" not in self._methods:
             return {}
         try:
             return self._task.initial_weights(order.seed)
@@ -326,8 +311,8 @@ class TaskRunner:
         roles: dict[str, Any] | None = getattr(weights, "roles", None)
         if roles is not None:
             roles = {name: role for name, role in roles.items() if name in weights}
-        if hasattr(self._task, "roles"):
-            roles = {**(roles or {}), **self._task.roles()}
+        if "roles" in self._methods:
+            roles = {**(roles or {}), **cast("HasRoles", self._task).roles()}
         return roles
 
     def check_roles(self, layout: Layout) -> None:
@@ -540,18 +525,26 @@ class TaskRunner:
             with self._user_code("finish"), self._seeded("finish", inputs=[model.body]):
                 if self._model_file is not None:
                     write_atomically(self._model_file, model.body, mode=0o600)
-                if hasattr(self._task, "finish"):
-                    self._task.finish(model.tensors())
+                if "finish" in self._methods:
+                    cast("Finishes", self._task).finish(model.tensors())
         except WorkerExitError as error:
             return report.model_copy(update={"declined": error.status.message[:MAX_REASON_CHARS]})
-        # A script's task knows by now what its script has done with the model.
-        warnings = getattr(self._task, "model_warnings", ())
-        if not warnings:
+        return report
+
+    def annotate(self, report: UpdateReport, layout: Layout) -> UpdateReport:
+        """Add what a script's task has noted, about a model with this layout."""
+        notes = read_notes(self._task)
+        if notes is NO_NOTES:
             return report
         # Only names that the coordinator has sent go back to it.
-        replaced = getattr(self._task, "replaced_buffers", ())
-        names = tuple(name[:MAX_REASON_CHARS] for name in model.layout.names if name in replaced)
-        return report.model_copy(update={"warnings": tuple(warnings), "replaced_buffers": names})
+        buffers = [name for name in layout.names if name in notes.replaced_buffers]
+        fields = {
+            "skipped_rest": notes.skipped_rest,
+            "whole_epochs": notes.whole_epochs,
+            "warnings": tuple(dict.fromkeys(notes.warnings)),
+            "replaced_buffers": tuple(name[:MAX_REASON_CHARS] for name in buffers),
+        }
+        return report.model_copy(update={name: value for name, value in fields.items() if value})
 
     # -- around each call of the user's code -------------------------------------------------------
 
@@ -638,42 +631,6 @@ def _explain_parameter(error: InvalidParameterError, parameters: Mapping[str, st
         value = parameters[error.name]
         message = f"spec.task.parameters.{error.name}: {value!r} is not allowed ({message})"
     return ExitStatus(ExitReason.INVALID, message, detail=str(error), cause=PublicCause.PARAMETER)
-
-
-def read_profile(task: Any, *, trains: bool) -> TaskProfile:
-    """Ask the task for its sample counts, its fingerprint and its private batch size."""
-    # A task in another process has been asked there.
-    if hasattr(task, "fedcore_profile"):
-        return cast("TaskProfile", task.fedcore_profile)
-    samples = task.samples() if trains else 0
-    eval_samples = task.eval_samples() if hasattr(task, "eval_samples") else 0
-    fingerprint = str(task.fingerprint()) if hasattr(task, "fingerprint") else ""
-    batch_size = 0
-    if trains and hasattr(task, "private_batch_size"):
-        batch_size = int(task.private_batch_size())
-    return TaskProfile(
-        samples=_read_count(samples),
-        eval_samples=_read_count(eval_samples),
-        samples_unknown=samples is None,
-        eval_samples_unknown=eval_samples is None,
-        fingerprint=fingerprint,
-        private_batch_size=batch_size,
-        partial_work=bool(task.partial_work) if hasattr(task, "partial_work") else None,
-        counts_steps=getattr(task, "counts_steps", False) is True,
-        adds_proximal_term=getattr(task, "adds_proximal_term", False) is True,
-        batch_size=_read_batch_size(task),
-    )
-
-
-def _read_batch_size(task: Any) -> int:
-    # A task may use this common name for something else, such as None for all samples.
-    size = getattr(task, "batch_size", None)
-    return max(size, 1) if isinstance(size, int) else 1
-
-
-def _read_count(samples: int | None) -> int:
-    """Return a task's sample count, or the placeholder 1 if the task does not know it yet."""
-    return 1 if samples is None else int(samples)
 
 
 def base_id(order: Order) -> str:

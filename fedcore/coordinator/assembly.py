@@ -12,6 +12,7 @@ from fedcore.engine.features.client_states import ClientStates
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
 from fedcore.engine.features.sample_limits import SampleLimits
 from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
+from fedcore.engine.features.script_warnings import ScriptWarnings
 from fedcore.engine.features.strategy import StrategyRounds
 from fedcore.engine.round_protocol import PlainRounds
 from fedcore.engine.state import SharedState
@@ -90,7 +91,9 @@ def build_engine(
     else:
         protocol = PlainRounds(state)
     features = _select_features(state, protocol, curator)
-    if spec.task.script is not None:
+    # Client-level privacy publishes nothing about a single client.
+    if spec.task.script is not None and curator is None:
+        features.append(ScriptWarnings(state))
         features.append(PrivacyClaims(state, claims or {}))
 
     engine_class = EvaluationJob if spec.only_evaluates else Engine

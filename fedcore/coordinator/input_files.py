@@ -6,6 +6,7 @@ A failure raises `StartupError`, which names the setting and the file.
 from __future__ import annotations
 
 import os
+import re
 from contextlib import ExitStack
 from dataclasses import replace
 from tempfile import TemporaryFile
@@ -19,6 +20,7 @@ from fedcore.aggregation.tensors.model_file import (
     read_exactly,
     write_widened,
 )
+from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
 from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, check_file
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.spool import SpoolFile, Upload
@@ -31,11 +33,11 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.server.tls import ServerCertificate
     from fedcore.spec import FederatedJob
 
 _INITIAL_FIELD = "spec.task.initialWeights"
+_ADAPTER_NAME = re.compile(r"(\.modules_to_save)?\.default(?=\.|$)")
 
 
 def read_certificate(certificate: Path | None, key: Path | None) -> ServerCertificate | None:
@@ -114,6 +116,7 @@ def _open_checked(path: Path, spool: Path) -> tuple[SpoolFile, CheckedLayout]:
 
 def merge_layouts(start: Layout, task: Layout) -> Layout:
     """Return the start file's layout with the task's tensor order, and its roles if it has any."""
+    start = _rename_adapter(start, task)
     roles = start.roles
     # A task that trains all its tensors overrules the file's roles too, which a site would refuse.
     if task.roles is not None and (task.roles or start.roles):
@@ -123,6 +126,25 @@ def merge_layouts(start: Layout, task: Layout) -> Layout:
             if name not in task.indices:
                 roles[name] = role
     return replace(start, roles=roles).replaced(start.tensors, task.names + start.names)
+
+
+def _rename_adapter(start: Layout, task: Layout) -> Layout:
+    """Give the tensors in a file of PEFT's ``save_pretrained`` the names that they have in a model.
+
+    Such a file leaves out the name of the adapter, as in ``lora_A.default.weight``.
+    """
+    names = {}
+    for name in task.names:
+        saved_name = _ADAPTER_NAME.sub("", name)
+        if name not in start.indices and saved_name not in task.indices:
+            names[saved_name] = name
+    if names.keys().isdisjoint(start.names):
+        return start
+    tensors = [
+        Tensor(names.get(tensor.name, tensor.name), tensor.dtype, tensor.shape, 0, 0)
+        for tensor in start.tensors
+    ]
+    return start.replaced(tensors)
 
 
 def copy_with_layout(source: Upload, layout: Layout, copy: Upload) -> Upload:

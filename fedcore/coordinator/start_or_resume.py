@@ -285,6 +285,7 @@ class RunOpener:
             "aggregation": spec.algorithm_name,
             "evaluators": spec.workers.evaluators or None,
             "code": self._input.code,
+            "requested_metrics": spec.requested_metrics or None,
         }
         event_log.append(RunStarted.model_validate(fields))
 

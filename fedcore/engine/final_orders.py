@@ -13,9 +13,9 @@ from fedcore.engine.slots import suspended_slots
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.metrics.pooling import find_problem
 from fedcore.protocol.causes import DepartureCause
-from fedcore.protocol.events import FinishFailed, WorkerWarned
+from fedcore.protocol.events import FinishFailed
 from fedcore.protocol.messages import Order, OrderKind, SubmitReply, WorkOrder
-from fedcore.protocol.reasons import ModelWarning, Rejection, Result
+from fedcore.protocol.reasons import Rejection, Result
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
@@ -170,10 +170,6 @@ class FinalOrders:
         if self._kind is OrderKind.FINISH:
             for feature in features_for(self._features, state, worker.index):
                 feature.on_accept(worker, OrderKind.FINISH, content)
-            for warning in content.warnings:
-                names_buffers = warning is ModelWarning.REPLACED_BUFFERS
-                buffers = list(content.replaced_buffers) if names_buffers else None
-                state.record(WorkerWarned(worker=worker.name, warning=warning, buffers=buffers))
 
         if isinstance(submission.kind, DeclinedOrder):
             if self._kind is OrderKind.FINISH:

@@ -65,7 +65,6 @@ class Worker:
     trains: bool = True
     samples_unknown: bool = False
     eval_samples_unknown: bool = False
-    whole_epochs: bool = False
     partial_work: bool = False
 
     @property
@@ -250,7 +249,6 @@ class Members:
             trains=trains,
             samples_unknown=hello.samples_unknown,
             eval_samples_unknown=hello.eval_samples_unknown,
-            whole_epochs=hello.whole_epochs,
             partial_work=hello.partial_work,
         )
 

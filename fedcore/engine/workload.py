@@ -34,6 +34,8 @@ class Pace:
     """Training time for the full work of a round, above 0."""
     other_seconds: float = 0.0
     """The rest of a round trip: transfers and evaluation."""
+    whole_epochs: bool = False
+    """Whether the worker stops only between epochs."""
 
     def trip_seconds(self, fraction: float = 1.0) -> float:
         """Return the round trip for a fraction of the work."""
@@ -44,6 +46,7 @@ class Pace:
         return Pace(
             _smooth(self.train_seconds, newest.train_seconds),
             _smooth(self.other_seconds, newest.other_seconds),
+            newest.whole_epochs,
         )
 
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.activity import Activity
     from fedcore.client.options import WorkerOptions
-    from fedcore.client.task_runner import TaskProfile
+    from fedcore.client.task_profile import TaskProfile
     from fedcore.metrics.pooling import ClientMetrics
     from fedcore.protocol.messages import Order, Welcome
     from fedcore.tasks.task import Weights
@@ -74,7 +74,7 @@ class PrivateTaskRunner(TaskRunner):
                     "samples() and eval_samples() must return numbers, because the noise is "
                     "calibrated before training"
                 )
-            if self._eval_records and not hasattr(self._task, self._EVALUATION_METHOD):
+            if self._eval_records and self._EVALUATION_METHOD not in self._methods:
                 raise NotPrivateError(
                     "privacy.metrics needs the metrics of each record; use PrivateTorchTask, or "
                     "add evaluate_records()"
@@ -99,7 +99,7 @@ class PrivateTaskRunner(TaskRunner):
 
         ``method`` names the task's method that returns the patient IDs.
         """
-        ids = getattr(self._task, method)() if hasattr(self._task, method) else None
+        ids = getattr(self._task, method)() if method in self._methods else None
         if ids is None or np.shape(ids) != (records,):
             raise NotPrivateError(
                 f"privacy.unit: patient needs one ID for each record; pass {method}= to "

@@ -52,7 +52,10 @@ PRIVACY = Option(
 RECORD_PRIVACY = Option(
     "privacy.unit",
     ("record", "patient"),
-    removes={Capability.EXACT_METRICS: "those would reveal records"},
+    removes={
+        Capability.EXACT_METRICS: "those would reveal records",
+        Capability.OWN_STEPS: "FedCore has to add noise to each step",
+    },
 )
 CLIENT_PRIVACY = Option(
     "privacy.unit",
@@ -95,7 +98,10 @@ OTHER_METHODS = Option(
 OTHER_REPLIES = Option(
     "strategy.methods",
     name="a strategy that does more than train",
-    removes={Capability.DELTA: "such a strategy's replies may be anything"},
+    removes={
+        Capability.DELTA: "such a strategy's replies may be anything",
+        Capability.TRAINED_MODELS: "such a strategy's replies may be anything",
+    },
 )
 """Other methods show this in the job's spec. A request can also show it: by asking ``train`` for
 anything but the mean of the models."""
@@ -124,22 +130,21 @@ BALANCED = Option(
 SITES = Option("workers.sites", needs={Capability.OWN_WORKER})
 SCRIPT = Option(
     "task.script",
-    needs={Capability.OWN_WORKER, Capability.DELTA},
-    needs_for_now={Capability.EXACT_TRAINING},
-    removes={Capability.COUNTED_STEPS: "a script has its own loop"},
+    needs={Capability.OWN_WORKER, Capability.TRAINED_MODELS},
+    needs_for_now={Capability.OWN_STEPS},
     advice="write the script as a task (task.entrypoint)",
 )
-STEPS = Option(
-    "workload.steps",
-    needs={Capability.COUNTED_STEPS},
-    advice="remove it; a script can call fedcore.sync after any number of steps",
-)
+STEPS = Option("workload.steps", needs={Capability.COUNTED_STEPS})
+FEDPROX = Option("workload.proximalMu", needs={Capability.GRADIENTS})
 EQUAL_WEIGHTS = Option("aggregation.weighting", ("equal",), needs={Capability.ANY_WEIGHTS})
 SCAFFOLD = Option(
     "strategy.entrypoint",
     ("fedcore.strategy:Scaffold",),
-    needs={Capability.EXACT_TRAINING},
-    removes={Capability.PARTIAL_WORK: "control variates assume the full work"},
+    needs={Capability.EXACT_TRAINING, Capability.GRADIENTS},
+    removes={
+        Capability.PARTIAL_WORK: "control variates assume the full work",
+        Capability.DELTA: "SCAFFOLD's replies also have control variates",
+    },
 )
 
 # Requests of a strategy
@@ -163,10 +168,18 @@ FLOWER_APP = Option(
         Capability.PRIVATE_STEPS: "a ClientApp has its own training loop",
         Capability.PARTIAL_WORK: "a ClientApp decides how much it trains",
         Capability.COUNTED_STEPS: "a ClientApp decides how much it trains",
+        Capability.GRADIENTS: "a ClientApp has its own training loop",
         Capability.ANY_WEIGHTS: "the ServerApp weights the replies",
         Capability.EARLY_STOP: "the ServerApp must reach its end",
         Capability.REPEATABLE: "a ClientApp only answers the messages of its ServerApp",
     },
+)
+
+# Models of a script
+
+OTHER_FRAMEWORK = Option(
+    name="a model that is no PyTorch module",
+    removes={Capability.GRADIENTS: "FedCore cannot reach the gradients of other frameworks"},
 )
 
 # Settings of one worker

@@ -104,7 +104,7 @@ class Event(BaseModel):
 class RunStarted(Event):
     """The first coordinator of the run has started."""
 
-    omitted_if_none = frozenset({"evaluators", "sites", "code"})
+    omitted_if_none = frozenset({"evaluators", "sites", "code", "requested_metrics"})
 
     event: Literal["run_started"] = "run_started"
     run_id: str = ""
@@ -132,6 +132,8 @@ class RunStarted(Event):
     """On a cluster: the project's short digest and the workers' image or profile, such as
     ``project=3fa9c2d81b07 profile=default``. With ``fedcore run``: a digest of the modules of the
     task and the strategy, such as ``modules=81b073fa9c2d``."""
+    requested_metrics: list[str] | None = None
+    """For a script: the names in ``spec.study.metrics``, other than the default ones."""
 
 
 class CoordinatorResumed(Event):

@@ -217,9 +217,6 @@ class Hello(Message):
     and each report has the true number."""
     eval_samples_unknown: bool = False
     """The same for ``eval_samples``."""
-    whole_epochs: bool = False
-    """Whether the worker cannot train a fraction of an epoch. The workload policy then gives it
-    whole numbers."""
     partial_work: bool = False
     """Whether the worker can stop early; see `WorkOrder.fraction`."""
     algorithm_terms: bool = False
@@ -392,7 +389,7 @@ class Welcome(Message):
     (`fedcore.aggregation.tensors.request`)."""
     planned_epochs: float | None = Field(None, gt=0)
     """Set if the task is a script: the rounds times the epochs per round, for learning rate
-    schedules."""
+    schedules. With ``local_steps``, a round counts as one epoch."""
     local_steps: int | None = Field(None, ge=1, le=MAX_STEPS)
     """``workload.steps``. An order's ``epochs`` is then the fraction of these steps to take."""
     proximal_mu: float | None = Field(None, gt=0)
@@ -683,6 +680,9 @@ class ReportContent(Message):
     """Duration of the training by the worker's clock, without transfers and evaluation."""
     fraction: float = Field(1.0, ge=0, le=1)
     """The fraction of the ordered epochs that the worker has trained; see `WorkOrder.fraction`."""
+    whole_epochs: bool = False
+    """Whether the worker can stop only between epochs, which a script shows only by training. The
+    workload policy then plans whole numbers for it."""
     norm: float | None = Field(None, ge=0)
     """From a simulation: the median L2 norm of the clients' deltas. For any other update, the
     coordinator measures it."""
@@ -712,7 +712,7 @@ class ReportContent(Message):
     baseline_problem: str = Field("", max_length=MAX_REASON_CHARS)
     """Why ``scores`` lacks a model."""
     warnings: tuple[ModelWarning, ...] = Field((), max_length=len(ModelWarning))
-    """In the answer to ``finish``: what the worker has noticed about its script's model."""
+    """What the worker has noticed about its script's model so far."""
     replaced_buffers: tuple[Annotated[str, Field(max_length=MAX_REASON_CHARS)], ...] = Field(
         (), max_length=MAX_NAMED_BUFFERS
     )

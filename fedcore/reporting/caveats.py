@@ -10,7 +10,7 @@ from fedcore.runs.account import describe_absences
 from fedcore.spec.main_metric import TEST_PREFIX
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection, Iterator, Sequence
 
     from fedcore.runs.summary import RunSummary
 
@@ -21,7 +21,7 @@ _MAX_NAMES = 5
 _MAX_METRICS = 8
 _FULL_WORK = {
     FullWork.UNABLE: "the worker does not offer partial work, or its script cannot skip epochs",
-    FullWork.WHOLE_EPOCHS: "a script stops only between epochs, so raise workload.epochs",
+    FullWork.WHOLE_EPOCHS: "a script stops only between epochs, unless it uses fedcore.batches",
     FullWork.MIN_EPOCHS: "workload.minEpochs equals workload.epochs",
     FullWork.IGNORED: "the training has one batch, or lacks work.report or work.should_stop",
 }
@@ -50,6 +50,23 @@ _SCRIPT_ADVICE = {
         "scaler, the model may be wrong there; give all sites the same values"
     ),
     ModelWarning.KNOWN_FAULT: "see the worker's log, and docs/reference/known-faults.md",
+    ModelWarning.HALF_PRECISION: (
+        "that rounds small steps away; keep them in float32, and use mixed precision"
+    ),
+    ModelWarning.RATE_JUMPED: (
+        "if it counts steps itself, derive them from the epoch and from "
+        "fedcore.batches(loader).enumerate()"
+    ),
+    ModelWarning.OTHER_ROWS: (
+        "rows may have been repeated or left out; pass the data itself to fedcore.batches, and "
+        "give a DataLoader inside it its own generator=torch.Generator()"
+    ),
+    ModelWarning.STREAM_WEIGHT: (
+        "that ignores how much data each site has; pass samples=N to FedCore, or set "
+        "aggregation.weighting to equal"
+    ),
+    ModelWarning.NO_UPLOAD: "each worker would have published its local models",
+    ModelWarning.NO_BEST_MODEL: "the run's best.safetensors is the best by spec.evaluation.metric",
 }
 _UNCOMPRESSED = {
     Uncompressed.FLOWER: (
@@ -125,6 +142,16 @@ def describe_best_coverage(summary: RunSummary) -> str:
     return f"covers only {' and '.join(parts)}, so it may not hold for the others"
 
 
+def describe_script_warning(
+    warning: ModelWarning, workers: Sequence[str], replaced_buffers: Sequence[str] = ()
+) -> str:
+    """Return what is wrong with the script of some workers, and what to do."""
+    problem = f"the script of {first_names(workers, _MAX_NAMES)} {warning}"
+    if warning is ModelWarning.REPLACED_BUFFERS and replaced_buffers:
+        problem += f" ({printable(first_names(replaced_buffers, _MAX_NAMES))})"
+    return f"{problem}; {_SCRIPT_ADVICE[warning]}"
+
+
 def describe_note(site: str, note: str) -> str:
     """Quote a site's note, which is untrusted text."""
     return f'{site} says: "{printable(note)}"'
@@ -150,10 +177,7 @@ def _about_workers(summary: RunSummary) -> Iterator[str]:
         labels = [f"{name} ({reason})" for name, reason in summary.workers_unfinished.items()]
         yield f"{first_names(labels, _MAX_NAMES)} could not finish with the final model"
     for warning, names in summary.warnings.items():
-        problem = f"the script of {first_names(names, _MAX_NAMES)} {warning}"
-        if warning is ModelWarning.REPLACED_BUFFERS and summary.replaced_buffers:
-            problem += f" ({printable(first_names(summary.replaced_buffers, _MAX_NAMES))})"
-        yield f"{problem}; {_SCRIPT_ADVICE[warning]}"
+        yield describe_script_warning(warning, names, summary.replaced_buffers)
     if summary.workers_lost_state:
         labels = [
             f"{name} (after round {number})" for name, number in summary.workers_lost_state.items()
@@ -197,6 +221,12 @@ def _about_missing_metrics(summary: RunSummary, omitted_metrics: Collection[str]
         yield (
             f"no evaluation had {summary.main_metric} (evaluation.metric), so there is no best "
             f"model; reported: {first_names(reported, _MAX_METRICS)}"
+        )
+    if summary.metrics_not_reported:
+        missing = printable(first_names(summary.metrics_not_reported, _MAX_METRICS))
+        yield (
+            f"no site sent {missing} (study.metrics); ask for a trainer's metric without its "
+            "prefix, such as dice for val/dice, and check that the sites have minCount rows for it"
         )
     # The job has evaluators, so its final metrics should include some from the test set.
     if summary.evaluators and summary.metrics is not None:

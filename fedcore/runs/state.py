@@ -115,6 +115,7 @@ class RunState:
     rollbacks: list[RolledBack] = field(default_factory=list)
     with_quorum: dict[int, bool] = field(default_factory=dict)
     """Whether each completed round had its quorum."""
+    train_metric_names: set[str] = field(default_factory=set)
     train_losses: dict[int, tuple[float, int | None]] = field(default_factory=dict)
     """By round: the mean training loss, and the number of samples behind it."""
     evaluations: list[VersionEvaluated] = field(default_factory=list)
@@ -471,6 +472,7 @@ class RunState:
 
         self.balancing_saves_s += event.balancing_saves_s or 0.0
         self.full_work.update(event.full_work or ())
+        self.train_metric_names.update(event.train_metrics or ())
         if event.train_loss is not None:
             self.train_losses[event.round] = event.train_loss, event.samples
         self.with_quorum[event.round] = event.accepted >= event.required

@@ -133,6 +133,7 @@ class RunSummary(_SummaryModel):
 
     metrics: dict[str, float] | None = None
     """Of the final model; None if it was not evaluated."""
+    metrics_not_reported: list[str] = []
     metrics_failed: dict[str, list[int]] = {}
     """The rounds in which a metric was NaN or infinite at some worker."""
     rounds_not_compared: list[int] = []
@@ -545,7 +546,20 @@ def _add_sites(summary: RunSummary, state: RunState) -> None:
         summary.sites_without_results = sorted(without_results)
 
 
+def _find_unreported_metrics(state: RunState) -> list[str]:
+    """Return the metrics that the study has asked for, and no round has had."""
+    if state.started is None or not state.with_quorum:
+        return []
+    reported = set(state.train_metric_names)
+    for evaluation in state.evaluations:
+        reported.update(name.removeprefix(TEST_PREFIX) for name in evaluation.metrics)
+        reported.update(evaluation.metrics)
+    return [name for name in state.started.requested_metrics or () if name not in reported]
+
+
 def _add_flaws(summary: RunSummary, state: RunState) -> None:
+    if unreported := _find_unreported_metrics(state):
+        summary.metrics_not_reported = unreported
     if degradation := find_degradation(state):
         summary.degradation = degradation
     if state.imprecise:

@@ -13,7 +13,7 @@ import threading
 import time
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 from pydantic import TypeAdapter
@@ -22,7 +22,8 @@ from fedcore._util.process.memory import keep_freed_memory
 from fedcore._util.text import printable
 from fedcore.client.exit_status import CREATING_TASK, ExitReason, PublicCause
 from fedcore.client.metrics import read_evaluation, read_training
-from fedcore.client.task_runner import explain_failure, log_task_line, read_profile
+from fedcore.client.task_profile import read_profile
+from fedcore.client.task_runner import explain_failure, log_task_line
 from fedcore.integrations.scripts.opacus import PrivacySpent
 from fedcore.integrations.scripts.worker_side.task import ScriptTask
 from fedcore.metrics.gain_interval import join_batches, keeping_samples
@@ -31,7 +32,6 @@ from fedcore.privacy.noise import GaussianMechanism
 from fedcore.sandbox import channel
 from fedcore.sandbox.messages import (
     MAX_TEXT_CHARS,
-    OptionalMethod,
     TaskAnswer,
     TaskCall,
     TaskDemand,
@@ -135,9 +135,7 @@ class TaskServer:
             with self._progress, seeded_like(call.seed):
                 answer, arrays = getattr(self, f"_{call.method}")(arrays, **call.arguments)
             if isinstance(self._task, ScriptTask):
-                answer.skipped_rest = self._task.skipped_rest
-                answer.warnings = self._task.model_warnings
-                answer.replaced_buffers = self._task.replaced_buffers
+                answer.notes = self._task.fedcore_notes
                 answer.opacus_steps, answer.opacus_epsilon = self._task.ledger.spent
             channel.send(self._connection, answer, arrays)
         except BaseException as error:  # noqa: BLE001 - user code
@@ -164,13 +162,7 @@ class TaskServer:
         if isinstance(task, ScriptTask):
             task.ledger.record(PrivacySpent(*spent))
 
-        present = [name for name in get_args(OptionalMethod) if callable(getattr(task, name, None))]
-        answer = TaskAnswer(
-            profile=self._profile,
-            optional_methods=present,
-            client_methods=list(find_methods(task)),
-            whole_epochs=getattr(task, "whole_epochs", False) is True,
-        )
+        answer = TaskAnswer(profile=self._profile, client_methods=list(find_methods(task)))
         return answer, {"state": self._state}
 
     def _initial_weights(self, _arrays: ArrayGroups, seed: int) -> _Result:

@@ -10,23 +10,12 @@ from typing import Annotated, Any, Literal, TypeAlias
 from pydantic import BaseModel, ConfigDict, Field, GetPydanticSchema, TypeAdapter
 
 from fedcore.client.exit_status import PublicCause
-from fedcore.client.task_runner import TaskProfile
+from fedcore.client.task_profile import NO_NOTES, OptionalMethod, ScriptNotes, TaskProfile
 from fedcore.integrations.scripts.opacus import PrivacySpent
-from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning
 from fedcore.tasks.seeds import ExportedSeed
 
 MAX_TEXT_CHARS = 2048
 
-OptionalMethod: TypeAlias = Literal[
-    "initial_weights",
-    "roles",
-    "evaluate",
-    "evaluate_records",
-    "patients",
-    "eval_patients",
-    "accepted",
-    "finish",
-]
 _Text: TypeAlias = Annotated[str, Field(max_length=MAX_TEXT_CHARS)]
 _Count: TypeAlias = Annotated[int, Field(ge=0, le=2**53)]
 _Amount: TypeAlias = Annotated[float, Field(ge=0, le=2**53)]
@@ -85,9 +74,7 @@ class TaskAnswer(_ChildMessage):
 
     # A new task.
     profile: TaskProfile | None = None
-    optional_methods: list[OptionalMethod] = Field([], fail_fast=True)
     client_methods: list[_Text] = Field([], max_length=1000)
-    whole_epochs: bool = False
     roles: Annotated[dict[str, _Text], _FAIL_FAST] | None = None
 
     # A training or an evaluation.
@@ -99,9 +86,7 @@ class TaskAnswer(_ChildMessage):
     record_error: _Text | None = None
 
     # A script.
-    skipped_rest: bool = False
-    warnings: list[ModelWarning] = Field([], max_length=len(ModelWarning))
-    replaced_buffers: list[str] = Field([], max_length=MAX_NAMED_BUFFERS)
+    notes: ScriptNotes = NO_NOTES
     opacus_steps: list[tuple[_Amount, _Amount, _Count]] = Field([], fail_fast=True)
     opacus_epsilon: _Amount = 0.0
 

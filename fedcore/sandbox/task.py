@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
+from fedcore.client.task_profile import NO_NOTES
 from fedcore.integrations.scripts.opacus import StepLedger
 from fedcore.metrics.gain_interval import is_keeping_samples
 from fedcore.metrics.registry import SampleTerms
@@ -40,7 +41,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.aggregation.tensors.weights_file import Array
-    from fedcore.protocol.reasons import ModelWarning
     from fedcore.sandbox.channel import ArrayGroups
     from fedcore.sandbox.settings import SandboxSettings
     from fedcore.tasks.context import Context
@@ -124,9 +124,7 @@ class IsolatedTask:
         weakref.finalize(self, process.close)
         self._state = context.state
         self._ledger = ledger
-        self.skipped_rest = False
-        self.model_warnings: list[ModelWarning] = []
-        self.replaced_buffers: list[str] = []
+        self.fedcore_notes = NO_NOTES
         self._description = TaskAnswer()
 
         values = {field.name: getattr(context, field.name) for field in fields(context)}
@@ -138,11 +136,11 @@ class IsolatedTask:
             self._reject("it does not describe the task")
         self._state.update(arrays["state"])
         self.fedcore_profile = self._description.profile
-        self.whole_epochs = self._description.whole_epochs
 
     def __getattr__(self, name: str) -> Any:
         """Return an optional method, if the child's task has it."""
-        if name not in self._description.optional_methods:
+        profile = self._description.profile
+        if profile is None or name not in profile.methods:
             raise AttributeError(name)
         return getattr(self, f"_{name}")
 
@@ -247,9 +245,7 @@ class IsolatedTask:
         self._process.allow_rest()
         if isinstance(reply, TaskFailure):
             _raise_failure(reply)
-        self.skipped_rest = reply.skipped_rest
-        self.model_warnings = sorted(set(reply.warnings))
-        self.replaced_buffers = reply.replaced_buffers
+        self.fedcore_notes = reply.notes
         return reply, arrays
 
     def _await_result(

@@ -54,6 +54,7 @@ JOB_OPTIONS = (
     conflicts.SITES,
     conflicts.SCRIPT,
     conflicts.STEPS,
+    conflicts.FEDPROX,
     conflicts.EQUAL_WEIGHTS,
     conflicts.SCAFFOLD,
 )
@@ -88,7 +89,7 @@ def refused_requests(spec: BaseModel) -> dict[str, str]:
     """
     used = options_of(spec)
     messages = {}
-    for request in (conflicts.OTHER_REPLIES, *REQUEST_OPTIONS):
+    for request in (conflicts.OTHER_REPLIES, conflicts.SCAFFOLD, *REQUEST_OPTIONS):
         conflict = find_conflict([*used, request])
         if conflict is not None:
             messages[str(request)] = conflict.message

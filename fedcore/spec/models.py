@@ -90,6 +90,7 @@ _ROUNDING_MARGIN = 1.2
 # Parts of messages
 _EVALUATION_JOB = "a job in which all workers are evaluators"
 _NEEDS_SECURE_MESSAGE = "transport.exactBytes needs secure aggregation"
+_LENGTH_PLACEHOLDER = "a script gets {steps} if the job has workload.steps, and otherwise {epochs}"
 _OR_TURN_OFF = (
     ', or set security.secureAggregation.mode to "off", which lets the coordinator see each update'
 )
@@ -117,6 +118,11 @@ def _add_spec_rules(schema: dict[str, Any], model: type[BaseModel]) -> None:
         rule(
             f"!({_ONLY_EVALUATES}) || has(self.task.initialWeights) && !has(self.rounds)",
             f"{_EVALUATION_JOB} needs task.initialWeights, and has no rounds",
+        ),
+        rule(
+            "!has(self.task.script) || !has(self.task.script.args) || !self.task.script.args"
+            ".exists(word, word.contains(has(self.workload.steps) ? '{epochs}' : '{steps}'))",
+            _LENGTH_PLACEHOLDER,
         ),
         rule(
             "!has(self.strategy) || has(self.strategy.entrypoint) || has(self.task.analysis)",
@@ -253,6 +259,13 @@ class Spec(Model):
         if self.aggregation.server_optimizer is not None:
             return f"{self.aggregation.algorithm} + {self.aggregation.server_optimizer}"
         return self.aggregation.algorithm
+
+    @property
+    def requested_metrics(self) -> list[str]:
+        """For a script: the metrics that its study names, other than those asked for by default."""
+        if self.task.script is None or self.study is None:
+            return []
+        return [name for name in self.study.metrics if name not in StudySpec().metrics]
 
     @property
     def planned_epochs(self) -> float | None:
@@ -510,6 +523,16 @@ class Spec(Model):
             )
         secure = _replace(secure, mode="required")
         return _replace(self, security=_replace(self.security, secure_aggregation=secure))
+
+    @model_validator(mode="after")
+    def _check_length_of_script(self) -> Self:
+        """Refuse a placeholder for the job's length in a unit that the job does not count."""
+        if self.task.script is None:
+            return self
+        missing = "{steps}" if self.workload.steps is None else "{epochs}"
+        if any(missing in argument for argument in self.task.script.args):
+            raise broken_rule("task.script.args", _LENGTH_PLACEHOLDER)
+        return self
 
     @model_validator(mode="after")
     def _check_exact_bytes(self) -> Self:

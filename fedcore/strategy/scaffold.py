@@ -22,9 +22,9 @@ _RESETS_FILE = "control_variate_resets.csv"
 class Scaffold(Strategy):
     """SCAFFOLD: control variates keep clients with different data from drifting apart.
 
-    It needs a `fedcore.tasks.TorchTask` with plain SGD, and doubles the traffic. With
-    ``aggregation.weighting: equal``, this is the paper's algorithm 1 with option II. Otherwise, the
-    models and the control variates are both weighted by samples.
+    It needs a `fedcore.tasks.TorchTask` or a PyTorch script with plain SGD, and doubles the
+    traffic. With ``aggregation.weighting: equal``, this is the paper's algorithm 1 with option II.
+    Otherwise, the models and the control variates are both weighted by samples.
 
     The server knows only the sum of the clients' control variates, and cannot take one out. So if a
     client is gone or has lost its state, all start again from zero, in a new *generation*. The

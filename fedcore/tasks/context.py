@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from fedcore.tasks.disclosure_thresholds import DatasetRules  # noqa: TC001 - users may read the type hints of this interface at run time
 from fedcore.tasks.task import Weights  # noqa: TC001 - users may read the type hints of this interface at run time
@@ -62,6 +63,9 @@ class Context:
     planned_epochs : float or None
         For a script: the job's rounds times its maximum number of epochs per round, when this
         worker registered.
+    planned_steps : int or None
+        For a script in a job with ``workload.steps``: the job's rounds times these steps.
+        ``planned_epochs`` is then None.
     proximal_mu : float, default 0.0
         ``workload.proximalMu``, the coefficient of FedProx. A task declares that it heeds this with
         the attribute ``adds_proximal_term = True``.
@@ -82,6 +86,7 @@ class Context:
     state: Weights = field(default_factory=dict)
     job_dir: Path | None = None
     planned_epochs: float | None = field(default=None, kw_only=True)
+    planned_steps: int | None = field(default=None, kw_only=True)
     proximal_mu: float = field(default=0.0, kw_only=True)
     is_baseline: bool = field(default=False, kw_only=True)
 
@@ -102,6 +107,16 @@ class Context:
         from fedcore.tasks.torch.devices import worker_device
 
         return worker_device(self.index)
+
+
+def planned_work(epochs: float | None, local_steps: int | None) -> dict[str, Any]:
+    """Return the arguments ``planned_epochs`` or ``planned_steps`` of a `Context`.
+
+    In a job with ``local_steps`` in each round, its planned ``epochs`` count the rounds.
+    """
+    if epochs is None or local_steps is None:
+        return {"planned_epochs": epochs}
+    return {"planned_steps": round(epochs * local_steps)}
 
 
 _current: ContextVar[Context | None] = ContextVar("fedcore_context", default=None)

@@ -26,7 +26,9 @@ _MAX_NAME_CHARS = 32
 _LOGGED_CHARS = 2000
 
 
-def labels_fingerprint(sources: Iterable[object], agree: object = None) -> str:
+def labels_fingerprint(
+    sources: Iterable[object], agree: object = None, known: Mapping[str, object] | None = None
+) -> str:
     """Return the named hashes to append to a fingerprint, and log the values behind them.
 
     Parameters
@@ -36,6 +38,8 @@ def labels_fingerprint(sources: Iterable[object], agree: object = None) -> str:
         ``label2id`` and ``vocab``.
     agree : object
         See `fedcore.epochs`.
+    known : mapping, optional
+        Further values by name, such as a trainer's tokenizer. ``agree`` overrides them.
 
     Raises
     ------
@@ -50,7 +54,7 @@ def labels_fingerprint(sources: Iterable[object], agree: object = None) -> str:
                 labels = {str(label): str(number) for label, number in numbering.items()}
                 numberings.setdefault(name, {})[_to_json(labels)] = labels
 
-    values: dict[str, object] = {}
+    values: dict[str, object] = dict(known or {})
     for name, by_text in numberings.items():
         values[name] = [by_text[text] for text in sorted(by_text)]
     if isinstance(agree, Mapping) and _has_names(agree):

@@ -41,7 +41,6 @@ HELLO = frozenset(
         *_COUNTS,
         "samples_unknown",
         "eval_samples_unknown",
-        "whole_epochs",
         "partial_work",
         "tasks",
         "fingerprint",
@@ -52,7 +51,7 @@ HELLO = frozenset(
 _FAILURES = {"declined", "rejection", "baseline_problem", "warnings", "replaced_buffers"}
 _CLIENT_STATE = {"has_state", "lost_state", "skipped_rest"}
 _EPSILONS = {"epsilon", "claimed_epsilon"}
-_WORK = {"seconds", "fraction"}
+_WORK = {"seconds", "fraction", "whole_epochs"}
 MASKED_REPORT = frozenset(
     {"base", *_COUNTS, *_FAILURES, *_CLIENT_STATE, *_EPSILONS, *_WORK, "scores", "sum"}
 )

@@ -458,7 +458,6 @@ class Session:
                 samples_unknown=self._abilities.samples_unknown,
                 eval_samples_unknown=self._abilities.eval_samples_unknown,
                 algorithm_terms=True,
-                whole_epochs=self._abilities.whole_epochs,
                 partial_work=self._abilities.partial_work,
                 client=f"fedcore/{build_version()}",
                 token=token,

@@ -22,6 +22,7 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
+from fedcore.client.task_profile import read_notes
 from fedcore.privacy.client_level.clipped_sum import check_tensors
 from fedcore.privacy.task_runner import PrivateTaskRunner, runner_class
 from fedcore.protocol.causes import is_permanently_declined
@@ -164,23 +165,24 @@ def train_briefly(
     file: WeightsFile,
     request: RequestFile | None = None,
 ) -> None:
-    """Train one batch, or one epoch if the task has only whole ones, and print the result.
+    """Train one batch, or for a script that cannot stop there, one epoch. Print the result.
 
     ``epochs`` is the job's setting. Raise `TrialFailedError` if the task declines, or fails on
     a record.
     """
-    # Choose the smallest amount of training, in epochs, that the task can do.
-    if not runner.abilities.whole_epochs:
-        amount = _ONE_BATCH
-    elif epochs % 1:
-        amount = epochs  # the task refuses a fraction, and the trial has to show that
-    else:
-        amount = 1.0
+    work = WorkOrder(epochs=_ONE_BATCH, deadline_seconds=0)
+    is_script = welcome.planned_epochs is not None
+    if is_script and welcome.local_steps is None:
+        # A script is stopped as early as it can be. If it refuses a fraction, the trial shows that.
+        amount = epochs if epochs % 1 else 1.0
+        work = WorkOrder(
+            epochs=amount, fraction=_ONE_BATCH, min_fraction=_ONE_BATCH, deadline_seconds=0
+        )
     order = Order(
         kind=OrderKind.TRAIN,
         round=1,
         base=Base(id="", version=0, href="", bytes=len(file.body)),
-        work=WorkOrder(epochs=amount, deadline_seconds=0),
+        work=work,
         seed=task_seed(welcome.seed, index=0, round_number=1),
     )
     began = time.monotonic()
@@ -194,14 +196,18 @@ def train_briefly(
     seconds = time.monotonic() - began
 
     if request is not None and request.call.method != "train":
-        work = f"answered {request.call.method}()"
-    elif runner.abilities.whole_epochs:
-        work = "trained one epoch"
+        done = f"answered {request.call.method}()"
+    elif not is_script:
+        done = "trained one batch"
+    elif report.fraction < 1 or welcome.local_steps:
+        done = "trained one step"
     else:
-        work = "trained one batch"
+        done = "trained one epoch"
     loss = "" if report.train_loss is None else f", loss {report.train_loss:.4g}"
     samples = report.samples if runner.abilities.samples_unknown else runner.abilities.samples
-    print(f"worker 0: {count(samples, 'sample')}; {work} in {seconds:.2f} s{loss}")
+    print(f"worker 0: {count(samples, 'sample')}; {done} in {seconds:.2f} s{loss}")
+    for warning in read_notes(runner.task).warnings:
+        print(f"warning: the script {warning}")
 
 
 def _check_initial(file: WeightsFile) -> None:

@@ -23,7 +23,7 @@ model = torch.nn.Linear(2, 1).to(device)
 optimizer = torch.optim.Adam(model.parameters())
 counter = torch.zeros((), device=device)
 for epoch in fedcore.epochs(2, model, optimizer, samples=1):
-    for step in range(steps):
+    for step in fedcore.batches(range(steps)):
         optimizer.zero_grad()
         model(torch.randn(2, device=device)).square().backward()
         optimizer.step()
@@ -38,14 +38,16 @@ def test_a_random_script_with_kills_equals_the_reference_on_that_device(seed, de
     check(write(script.idioms | {"device": str(device)}), scenario)
 
 
-def test_an_ordinary_step_never_waits(tmp_path, device):
+@pytest.mark.parametrize("by_steps", [False, True])
+def test_an_ordinary_step_never_waits(tmp_path, device, by_steps):
     def waits(steps):
-        context = Context(0, 1, 0, {"args": f"{device} {steps}"})
+        context = Context(0, 1, 0, {"args": f"{device} {steps}"}, proximal_mu=0.1)
+        work = Work(1, 0, 1, steps=steps if by_steps else None, time_is_up=lambda: False)
         task = load_script("train.py", tmp_path)(context)
         weights = task.initial_weights(0)
         with counting_traffic() as traffic:
-            for number in (1, 2):
-                assert task.train(weights, Work(1, 0, number)).loss == (steps - 1) / 2
+            for _ in range(2):
+                assert task.train(weights, work).loss == (steps - 1) / 2
         task.finish(weights)
         return traffic["waits"]
 

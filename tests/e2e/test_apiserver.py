@@ -142,6 +142,11 @@ def test_defaults_are_those_of_the_models(fresh):
             id="a script with parameters",
         ),
         pytest.param(
+            {"task": {"script": {"path": "a.py", "args": ["--length={steps}"]}}},
+            "a script gets {steps} if the job has workload.steps",
+            id="steps for a script in a job by epochs",
+        ),
+        pytest.param(
             {"quorum.minWorkers": 5},
             "quorum.minWorkers must not be greater than workers.replicas",
             id="a quorum out of reach",

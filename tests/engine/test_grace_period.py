@@ -8,7 +8,7 @@ SLOW = 3
 TIMEOUT = 60
 
 
-def begin(bottle, workload, *, whole_epochs=False, **quorum):
+def begin(bottle, workload, **quorum):
     """Start round 1 of a job with four workers, which needs three updates."""
     job = bottle(
         4,
@@ -17,7 +17,7 @@ def begin(bottle, workload, *, whole_epochs=False, **quorum):
         workload=workload,
     )
     for index in range(4):
-        job.register(index, whole_epochs=whole_epochs)
+        job.register(index)
     job.ask(0)
     job.submit(0, 0, base="")
     return job
@@ -129,7 +129,7 @@ def train(job, seconds, busy):
 
 
 def test_by_default_the_largest_site_counts_however_long_its_epoch_takes(bottle):
-    job = begin(bottle, {}, whole_epochs=True, roundTimeoutSeconds=None)
+    job = begin(bottle, {}, roundTimeoutSeconds=None)
     job.task(SLOW)
     reach_quorum(job)
     train(job, 2000, busy=[SLOW])
@@ -152,7 +152,7 @@ def test_by_default_a_long_epoch_does_not_fail_the_job(bottle):
 def test_the_wait_is_not_extended_if_the_job_has_a_limit_or_the_worker_is_idle(
     bottle, timeout, busy
 ):
-    job = begin(bottle, {}, whole_epochs=True, roundTimeoutSeconds=timeout)
+    job = begin(bottle, {}, roundTimeoutSeconds=timeout)
     job.task(SLOW)
     reach_quorum(job)
     train(job, 610, busy)

@@ -51,16 +51,16 @@ def test_work_is_reduced_only_as_far_as_that_shortens_the_round():
             assert plans[index].fraction >= floors[index].min_fraction
 
 
-def begin(bottle, policy="balanced", *, epochs=2, partial_work=True, whole_epochs=False):
+def begin(bottle, policy="balanced", *, epochs=2, partial_work=True):
     job = bottle(4, rounds=9, workload={"policy": policy, "epochs": epochs})
     for index in range(4):
-        job.register(index, partial_work=partial_work, whole_epochs=whole_epochs)
+        job.register(index, partial_work=partial_work)
     job.ask(0)
     job.submit(0, 0, base="")
     return job
 
 
-def run_round(job, speeds, link_seconds=(0, 0, 0, 0)):
+def run_round(job, speeds, link_seconds=(0, 0, 0, 0), **report):
     """Run a round whose workers follow the protocol, and return the fractions that they have done.
 
     ``speeds`` has the seconds that each one needs for the full work.
@@ -79,7 +79,7 @@ def run_round(job, speeds, link_seconds=(0, 0, 0, 0)):
             fraction = seconds / speeds[index]
             is_enough = fraction >= (order.work.fraction or 1) or (limit and seconds >= limit)
             if is_enough and fraction >= (order.work.min_fraction or 1):
-                reply = job.submit(index, number, seconds=seconds, fraction=fraction)
+                reply = job.submit(index, number, seconds=seconds, fraction=fraction, **report)
                 assert reply.result == "accepted"
                 done[index] = fraction
         if len(done) == 4:
@@ -159,19 +159,19 @@ def test_paces_survive_a_restart_and_the_interrupted_round_has_its_limit(bottle)
 
 
 @pytest.mark.parametrize(
-    ("abilities", "saved_seconds"),
+    ("abilities", "whole_epochs", "saved_seconds"),
     [
-        ({}, 30),
-        ({"whole_epochs": True}, 20),
-        ({"partial_work": False}, None),
-        ({"whole_epochs": True, "epochs": 1}, None),
+        ({}, False, 30),
+        ({}, True, 20),
+        ({"partial_work": False}, False, None),
+        ({"epochs": 1}, True, None),
     ],
 )
 def test_a_fixed_round_says_what_balancing_would_save_with_this_code(
-    bottle, abilities, saved_seconds
+    bottle, abilities, whole_epochs, saved_seconds
 ):
     job = begin(bottle, "fixed", **abilities)
-    assert run_round(job, [10, 10, 10, 40]) == [1] * 4
+    assert run_round(job, [10, 10, 10, 40], whole_epochs=whole_epochs) == [1] * 4
     (closed,) = job.events("round_closed")
     assert closed.get("balancing_saves_s") == saved_seconds
 

@@ -54,13 +54,13 @@ epochs = int(sys.argv[1])
 output = Path(f"output-{{index}}").absolute()
 
 # The job is so short that it could end before the kill. So the victim never finishes round 2.
-def count_epoch(loop, count_epoch=Loop._count_epoch):
-    while loop.rounds == 1:
+def collect(loop, collect=Loop.collect):
+    while loop.position.rounds == 2:
         signal.pause()
-    count_epoch(loop)
+    return collect(loop)
 
 if index == 1 and not output.exists():
-    Loop._count_epoch = count_epoch
+    Loop.collect = collect
 output.mkdir(exist_ok=True)
 
 site = Site(index, epochs, output{arguments})

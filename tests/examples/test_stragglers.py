@@ -259,6 +259,7 @@ def rate_logging_script(name):
 def test_a_balanced_straggler_begins_each_round_at_the_rate_of_the_others(
     tmp_path, monkeypatch, name
 ):
+    from tests.reference.scripts.compare import counted_updates
     from tests.reference.scripts.threads import timed_training
 
     monkeypatch.setenv("KERAS_BACKEND", "jax")
@@ -277,6 +278,14 @@ def test_a_balanced_straggler_begins_each_round_at_the_rate_of_the_others(
     with timed_training():
         record = run_job(Scenario(0, spec, Faults(slow=slow)), tmp_path)
     assert record.summary["phase"] == "Succeeded", record.summary["message"]
-    by_epoch = np.loadtxt(tmp_path / "rates-0").reshape(ROUNDS, 3, -1)
-    assert by_epoch[-1, 0, 0] < by_epoch[0, 0, 0] / 2
-    np.testing.assert_allclose(np.loadtxt(tmp_path / "rates-1"), by_epoch[:, 0].ravel(), rtol=1e-6)
+    by_round = np.loadtxt(tmp_path / "rates-0").reshape(ROUNDS, -1)
+    assert by_round[-1, 0] < by_round[0, 0] / 2
+
+    # Keras's scripts log a rate for each epoch, and the others for each step.
+    updates = counted_updates(record.events)
+    expected = []
+    for number, rates in enumerate(by_round, 1):
+        epochs = updates[number, 1]["epochs"]
+        assert epochs <= 1
+        expected += [*rates[: max(round(len(rates) * epochs / 3), 1)]]
+    np.testing.assert_allclose(np.loadtxt(tmp_path / "rates-1"), expected, rtol=1e-6)

@@ -24,14 +24,15 @@ import os, signal
 from pathlib import Path
 from fedcore.integrations.scripts.trainers.training import Training
 
-def report(self, done, report=Training.report):
-    if self.trained >= 2 and done > 0.5 and not Path("killed").exists():
+def note_step(self, note_step=Training.note_step):
+    position = self.position
+    if position.rounds == 1 and position.epoch == 2 and position.batch > 3 and not Path("killed").exists():
         Path("killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
-    return report(self, done)
+    note_step(self)
 
-Training.report = report
-"""
+Training.note_step = note_step
+"""  # noqa: E501
 TWO_SITES = """
 import os, lightning, torch, fedcore
 from torch.utils.data import DataLoader
@@ -201,7 +202,12 @@ def test_the_schedule_of_hugging_faces_trainer_spans_the_job(tmp_path):
 @pytest.mark.parametrize(
     ("name", "old", "new", "message"),
     [
-        ("transformers", "warmup_steps=3", "max_steps=3", "max_steps cannot be used"),
+        (
+            "transformers",
+            "warmup_steps=3",
+            "auto_find_batch_size=True",
+            "auto_find_batch_size cannot be used",
+        ),
         (
             "lightning",
             "max_epochs=4",

@@ -6,6 +6,7 @@ import pickle
 import shutil
 import socket
 from collections import Counter
+from dataclasses import fields
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -18,10 +19,12 @@ from fedcore import metrics
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
+from fedcore.client.task_profile import ScriptNotes
 from fedcore.integrations.scripts.opacus import StepLedger
 from fedcore.sandbox.messages import REPLY, TaskAnswer, TaskFailure, TaskProgress
 from fedcore.sandbox.task import IsolatedTask
 from tests.federation.site.organizer import Organizer
+from tests.reference.jobs import nest
 
 RECORD = "record-4711"
 """Stands for data that the child puts wherever it can."""
@@ -79,7 +82,7 @@ def honest_replies():
         "private_batch_size": 0,
     }
     return [
-        ({"kind": "answer", "profile": profile, "optional_methods": ["evaluate"]}, {}),
+        ({"kind": "answer", "profile": profile | {"methods": ["evaluate"]}}, {}),
         ({"kind": "progress", "done": 0.5}, {}),
         ({"kind": "answer", "samples": 40, "metrics": {"loss": 1}}, {"weights/age": np.ones(1)}),
         ({"kind": "answer", "samples": 40, "statistics": {"accuracy": ACCURACY}}, {}),
@@ -169,12 +172,19 @@ def test_hostile_replies_are_checked_or_end_the_worker(tmp_path, monkeypatch, ca
     assert min(endings[None], endings["the job's code sent an invalid reply"]) > children / 10
 
 
-@pytest.mark.parametrize("field", sorted(set(TaskAnswer.model_fields) - {"kind"}))
+ANSWER_FIELDS = [
+    *sorted(set(TaskAnswer.model_fields) - {"kind", "notes"}),
+    *(f"notes.{field.name}" for field in fields(ScriptNotes)),
+    "profile.methods",
+]
+
+
+@pytest.mark.parametrize("field", ANSWER_FIELDS)
 def test_a_reply_cannot_fill_the_memory_with_errors(field):
     entries = {str(number): [] for number in range(3000)}
     for value in entries, list(entries.values()):
         with pytest.raises(ValidationError) as raised:
-            REPLY.validate_json(json.dumps({"kind": "answer", field: value, **entries}))
+            REPLY.validate_json(json.dumps({"kind": "answer", **nest({field: value}), **entries}))
         assert raised.value.error_count() < 10
 
 

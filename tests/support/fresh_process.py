@@ -15,7 +15,6 @@ from multiprocessing.connection import Connection, Pipe
 import pytest
 
 MARKER = "fresh_process"
-_HOOK_INSTALLERS = {"checks.loop_checks": "_watchers", "script_side.optimizers": "_watch_steps"}
 
 
 def pytest_addoption(parser):
@@ -33,10 +32,9 @@ def lasting_changes():
     changes = {"imports Opacus"} if "opacus" in sys.modules else set()
     if "support.simulated_device" in sys.modules:
         changes.add("installs a simulated device")
-    for name, installer in _HOOK_INSTALLERS.items():
-        module = sys.modules.get(f"fedcore.integrations.scripts.{name}")
-        if module and getattr(module, installer).cache_info().currsize:
-            changes.add("installs hooks in PyTorch")
+    hooks = sys.modules.get("fedcore.integrations.scripts.script_side.step_hooks")
+    if hooks and hooks.listeners.cache_info().currsize:
+        changes.add("installs hooks in PyTorch")
     return changes
 
 

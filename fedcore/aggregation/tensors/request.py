@@ -19,9 +19,12 @@ from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.roles import TensorRole
 from fedcore.aggregation.tensors.safetensors_header import MAX_EXTENT, MAX_RANK, Layout, Tensor
 from fedcore.aggregation.tensors.weights_file import Weights, WeightsFile, storage_order
-from fedcore.protocol.conflicts import EACH_REPLY, EXTRA_ARRAYS, OTHER_REPLIES
+from fedcore.protocol.conflicts import EACH_REPLY, EXTRA_ARRAYS, OTHER_REPLIES, SCAFFOLD
+from fedcore.protocol.strategy import CONTROL_PREFIX
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from fedcore.protocol.capabilities import Option
 
 RESERVED = "fedcore."
@@ -116,7 +119,18 @@ class RequestFile:
     @property
     def is_model_update(self) -> bool:
         """Whether this asks for the mean of trained models, so that each reply is an update."""
-        replied = {name: (tensor.dtype, tensor.shape) for name, tensor in self.call.reply.items()}
+        return self._asks_for_trained_models(self.call.reply)
+
+    @property
+    def _is_scaffold_update(self) -> bool:
+        """Whether each reply is a trained model with control variates."""
+        names = [name for name in self.call.reply if not name.startswith(CONTROL_PREFIX)]
+        return self._asks_for_trained_models(names)
+
+    def _asks_for_trained_models(self, names: Iterable[str]) -> bool:
+        """Return whether these tensors of a reply are a trained model, and all are averaged."""
+        reply = self.call.reply
+        replied = {name: (reply[name].dtype, reply[name].shape) for name in names}
         return (
             self.call.method == "train"
             and self.call.reductions == {"mean"}
@@ -129,6 +143,8 @@ class RequestFile:
         if self.is_model_update:
             has_extras = any(name.startswith(EXTRA) for name in self.file.layout.names)
             return [EXTRA_ARRAYS] if has_extras else []
+        if self._is_scaffold_update:
+            return [SCAFFOLD]
         if self.call.is_additive:
             return [OTHER_REPLIES]
         return [OTHER_REPLIES, EACH_REPLY]

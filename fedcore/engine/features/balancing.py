@@ -64,8 +64,8 @@ class Balancing(Feature):
         flexibility = {}
         for worker in self.state.members.live():
             if worker.index in current.participants and worker.index in self._paces:
-                paces[worker.index] = self._paces[worker.index]
-                flexibility[worker.index] = _flexibility(worker, self.state.spec)
+                pace = paces[worker.index] = self._paces[worker.index]
+                flexibility[worker.index] = _flexibility(worker, pace, self.state.spec)
         for index, plan in plan_round(paces, flexibility).items():
             current.participants[index].plan = plan
 
@@ -89,7 +89,9 @@ class Balancing(Feature):
         assert self.state.round is not None
         participant = self.state.round.participants[worker.index]
         has_ignored_plan = participant.fraction == 1 and participant.plan.fraction < _CLEARLY_LESS
-        obstacle = FullWork.IGNORED if has_ignored_plan else _find_obstacle(worker, self.state.spec)
+        obstacle = _find_obstacle(worker, content, self.state.spec)
+        if has_ignored_plan:
+            obstacle = FullWork.IGNORED
         self._obstacles.note(worker, obstacle, self.state.current_round)
 
         # A masked round may collect the same updates twice.
@@ -156,7 +158,8 @@ class BalancingAdvice(Feature):
         if not self._paces:
             return {}
         flexibility = {
-            index: _flexibility(self._workers[index], self._balanced) for index in self._paces
+            index: _flexibility(self._workers[index], pace, self._balanced)
+            for index, pace in self._paces.items()
         }
         plans = plan_round(self._paces, flexibility)
 
@@ -175,20 +178,21 @@ class BalancingAdvice(Feature):
         return {"balancing_saves_s": rounded(actual - balanced) or None}
 
 
-def _find_obstacle(worker: Worker, spec: Spec) -> FullWork | None:
+def _find_obstacle(worker: Worker, content: ReportContent, spec: Spec) -> FullWork | None:
     if not worker.partial_work:
         return FullWork.UNABLE
     if spec.min_fraction == 1:
         return FullWork.MIN_EPOCHS
-    if _flexibility(worker, spec).fit(0) == 1:
+    between_epochs = Flexibility(spec.min_fraction, step=1 / spec.workload.epochs)
+    if content.whole_epochs and between_epochs.fit(0) == 1:
         return FullWork.WHOLE_EPOCHS
     return None
 
 
-def _flexibility(worker: Worker, spec: Spec) -> Flexibility:
+def _flexibility(worker: Worker, pace: Pace, spec: Spec) -> Flexibility:
     if not worker.partial_work:
         return Flexibility()
-    step = 1 / spec.workload.epochs if worker.whole_epochs else None
+    step = 1 / spec.workload.epochs if pace.whole_epochs else None
     return Flexibility(spec.min_fraction, step)
 
 
@@ -199,4 +203,5 @@ def _measure(participant: Participant, content: ReportContent) -> Pace | None:
         return None
     # A worker need not report its time.
     train_seconds = max(content.seconds or trip_seconds, _MIN_SECONDS)
-    return Pace(train_seconds / participant.fraction, max(trip_seconds - train_seconds, 0.0))
+    other_seconds = max(trip_seconds - train_seconds, 0.0)
+    return Pace(train_seconds / participant.fraction, other_seconds, content.whole_epochs)

@@ -247,7 +247,7 @@ class _SiteTrial:
 
     def _train(self, runner: TaskRunner, welcome: Welcome) -> None:
         file, _ = runner.initialize(Order(kind=OrderKind.INIT, seed=init_seed(welcome.seed)))
-        train_briefly(runner, welcome, 1.0, file)
+        train_briefly(runner, self._policy.pin(self._offer.entrypoint, welcome), 1.0, file)
         report = runner.evaluate(Order(kind=OrderKind.EVALUATE, round=1), file)
         self._outcome.metrics = tuple({**report.metrics, **report.statistics})
         needed = self._offer.main_metric

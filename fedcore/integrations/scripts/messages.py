@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     from fedcore.integrations.scripts.export.check import ExportedModel
@@ -35,8 +35,10 @@ class ScriptJob:
     files: str
     """The folder of the `fedcore.integrations.scripts.files.ScriptFiles`."""
     proximal_mu: float = 0.0
-    passes_epochs: bool = False
-    """Whether the script gets `epochs` among its arguments."""
+    steps: int | None = None
+    """See `fedcore.tasks.Context.planned_steps`."""
+    passes_length: bool = False
+    """Whether the script gets `length` among its arguments."""
     uses_torchrun: bool = False
     """Whether ``torchrun`` starts the processes, even if there is only one."""
     seed_secret: str = field(default="", repr=False)
@@ -48,24 +50,21 @@ class ScriptJob:
     is_export: bool = False
     """Whether the script runs only to save the final model."""
 
+    @property
+    def length(self) -> float | None:
+        """The steps of the whole job if it counts steps, and otherwise its epochs."""
+        return self.epochs if self.steps is None else self.steps
+
 
 class ScriptCommand(Enum):
-    """From the worker, with one argument.
-
-    The script answers each but ``STOP`` with a `ScriptReply`.
-    """
+    """From the worker, with one argument. The script answers each with a `ScriptReply`."""
 
     # The client state, and the steps taken with Opacus. The global model is in the file of weights.
     LOAD = auto()
-    # The fraction of an epoch to train, whether it ends the round, and whether the round may be cut
-    # short after it. Answered with whether the script has paused in `fedcore.sync`. But if the
-    # round may be cut short, it is answered with whether the script can do that, and SKIP follows.
-    EPOCH = auto()
-    # The epochs of the round that are left out; 0 to go on. Answered in place of the EPOCH.
-    SKIP = auto()
+    # A `ScriptWork`. Answered with the `WaitingPlace` when the round is over.
+    TRAIN = auto()
     # Run the rest of the paused epoch; whether the job is over. Answered with the client state.
     RESUME = auto()
-    STOP = auto()  # the current epoch is no longer needed
     # Answered with a `ScriptSnapshot`; the first process writes the file of weights.
     COLLECT = auto()
     EVALUATE = auto()
@@ -76,9 +75,49 @@ class ScriptReply(Enum):
     """From the script, with one value."""
 
     DONE = auto()
-    PROGRESS = auto()  # the fraction of the current epoch that is done, or None if it is unknown
+    ALIVE = auto()  # None; it restarts the stall clock
+    PROGRESS = auto()  # a `ScriptProgress`; the script then waits for a `ScriptVerdict`
     FAILED = auto()  # a `ScriptFailure`
     ENDED = auto()  # a `ScriptEnd`
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptWork:
+    """The values of a `fedcore.tasks.Work`."""
+
+    epochs: float
+    steps: int | None
+    seed: int
+    round: int
+    config: dict[str, Any]
+    has_extra: bool
+    """Whether there are extra arrays. They are in the file of weights."""
+    may_stop_early: bool
+
+
+class ScriptProgress(NamedTuple):
+    """How much of its round a script has done."""
+
+    done: float
+    can_stop: bool
+    """Whether it could leave out the rest."""
+
+
+class ScriptVerdict(NamedTuple):
+    """The worker's answer to a `ScriptProgress`. All processes get the same one."""
+
+    should_stop: bool = False
+    reports_to_skip: int = 0
+    """How many of the next reports not to send, because waiting for answers slows fast steps."""
+
+
+class WaitingPlace(Enum):
+    """Where a script waits for its next round; see `script_side.loop`."""
+
+    AT_START = auto()  # it has not trained yet
+    BETWEEN_EPOCHS = auto()
+    IN_BATCHES = auto()
+    IN_SYNC = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +125,7 @@ class ScriptEnd:
     """What a script says when it has run to its end."""
 
     epochs: int = 0
+    steps: int = 0
     """How far it has come, by its own count or by the job's."""
     warnings: list[ModelWarning] = field(default_factory=list)
     exported: ExportedModel | None = None
@@ -117,10 +157,14 @@ class ScriptSnapshot:
     """Whether an unchanged model would mean that the script has trained another one."""
     privacy_spent: PrivacySpent | None
     """None unless the script has trained with Opacus."""
+    warnings: set[ModelWarning]
     should_change: list[str] = field(default_factory=list)
     """After a round: the names of the tensors that training is expected to change."""
     has_stepped: bool = False
     """After a round: whether an optimizer is known to have taken a step."""
+    whole_epochs: bool = False
+    rows: int | None = None
+    """After a round: as in `fedcore.client.task_profile.ScriptNotes`, but for this process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +175,8 @@ class Description:
     roles: dict[str, str]
     fingerprint: str
     evaluates: bool
-    whole_epochs: bool
     partial_work: bool
+    batch_size: int
+    """A lower bound on the rows of a step, over all processes."""
     known_faults: list[str]
     """Warnings from `fedcore.integrations.known_faults`."""

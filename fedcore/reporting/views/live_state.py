@@ -39,10 +39,11 @@ from fedcore.protocol.events import (
     WorkerStarting,
     WorkerTimed,
     WorkerWaiting,
+    WorkerWarned,
 )
-from fedcore.protocol.reasons import Outcome, Result
+from fedcore.protocol.reasons import ModelWarning, Outcome, Result
 from fedcore.protocol.run_files import worker_name
-from fedcore.reporting.caveats import describe_note
+from fedcore.reporting.caveats import describe_note, describe_script_warning
 from fedcore.reporting.views.explanations import SIGNAL_EXITS, upper_first
 from fedcore.reporting.views.worker_status import WorkerState, WorkerStatus
 from fedcore.spec.main_metric import leading_metric
@@ -91,6 +92,8 @@ class LiveState:
     unknown there."""
     notes: dict[str, str] = field(default_factory=dict)
     """The latest note of each site."""
+    warned: dict[ModelWarning, list[str]] = field(default_factory=dict)
+    """The labels of the workers whose scripts have given each warning."""
     repeated_error: str = ""
     """The exception that the coordinator keeps raising, if any."""
     _openings: deque[RoundOpened] = field(
@@ -159,6 +162,9 @@ class LiveState:
                 worker.round_trip_s = event.round_trip_s
             case WorkerTimed():
                 worker.round_trip_s = event.round_trip_s
+            case WorkerWarned():
+                labels = self.warned.get(event.warning, [])
+                self.warned[event.warning] = sorted({*labels, worker.label})
             case _:
                 self._feed_membership(event, worker)
                 _feed_process(event, worker)
@@ -241,8 +247,10 @@ class LiveState:
                 worker.change(WorkerState.WAITING, printable(event.reason) or _STARTING)
 
     def remarks(self) -> list[str]:
-        """Return a sentence for each site's note, and for a repeated error of the coordinator."""
+        """Return a sentence for each site's note, script's warning, and repeated error."""
         remarks = [describe_note(site, note) for site, note in self.notes.items() if note]
+        for warning, labels in self.warned.items():
+            remarks.append(upper_first(describe_script_warning(warning, labels)))
         if self.repeated_error:
             remarks.append(f"The coordinator keeps raising {self.repeated_error}; see its log")
         return remarks

@@ -70,9 +70,9 @@ class ScriptSpec(Model):
     args: tuple[Annotated[str, Field(max_length=1024)], ...] = Field(
         (), max_length=64, strict=False
     )
-    """Its arguments. ``{index}``, ``{replicas}``, ``{data}``, ``{epochs}`` and ``{seed}`` are
-    replaced by the worker's index, the number of workers, the worker's data path, the number of
-    epochs in the whole job, and ``spec.seed``."""
+    """Its arguments. ``{index}``, ``{replicas}``, ``{data}`` and ``{seed}`` are replaced by the
+    worker's index, the number of workers, the worker's data path, and ``spec.seed``. ``{epochs}``,
+    or with ``workload.steps``, ``{steps}`` is replaced by the length of the whole job."""
     processes: int | None = Field(None, ge=1, le=64)
     """Processes that ``torchrun`` starts for each worker, such as one per GPU. If unset, the script
     runs as one process without ``torchrun``."""

@@ -40,7 +40,8 @@ class Workload(Model):
     would not hide the others."""
     steps: int | None = Field(None, ge=1, le=MAX_STEPS)
     """Optimizer steps per round, in place of ``epochs``. Each round continues where the last one
-    has stopped in the shuffled data. It needs a task that counts steps, such as ``TorchTask``."""
+    has stopped in the shuffled data. It needs a ``TorchTask``, a trainer, or a script that uses
+    ``fedcore.batches``."""
     proximal_mu: float = Field(0.0, ge=0, le=10**6)
     """If positive, use FedProx: each step adds the gradient of mu/2 times the squared distance from
     the global model. It works with ``TorchTask``, and with PyTorch scripts and trainers."""

@@ -26,13 +26,14 @@ from fedcore.tasks.client_methods import in_place_variant_of
 from fedcore.tasks.context import Context, current_context
 from fedcore.tasks.errors import NotPrivateError, TaskSetupError
 from fedcore.tasks.labels import labels_fingerprint
+from fedcore.tasks.local_round import GradientRule, LocalRound
 from fedcore.tasks.seeds import publicly_seeded, restore_secret_seed, seed_generators
 from fedcore.tasks.stall_clock_reset import report_progress
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 from fedcore.tasks.torch.batch_outputs import BatchOutput
 from fedcore.tasks.torch.data import Data, LazyData, TensorColumns
 from fedcore.tasks.torch.devices import to_device, worker_device
-from fedcore.tasks.torch.fedprox import add_proximal_gradient, proximal_anchors
+from fedcore.tasks.torch.fedprox import ProximalTerm
 from fedcore.tasks.torch.memory import (
     MAX_MMAP_THRESHOLD,
     MIB,
@@ -347,43 +348,34 @@ class TorchTask:
             for name, parameter in module.named_parameters()
             if parameter.requires_grad
         }
-        # FedProx pulls each parameter towards its anchor, which is its value in the global model.
-        anchors = proximal_anchors(module, masters, weights) if self._proximal_mu else []
         optimizer = self._make_optimizer(trainable.values())
         initial_groups = [dict(group) for group in optimizer.param_groups]
         if self._keeps_optimizer:
             restore_optimizer(optimizer, self._state)
         initial_rates = [group["lr"] for group in initial_groups]
-        controls = None
-        if has_control_variates(work):
-            optimized = {name: masters.of(tensor) for name, tensor in named_tensors(module).items()}
-            controls = ControlVariates(optimized, optimizer, work, self._state)
+        rules = self._gradient_rules(module, masters, work)
 
         # 3. Take the steps. The iterator computes the gradients of each batch before it yields.
         step_count, backward_passes = self._steps(module, work)
+        local_round = LocalRound(work, step_count, rules)
         optimizer.zero_grad(set_to_none=True)
         # The sum stays on the device: reading it would wait for the GPU after each batch.
         loss_sum = torch.zeros((), device=self._device)
         samples = 0
-        for step, (batch_size, loss) in enumerate(backward_passes):
+        for batch_size, loss in backward_passes:
             if self._schedule is not None:
-                completed_rounds = work.round - 1 + step / step_count
+                completed_rounds = work.round - 1 + local_round.steps_taken / step_count
                 _scale_learning_rates(optimizer, initial_rates, self._schedule(completed_rounds))
             masters.take_gradients()
-            if anchors:
-                add_proximal_gradient(anchors, self._proximal_mu)
-            if self._clip_norm is not None:
-                nn.utils.clip_grad_norm_(trainable.values(), self._clip_norm)
-            if controls is not None:
-                controls.correct_gradients()
+            local_round.correct_gradients(optimizer)
             optimizer.step()
             masters.update_module()
             optimizer.zero_grad(set_to_none=True)
 
             loss_sum.add_(loss, alpha=batch_size)
             samples += batch_size
-            work.report((step + 1) / step_count)
-            if work.should_stop():
+            local_round.end_step()
+            if local_round.was_stopped:
                 break
 
         # 4. Collect the results.
@@ -396,8 +388,27 @@ class TorchTask:
             name: _trained_array(masters.of(tensors[name]), original)
             for name, original in weights.items()
         }
-        control_changes = {} if controls is None else controls.finish()
-        return Trained(trained | control_changes, self.samples(), reported_loss)
+        return Trained(trained | local_round.finish(), self.samples(), reported_loss)
+
+    def _gradient_rules(
+        self, module: nn.Module, masters: MasterWeights, work: Work
+    ) -> list[GradientRule]:
+        """Return what changes the gradients in a round, in order."""
+        rules: list[GradientRule] = []
+        if self._proximal_mu:
+            tensors = named_tensors(module)
+            shared = [tensors[name] for name in self._sharing.sent]
+            trained = [masters.of(tensor) for tensor in shared if tensor.requires_grad]
+            rules.append(ProximalTerm(trained, self._proximal_mu))
+        if self._clip_norm is not None:
+            trainable = [
+                masters.of(tensor) for tensor in module.parameters() if tensor.requires_grad
+            ]
+            rules.append(_GradientClipping(trainable, self._clip_norm))
+        if has_control_variates(work):
+            optimized = {name: masters.of(tensor) for name, tensor in named_tensors(module).items()}
+            rules.append(ControlVariates(optimized, work, self._state))
+        return rules
 
     def _steps(
         self, module: nn.Module, work: Work
@@ -573,6 +584,15 @@ class TorchTask:
         for indices, batch in zip(batches, loaded, strict=True):
             yield len(indices), to_device(batch, self._device)
             report_progress()
+
+
+class _GradientClipping(GradientRule):
+    def __init__(self, parameters: Sequence[Tensor], max_norm: float) -> None:
+        self._parameters = parameters
+        self._max_norm = max_norm
+
+    def correct(self, optimizer: torch.optim.Optimizer) -> None:  # noqa: ARG002 - it has them all
+        nn.utils.clip_grad_norm_(self._parameters, self._max_norm)
 
 
 def _seed_training(work: Work) -> None:

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from fedcore.client.exit_status import PublicCause
+from fedcore.client.task_profile import ScriptNotes
 from fedcore.tasks import Trained, batches
 from tests.federation.site.organizer import SECURE, Clinic, Organizer
 
@@ -79,6 +80,14 @@ def test_a_task_that_learns_its_count_by_training_is_checked_afterwards(
 ):
     monkeypatch.setattr(BatchedClinic, "samples", lambda _: None)
     (report,) = train(lead, epochs)
+    assert bool(report.get("declined")) == is_withheld
+
+
+@pytest.mark.parametrize(("rows", "is_withheld"), [(19, True), (20, False)])
+def test_a_stream_counts_with_the_rows_that_it_has_read(lead, monkeypatch, rows, is_withheld):
+    monkeypatch.setattr(BatchedClinic, "fedcore_notes", ScriptNotes(rows=rows), raising=False)
+    lead.welcome["local_steps"] = 10
+    (report,) = lead.ask(lead.order("train", 1))
     assert bool(report.get("declined")) == is_withheld
 
 

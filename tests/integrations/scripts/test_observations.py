@@ -20,7 +20,7 @@ import torch
 from fedcore.integrations.scripts.checks import loop_checks
 from fedcore.integrations.scripts.messages import ScriptJob
 from fedcore.integrations.scripts.script_side.state import wrap_model
-from fedcore.integrations.scripts.worker_side import task
+from fedcore.integrations.scripts.worker_side import processes
 from fedcore.tasks.errors import TaskRefusedError
 from tests.reference.scripts.threads import run_script
 
@@ -312,8 +312,8 @@ def test_sites_that_build_different_models_are_refused_at_once(tmp_path, before)
 def test_all_scripts_get_one_hash_seed_unless_the_user_sets_it(
     tmp_path, monkeypatch, variables, seed
 ):
-    monkeypatch.setattr(task.os, "environ", variables)
-    monkeypatch.setattr(task.subprocess, "Popen", lambda _command, env, **_options: env)
+    monkeypatch.setattr(processes.os, "environ", variables)
+    monkeypatch.setattr(processes.subprocess, "Popen", lambda _command, env, **_options: env)
     for index in range(2):
         job = ScriptJob(
             socket="",
@@ -325,7 +325,7 @@ def test_all_scripts_get_one_hash_seed_unless_the_user_sets_it(
             epochs=1,
             files="",
         )
-        assert task._start(tmp_path, job)["PYTHONHASHSEED"] == seed
+        assert processes._start(tmp_path, job)["PYTHONHASHSEED"] == seed
 
 
 ESTIMATOR = """
@@ -357,12 +357,12 @@ def test_steps_and_forward_passes_count_as_progress(monkeypatch):
     monkeypatch.setattr(loop_checks, "report_progress", lambda: reports.append(None))
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    watcher = loop_checks.LoopChecks(model, [optimizer], {})
+    watcher = wrap_model(model, None, [optimizer])
     for work in (optimizer.step, lambda: model(torch.ones(1))):
         reports.clear()
         work()
         assert reports
-    watcher.stop()
+    watcher.release()
 
 
 def test_a_bias_that_a_normalization_cancels_is_not_expected_to_change():

@@ -301,7 +301,7 @@ def test_the_docs_show_all_changed_lines_which_are_at_most_four(name):
     assert [line for line in shown if line.startswith(("+", "-"))] == [
         line for line in changed if line != "+"
     ]
-    assert len(changed) <= 4
+    assert sum(line.startswith("+") and line != "+" for line in changed) <= 3
 
 
 @pytest.mark.slow

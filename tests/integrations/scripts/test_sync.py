@@ -169,10 +169,10 @@ def test_the_rest_of_an_epoch_is_undone_with_its_update_and_survives_a_later_res
         assert worker.train(0, counts=False) == 10
         assert worker.train(0, counts=False) == 10
         worker.restart()
-        assert (worker.train(0), worker.task.skipped_rest) == (10, False)
+        assert (worker.train(0), worker.task.fedcore_notes.skipped_rest) == (10, False)
         worker.restart()
-        assert (worker.train(0), worker.task.skipped_rest) == (10, True)
-        assert (worker.train(0), worker.task.skipped_rest) == (100, False)
+        assert (worker.train(0), worker.task.fedcore_notes.skipped_rest) == (10, True)
+        assert (worker.train(0), worker.task.fedcore_notes.skipped_rest) == (100, False)
 
 
 @pytest.mark.slow
@@ -238,7 +238,7 @@ def test_a_constant_array_is_named_whatever_rounding_does_to_the_mean(tmp_path):
         task = Worker(tmp_path, epochs=1).task
         task.train({"w": np.zeros(1), "constant": np.array([0.1])}, Work(1, 0, 1))
         task.finish({"w": np.ones(1), "constant": np.array([0.1 + 0.1 + 0.1]) / 3})
-    assert task.model_warnings == ["left tensors unchanged"]
+    assert task.fedcore_notes.warnings == ("left tensors unchanged",)
 
 
 EVALUATED = {
@@ -275,7 +275,7 @@ def test_evaluations_between_rounds_change_nothing(tmp_path, loop):
         for counter in range(3):
             assert worker.train(0) == counter + 1
             assert worker.task.evaluate({"w": np.array([7.0])}).metrics == {"loss": 7}
-            assert not worker.task.skipped_rest
+            assert not worker.task.fedcore_notes.skipped_rest
 
 
 SCALAR = "tree = {'w': np.float64(1)}\n"

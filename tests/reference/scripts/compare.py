@@ -34,6 +34,7 @@ class ScriptCopy:
         self._variables = {"INDEX": index, "EPOCHS": epochs, "epoch": 0}
         exec(script.setup + script.schedule, self._variables)
         self._generators = get_generators()
+        self.optimizer = self._variables["optimizer"]
         self.model, self.samples = self._variables["model"], len(self._variables["rows"])
 
     def train(self, weights, epochs, *, is_cut_short=False):

@@ -10,40 +10,22 @@ import sys
 from tests.support.mutations import report, run_mutated
 
 _SCRIPTS = "integrations/scripts"
-_FRACTIONS = (
-    f"{_SCRIPTS}/script_side/loop.py",
-    "whole_epochs: bool = True",
-    "whole_epochs: bool = False",
-)
+_LOOP = f"{_SCRIPTS}/script_side/loop.py"
 MUTATIONS = {
-    "a straggler's loader ends early": [
-        _FRACTIONS,
+    "a straggler's fraction is that of a later epoch": [
         (
-            f"{_SCRIPTS}/script_side/epochs.py",
-            "            yield values.at(position)\n",
-            """\
-            own, batches = type(loader), max(1, round(loop.fraction * len(loader)))
-            loader.__class__ = type("Short", (own,), {"__iter__": lambda self: iter(list(own.__iter__(self))[:batches])})
-            yield values.at(position)
-            loader.__class__ = own
-""",  # noqa: E501
-        ),
-    ],
-    "the coordinator records a fraction, and the script rounds it up": [
-        _FRACTIONS,
-        (
-            "engine/state.py",
-            "participant.fraction if result is Result.ACCEPTED else ",
-            "",
-        ),
+            "tasks/local_round.py",
+            "self.position.epoch - self._first_epoch)",
+            "self.position.epoch - self._first_epoch + 0.5)",
+        )
     ],
     "a straggler's update is averaged like a full one": [
         ("protocol/weighting.py", " / math.sqrt(self.fraction(report))", "")
     ],
     "a straggler's schedule counts only its own epochs": [
         (
-            f"{_SCRIPTS}/script_side/loop.py",
-            "fast_forward(self.objects, reached, self.trained)",
+            _LOOP,
+            "self.schedules.fast_forward(start, end)",
             "pass",
         )
     ],
@@ -51,7 +33,7 @@ MUTATIONS = {
         (f"{_SCRIPTS}/script_side/schedules.py", "if plan == self._plan:", "if True:")
     ],
     "the state at the end of a paused epoch is not saved": [
-        (f"{_SCRIPTS}/worker_side/task.py", "self._checkpoints.amend(states)", "pass")
+        (f"{_SCRIPTS}/worker_side/task.py", "self._checkpoints.amend(script.states)", "pass")
     ],
     "requires_grad is not restored": [
         (

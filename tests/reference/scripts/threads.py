@@ -22,9 +22,8 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from fedcore.integrations.scripts.messages import ScriptCommand
-from fedcore.integrations.scripts.script_side import loop, main
-from fedcore.integrations.scripts.worker_side import task
+from fedcore.integrations.scripts.script_side import link, main
+from fedcore.integrations.scripts.worker_side import processes, task
 from fedcore.tasks.errors import TaskRefusedError
 from tests.reference import task as reference_task
 from tests.reference.harness import Record, run_job
@@ -55,7 +54,7 @@ class Outcome:
 
 
 class _PerThread(threading.local):
-    """Stands in for the state that `loop` keeps for its process."""
+    """Stands in for the state that `link` keeps for its process."""
 
     job = connection = loop = None
 
@@ -73,9 +72,7 @@ class _ScriptConnection(Connection):
             message = super().recv()
         except (EOFError, OSError):
             raise SystemExit from None
-        # The worker does not wait for this one, so another script may be running.
-        if message[0] is not ScriptCommand.STOP:
-            set_generators(self._generators)
+        set_generators(self._generators)
         return message
 
 
@@ -110,6 +107,22 @@ class _ScriptThread(threading.Thread):
         self.join()
 
 
+def with_virtual_time(index, work):
+    """Return work whose training lets the time pass that the scenario has for this worker."""
+    process = reference_task.process.get()
+    if work.time_is_up is None:
+        process.train(index, work)
+        return work
+    reported = [0.0]
+
+    def report(done):
+        process.spend(index, work.round, done - reported[-1])
+        reported.append(done)
+        work.report(done)
+
+    return replace(work, report=report)
+
+
 @contextmanager
 def timed_training():
     """Let the training of a script take virtual time, so that it can be a straggler.
@@ -120,18 +133,7 @@ def timed_training():
 
     def timed(script, weights, work):
         bases[work.round] = {name: array.copy() for name, array in weights.items()}
-        process = reference_task.process.get()
-        if work.time_is_up is None:
-            process.train(script._job.index, work)
-            return train(script, weights, work)
-        reported = [0.0]
-
-        def report(done):
-            process.spend(script._job.index, work.round, done - reported[-1])
-            reported.append(done)
-            work.report(done)
-
-        return train(script, weights, replace(work, report=report))
+        return train(script, weights, with_virtual_time(script._job.index, work))
 
     with patch.object(task.ScriptTask, "train", timed):
         yield bases
@@ -160,21 +162,22 @@ def script_threads(text, folder):
     def run_path(_path, run_name):
         variables = {"__name__": run_name}
         exec(code, variables)
-        outcome.finished[loop.current_job().index] = variables
+        outcome.finished[link.current_job().index] = variables
 
     def refuse(error, message, *detail, create=TaskRefusedError.__init__):
         outcome.refusals.append(message)
         create(error, message, *detail)
 
     replacements = [
-        (task, "subprocess", SimpleNamespace(**vars(task.subprocess) | {"Popen": start})),
+        (processes, "subprocess", SimpleNamespace(**vars(processes.subprocess) | {"Popen": start})),
+        (processes, "weakref", SimpleNamespace(finalize=finalize_with_block)),
         (task, "weakref", SimpleNamespace(finalize=finalize_with_block)),
         (TaskRefusedError, "__init__", refuse),
         (main, "Client", lambda address, _family: threading.current_thread().connect(address)),
         (main, "_end_with_worker", lambda: None),
         (main, "runpy", SimpleNamespace(run_path=run_path)),
-        (loop, "_process", _PerThread()),
-        (loop, "on_progress", lambda _listener: None),
+        (link, "process", _PerThread()),
+        (link, "on_progress", lambda _listener: None),
         (sys, "argv", []),
         (sys, "path", [str(Path(folder).resolve()), *map(os.path.abspath, sys.path)]),
     ]

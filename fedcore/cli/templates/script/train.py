@@ -40,7 +40,7 @@ def evaluate():
 # evaluate() is called on the result.
 for _epoch in fedcore.epochs(args.epochs, model, optimizer, train, evaluate=evaluate):
     model.train()
-    for inputs, targets in train:
+    for inputs, targets in fedcore.batches(train):  # lets a round end within an epoch
         loss = nn.functional.cross_entropy(model(inputs), targets)
         optimizer.zero_grad()
         loss.backward()

@@ -409,7 +409,7 @@ class PolicyGate(Gate):
         has_trained = bool(self._method) and not report.declined
         if has_trained:
             self._refuse(self._policy.limits.check_reply(self._method, _data_bytes(answer.weights)))
-            problem = self._check_samples(report.samples) or self._check_rows(order, report)
+            problem = self._check_samples(report.samples) or self._check_rows(order, answer)
             if problem:
                 log_event("declined", at="warning", round=order.round, reason=problem)
                 self._count_failure(problem)
@@ -441,11 +441,16 @@ class PolicyGate(Gate):
             log_event("samples_replaced", at="warning", reported=samples, sent=weight)
         return ""
 
-    def _check_rows(self, order: Order, report: UpdateReport) -> str:
+    def _check_rows(self, order: Order, answer: Contribution) -> str:
         """Return why the work that the task has done is too little, or an empty string."""
         assert order.work is not None
+        report = answer.report
         samples = report.samples if self._registered.samples_unknown else self._unrounded_samples
-        return self._find_row_minimum(samples).describe_shortage(order.work, report.fraction)
+        minimum = self._find_row_minimum(samples)
+        # The weight of a stream says nothing about its size, so a script counts what it has read.
+        if answer.rows is not None:
+            return minimum.describe_rows(answer.rows)
+        return minimum.describe_shortage(order.work, report.fraction)
 
     def _apply_thresholds(self, report: UpdateReport) -> UpdateReport:
         """Replace the task's counts, and remove the metrics of too few samples."""

@@ -32,7 +32,10 @@ class RowMinimum:
 
     def describe_shortage(self, work: WorkOrder, fraction: float = 1.0) -> str:
         """Return why this fraction of the work is too little, or an empty string."""
-        rows = self._count_rows(work, fraction)
+        return self.describe_rows(self._count_rows(work, fraction))
+
+    def describe_rows(self, rows: int) -> str:
+        """Return why this many different rows are too few, or an empty string."""
         if rows >= self.needed:
             return ""
         return f"a round may train on only {count(rows, 'row')}, but minCount is {self.needed}"

@@ -10,17 +10,12 @@ from __future__ import annotations
 import warnings
 import weakref
 from contextlib import contextmanager
-from functools import cache
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.optim import Optimizer
-from torch.optim.optimizer import (
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
 
 from fedcore.integrations.scripts.checks.erasure import ErasureCheck
 from fedcore.integrations.scripts.checks.moving_average import MovingAverageCheck
@@ -67,7 +62,7 @@ class LoopChecks:
         self._other_modules = [value for value in objects if isinstance(value, nn.Module)]
         self._optimizers = [value for value in objects if isinstance(value, Optimizer)]
         # A wrapper, such as that of Accelerate or Opacus, lets an inner optimizer take the step.
-        self._passed_optimizers = _find_optimizers(objects)
+        self._passed_optimizers = find_optimizers(objects)
         all_modules = nn.ModuleList([module, *self._other_modules])
         self._passed_parameters = set(map(id, all_modules.parameters()))
         self._check_optimizers(objects)
@@ -83,7 +78,6 @@ class LoopChecks:
         """Whether, since the last load, an optimizer has stepped parameters that the script has not
         passed."""
 
-        _watchers().add(self)
         # This hook slows down all modules a little, so it does not outlast the loop.
         hook = register_module_forward_pre_hook(_report_forward)
         self._remove_hook = weakref.finalize(self, hook.remove)
@@ -96,11 +90,11 @@ class LoopChecks:
                 "the optimizer has parameters that are not the model's, and would never be sent; "
                 f"{_SEVERAL_MODULES}"
             )
-        with_passed_scheduler = set(map(id, _find_optimizers(scheduled_optimizers(objects))))
+        with_passed_scheduler = set(map(id, find_optimizers(scheduled_optimizers(objects))))
         for optimizer in self._optimizers:
             # A scheduler leaves this entry in its optimizer.
             has_scheduler = "initial_lr" in optimizer.param_groups[0]
-            layers = map(id, _find_optimizers([optimizer]))
+            layers = map(id, find_optimizers([optimizer]))
             if has_scheduler and with_passed_scheduler.isdisjoint(layers):
                 raise TaskRefusedError(
                     "the optimizer has a learning rate scheduler; pass that to fedcore.epochs "
@@ -156,7 +150,6 @@ class LoopChecks:
 
     def stop(self) -> None:
         """Stop watching, since the code after the loop may train as it likes."""
-        _watchers().discard(self)
         self._remove_hook()
 
     @contextmanager
@@ -179,24 +172,6 @@ class LoopChecks:
             )
 
 
-@cache
-def _watchers() -> weakref.WeakSet[LoopChecks]:
-    """Return the checks that see the steps of all optimizers."""
-    watchers: weakref.WeakSet[LoopChecks] = weakref.WeakSet()
-
-    def before_step(optimizer: Optimizer, *_arguments: Any) -> None:
-        for watcher in watchers:
-            watcher.erasure.before_step(optimizer)
-
-    def after_step(optimizer: Optimizer, *_arguments: Any) -> None:
-        for watcher in watchers:
-            watcher.after_step(optimizer)
-
-    register_optimizer_step_pre_hook(before_step)
-    register_optimizer_step_post_hook(after_step)
-    return watchers
-
-
 def _report_forward(_module: nn.Module, _inputs: object) -> None:
     # The compiler could not trace the report.
     if not torch.compiler.is_compiling():
@@ -211,7 +186,7 @@ def _parameter_ids(optimizers: Iterable[Optimizer]) -> set[int]:
     return ids
 
 
-def _find_optimizers(objects: Iterable[object], depth: int = 3) -> list[Optimizer]:
+def find_optimizers(objects: Iterable[object], depth: int = 3) -> list[Optimizer]:
     """Return the optimizers among some objects, and those that the objects wrap."""
     optimizers = []
     for outer in objects:
@@ -220,5 +195,5 @@ def _find_optimizers(objects: Iterable[object], depth: int = 3) -> list[Optimize
         if depth:
             attributes = getattr(outer, "__dict__", {}).values()
             inner = [value for value in attributes if isinstance(value, Optimizer)]
-            optimizers += _find_optimizers(inner, depth - 1)
+            optimizers += find_optimizers(inner, depth - 1)
     return optimizers

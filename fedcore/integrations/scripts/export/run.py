@@ -21,7 +21,7 @@ from fedcore.integrations.scripts.checks.saved_models import contains_marker
 from fedcore.integrations.scripts.project_copy import copy_project, stamp_files, writable_folders
 from fedcore.integrations.scripts.script_side.model import find_mismatch
 from fedcore.integrations.scripts.worker_side.task import ScriptTask
-from fedcore.tasks.context import Context
+from fedcore.tasks.context import Context, planned_work
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ def _first_workers_context(spec: Spec, data: Path | None, state_dir: Path) -> Co
         parameters=parameters,
         data_dir=data,
         state_dir=state_dir,
-        planned_epochs=spec.planned_epochs,
+        **planned_work(spec.planned_epochs, spec.workload.steps),
     )
 
 

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import count as pluralize
 from fedcore.integrations.scripts.checks.replaced_arrays import ReplacementCheck
+from fedcore.integrations.scripts.script_side.link import current_job
 from fedcore.integrations.scripts.script_side.loaders import unwrap_loaders
-from fedcore.integrations.scripts.script_side.loop import ROUNDING, Loop, current_job
+from fedcore.integrations.scripts.script_side.loop import ROUNDING, Loop
 from fedcore.integrations.scripts.script_side.model import TreeModel
 from fedcore.integrations.scripts.script_side.schedules import (
     has_length,
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from types import FrameType
 
+    from fedcore.integrations.scripts.messages import ScriptJob
     from fedcore.tasks.task import Evaluated
     from fedcore.tasks.torch.sharing import Share
 
@@ -46,8 +48,8 @@ def epochs(
 
     In a job, the job decides how many epochs there are, and none is fractional. Between rounds, the
     model is sent and the global model is loaded in its place. After the loop, it holds the final
-    global model. To validate and save the global model inside the loop, call `sync` there. See
-    docs/guides/scripts.md.
+    global model. To validate and save the global model inside the loop, call `sync` there. For
+    rounds that end within an epoch, use `batches`. See docs/guides/scripts.md.
 
     Parameters
     ----------
@@ -61,7 +63,8 @@ def epochs(
         Optimizers, schedulers and anything else with ``state_dict`` and ``load_state_dict``, and
         random number generators. Their state survives a restart, and never leaves the worker. Also
         pass the ``DataLoader`` of the training data: it gives the number of samples, and its
-        generators are kept too. None is skipped.
+        generators are kept too. None is skipped. The steps of the first optimizer are those that
+        ``workload.steps`` counts.
     samples : int, optional
         Number of training samples, if neither a ``DataLoader`` nor `log` gives it.
     evaluate : callable, optional
@@ -110,34 +113,39 @@ def epochs(
 
     passed = unwrap_loaders(objects)
     values = _EpochValues(iterable)
-    # A script may size its schedule with {epochs}, and yet loop over something longer.
-    schedule_epochs = job.epochs if job.passes_epochs else values.end
-    stateful = with_schedules(passed, schedule_epochs)
+    # A script may size its schedule with {epochs} or {steps}, and yet loop over something longer.
+    length = job.length if job.passes_length else values.end
+    stateful = with_schedules(passed, length)
     loop = Loop(
         model, values, *stateful, samples=samples, evaluate=evaluate, share=share, agree=agree
     )
     check_loads_in_place(loop)
 
-    has_schedule = any(map(has_length, passed))
+    # The epochs say nothing about a schedule that is sized with {steps}.
+    epochs_limit_schedule = job.steps is None or not job.passes_length
+    has_schedule = epochs_limit_schedule and any(map(has_length, passed))
     for position in loop:
-        values.check_length(job.epochs, position, has_schedule=has_schedule)
+        values.check_length(job, position, has_schedule=has_schedule)
         rates = rates_set_by_hand(passed)
+        # Check in the first epoch that the script updates the arrays that it has passed.
         replacements = None
-        if position == 0 and isinstance(loop.model, TreeModel):
+        if position == 0 and job.steps is None and isinstance(loop.model, TreeModel):
             replacements = ReplacementCheck(loop.model)
         try:
             yield values.at(position)
         except GeneratorExit:
+            # The script has left its loop. Unlike an exception, a `break` may complete the job.
             if _is_breaking(sys._getframe().f_back):  # noqa: SLF001 - documented, despite its name
                 loop.leave()
             raise
         if replacements is not None:
             replacements.after_epoch()
-        # Rates that the script changes by hand are a schedule too. A group that was added is none.
+        # Rates that the script changes by hand are a schedule too. The slice ignores parameter
+        # groups that were added in this epoch.
         rates_after = rates_set_by_hand(passed)[: len(rates)]
-        if rates_after != rates:
+        if rates_after != rates and epochs_limit_schedule:
             has_schedule = True
-            values.check_length(job.epochs, position, has_schedule=has_schedule)
+            values.check_length(job, position, has_schedule=has_schedule)
 
 
 def _is_breaking(frame: FrameType | None) -> bool:
@@ -188,7 +196,7 @@ class _EpochValues:
                 ) from None
         return self._values[position]
 
-    def check_length(self, job_epochs: float | None, position: int, *, has_schedule: bool) -> None:
+    def check_length(self, job: ScriptJob, position: int, *, has_schedule: bool) -> None:
         """Raise `TaskSetupError` if the job is longer than the script can be."""
         length = self._length if self._range is None else len(self._range)
         # A range goes on past its end, but a schedule does not.
@@ -196,26 +204,29 @@ class _EpochValues:
         if length is None or can_go_on:
             return
         limit = "the learning rate schedule" if has_schedule else "the loop"
-        advice = "lengthen it in the script, or start a new run with {epochs} in task.script.args"
-        if job_epochs is not None and job_epochs > length + ROUNDING:
+        placeholder = "{epochs}" if job.steps is None else "{steps}"
+        advice = (
+            f"lengthen it in the script, or start a new run with {placeholder} in task.script.args"
+        )
+        if job.epochs is not None and job.epochs > length + ROUNDING:
             raise TaskRefusedError(
-                f"the job has {pluralize(job_epochs, 'epoch')}, but {limit} covers only {length}; "
+                f"the job has {pluralize(job.epochs, 'epoch')}, but {limit} covers only {length}; "
                 f"{advice}"
             )
-        # The job was extended while it ran. This is no refusal, because a restart gives the script
-        # the new {epochs}.
         if position >= length:
-            raise TaskSetupError(
-                f"the job continues past epoch {length}, the end of {limit}; {advice}"
-            )
+            # If the job was extended while it ran, a restart gives the script the new {epochs}.
+            error = TaskSetupError if job.steps is None else TaskRefusedError
+            raise error(f"the job continues past epoch {length}, the end of {limit}; {advice}")
 
     def state_dict(self) -> int | None:
+        """Return the first value if it is an integer, otherwise None."""
         if self._range is not None:
             return self._range.start
         first = next(iter(self._values), None)
         return first if isinstance(first, int) else None
 
     def load_state_dict(self, first: Any) -> None:
+        """Move a range back to its saved start, or refuse another iterable whose start differs."""
         if self._range is not None:
             self._range = range(first, self._range.stop, self._range.step)
         elif first != self.state_dict():

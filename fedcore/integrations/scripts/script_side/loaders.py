@@ -70,6 +70,15 @@ def site_samples(objects: Sequence[Any], processes: int) -> int | None:
     return min(samples * processes, len(data))
 
 
+def site_batch_size(objects: Sequence[Any], processes: int) -> int:
+    """Return the rows of all processes in a batch of the loader among the objects, or else 1."""
+    for loader in filter(is_loader, objects):
+        for part in (loader, *samplers_of(loader)):
+            if getattr(part, "batch_size", None):
+                return int(part.batch_size) * processes
+    return 1
+
+
 def loader_samples(loader: Any, batches: int | None = None) -> int | None:
     """Return the number of samples in one epoch of a ``DataLoader``, or None if it has no length.
 
@@ -83,15 +92,16 @@ def loader_samples(loader: Any, batches: int | None = None) -> int | None:
     # The size of a Poisson sample is random, and must stay secret.
     if poisson_sampler(loader) is not None:
         return len(data)
-    samplers = _samplers(loader)
+    samplers = samplers_of(loader)
     batch_sampler = getattr(loader, "batch_sampler", None)
     has_standard_batches = any(is_torch(sampler, "utils.data.BatchSampler") for sampler in samplers)
 
-    # Find what an epoch iterates over.
+    # Find what an epoch iterates over. The last of the samplers is the innermost.
     is_stream = is_torch(data, "utils.data.IterableDataset")
     if is_stream or not samplers or not hasattr(samplers[-1], "__len__"):
         source = data
     elif batch_sampler is not None and not has_standard_batches:
+        # A custom batch sampler may yield batches of any size, so count their rows.
         return _count_indices(batch_sampler, data, batches)
     else:
         source = samplers[-1]
@@ -107,7 +117,7 @@ def loader_samples(loader: Any, batches: int | None = None) -> int | None:
 
 def loader_objects(loader: Any) -> list[Any]:
     """Return the objects that decide a loader's next order, apart from the global generators."""
-    samplers = _samplers(loader)
+    samplers = samplers_of(loader)
     generators = [getattr(part, "generator", None) for part in (loader, *samplers)]
     objects = [generator for generator in generators if generator is not None]
     objects += [sampler for sampler in samplers if hasattr(sampler, "load_state_dict")]
@@ -122,19 +132,19 @@ class _Iteration:
     def __init__(self, loader: Any) -> None:
         self._loader = loader
 
-    def state_dict(self) -> int:
+    def get_state(self) -> int:
         return int(self._loader.iteration)
 
-    def load_state_dict(self, state: int) -> None:
+    def set_state(self, state: int) -> None:
         self._loader.iteration = state
 
 
-def _samplers(outer: Any) -> list[Any]:
+def samplers_of(outer: Any) -> list[Any]:
     """Return the sampler that a loader iterates over, followed by those that it wraps."""
     for name in ("batch_sampler", "sampler"):
         inner = getattr(outer, name, None)
         if inner is not None:
-            return [inner, *_samplers(inner)]
+            return [inner, *samplers_of(inner)]
     return []
 
 

@@ -19,7 +19,7 @@ from fedcore.integrations.scripts.messages import (
     ScriptReply,
 )
 from fedcore.integrations.scripts.project_copy import confine, explain_denial
-from fedcore.integrations.scripts.script_side import loop
+from fedcore.integrations.scripts.script_side import link, loop
 from fedcore.integrations.scripts.torchrun import reporting_refused_children
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError, describe_error
 from fedcore.tasks.seeds import SeedSecret, seeded
@@ -34,7 +34,7 @@ def main() -> None:
     connection = Client(job.socket, "AF_UNIX")
     rank = int(os.environ["RANK"]) if job.processes > 1 else 0
     connection.send((ScriptReply.DONE, rank))
-    loop.attach(job, connection)
+    link.attach(job, connection)
     sys.argv = job.argv
     # The script's folder takes the place of the working directory, which ``python -m`` has added.
     if not sys.flags.safe_path:

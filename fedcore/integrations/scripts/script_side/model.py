@@ -9,12 +9,15 @@ import numpy as np
 
 from fedcore.integrations.scripts.checks.saved_models import MARKER_VALUES, choose_marker_tensor
 from fedcore.integrations.scripts.script_side.trees import map_leaves, named_leaves
+from fedcore.protocol.strategy import CONTROL_PREFIX
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
-    from fedcore.tasks.task import Weights
+    from fedcore.protocol.reasons import ModelWarning
+    from fedcore.tasks.local_round import GradientRule, LocalRound
+    from fedcore.tasks.task import Weights, Work
 
 
 class ScriptModel:
@@ -35,13 +38,33 @@ class ScriptModel:
         self.roles: dict[str, str] = dict(model.roles()) if hasattr(model, "roles") else {}
         self.fingerprint: str = model.fingerprint() if hasattr(model, "fingerprint") else ""
 
-    def use_proximal_term(self, mu: float) -> None:
-        """Train with FedProx unless ``mu`` is 0, or raise `TaskRefusedError`."""
+    def check_proximal_term(self, mu: float) -> None:
+        """Raise `TaskRefusedError` if FedProx with this coefficient would have no effect."""
         if mu:
             raise TaskRefusedError(
                 "workload.proximalMu needs a PyTorch module; remove it, and add the term to your "
                 "loss"
             )
+
+    def gradient_rules(self, work: Work, mu: float, state: Weights) -> list[GradientRule]:  # noqa: ARG002 - for `TorchModel`
+        """Return the rules for a round from the loaded model, or raise `TaskRefusedError`.
+
+        They keep arrays of any shape and dtype in ``state``.
+        """
+        if any(name.startswith(CONTROL_PREFIX) for name in work.extra):
+            raise TaskRefusedError("SCAFFOLD needs a PyTorch module; remove spec.strategy")
+        return []
+
+    def follow(self, local_round: LocalRound | None) -> None:
+        """Apply the rules of a round to the script's steps from now on, or no rules."""
+
+    def report_steps(self, on_step: Callable[[], None]) -> bool:  # noqa: ARG002 - for `TorchModel`
+        """Call ``on_step`` after each step that counts; return False if steps cannot be seen."""
+        return False
+
+    def warnings(self) -> set[ModelWarning]:
+        """Return what is wrong with the model before any training."""
+        return set()
 
     def rebind(self, model: Any) -> None:
         """Accept the model of a later call of `fedcore.sync`, or raise `TaskRefusedError`."""

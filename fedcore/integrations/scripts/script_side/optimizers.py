@@ -4,10 +4,7 @@ parameter groups that were added later.
 
 from __future__ import annotations
 
-from functools import cache
-from typing import TYPE_CHECKING, Any
-
-from torch.optim.optimizer import register_optimizer_step_post_hook
+from typing import TYPE_CHECKING
 
 from fedcore.tasks.errors import TaskRefusedError
 
@@ -28,7 +25,13 @@ class PendingGradients:
 
     def __init__(self, module: nn.Module) -> None:
         self._module = module
-        _watch_steps()
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Note that a step has used the gradients of an optimizer's parameters."""
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.grad is not None:
+                    setattr(parameter.grad, _VERSION_AT_STEP, _version(parameter.grad))
 
     def state_dict(self) -> list[Tensor | None]:
         """Return a gradient or None for each parameter, with its shape and dtype."""
@@ -86,18 +89,6 @@ def _pending(gradient: Tensor | None) -> Tensor | None:
     if gradient is None or getattr(gradient, _VERSION_AT_STEP, None) == _version(gradient):
         return None
     return gradient.detach()
-
-
-@cache
-def _watch_steps() -> None:
-    register_optimizer_step_post_hook(_mark_gradients)
-
-
-def _mark_gradients(optimizer: Optimizer, *_arguments: Any) -> None:
-    for group in optimizer.param_groups:
-        for parameter in group["params"]:
-            if parameter.grad is not None:
-                setattr(parameter.grad, _VERSION_AT_STEP, _version(parameter.grad))
 
 
 def _version(tensor: Tensor) -> int:

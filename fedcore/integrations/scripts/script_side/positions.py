@@ -74,7 +74,8 @@ class _StreamPosition(DataPosition):
     def restore(self, state: Any) -> None:
         epoch, position = state
         self._data.set_epoch(epoch)
-        # A running iterator cannot be moved: the position would apply to the pass after it.
+        # Only a restarted script, which has no iterator yet, needs the position. A running iterator
+        # cannot be moved: the position would apply to the pass after it.
         if position is not None and not self._is_in_pass():
             self._resume(position)
 

@@ -24,6 +24,7 @@ _SCHEDULED = ("lr", "momentum", "betas")
 
 def has_length(value: object) -> bool:
     """Return whether a value is a scheduler that follows a plan, unlike ``ReduceLROnPlateau``."""
+    # Only a scheduler that reacts to a metric has a patience.
     return _is_scheduler(value) and not hasattr(_unwrap(value), "patience")
 
 
@@ -48,54 +49,83 @@ def rates_set_by_hand(objects: Sequence[Any]) -> list[float]:
     return rates
 
 
-def with_schedules(objects: Sequence[Any], epochs: float | None) -> list[Any]:
-    """Return the objects, with their schedulers wrapped for a script of ``epochs`` epochs.
+def with_schedules(objects: Sequence[Any], length: float | None) -> list[Any]:
+    """Return the objects, with their schedulers wrapped for a job of this length.
 
     The schedulers come last, because they correct the rates that their optimizers restore.
     """
     optimizers = scheduled_optimizers(objects)
     wrapped = [value for value in objects if not has_length(value)]
     for scheduler in filter(has_length, without_schedules(objects)):
-        is_alone = optimizers.count(scheduler.optimizer) == 1
-        wrapped.append(_Schedule(scheduler, epochs, is_alone=is_alone))
+        is_only_scheduler = optimizers.count(scheduler.optimizer) == 1
+        wrapped.append(_Schedule(scheduler, length, is_only_scheduler=is_only_scheduler))
     return wrapped
 
 
-def can_fast_forward(objects: Sequence[Any]) -> bool:
-    """Return whether `fast_forward` works for all schedules in the result of `with_schedules`."""
-    return all(value.can_step for value in objects if isinstance(value, _Schedule))
+class Schedules:
+    """Moves the schedulers in a result of `with_schedules` past work that was left out."""
 
+    def __init__(self, objects: Sequence[Any]) -> None:
+        self._schedules = [value for value in objects if isinstance(value, _Schedule)]
+        self.per_epoch: list[Any] = []
+        """Schedulers that step once in an epoch, but do so within its last batch."""
+        self._marks: dict[_Schedule, int] = {}
 
-def fast_forward(objects: Sequence[Any], from_epochs: float, to_epochs: float) -> None:
-    """Step the schedules among the objects as if the script had trained further epochs."""
-    for value in objects:
-        if isinstance(value, _Schedule):
-            value.fast_forward(from_epochs, to_epochs)
+    @property
+    def can_skip(self) -> bool:
+        """Whether all schedulers can be moved past work that was left out."""
+        return all(schedule.can_step for schedule in self._schedules)
+
+    def mark(self) -> None:
+        """Note the schedulers' positions as a stretch of batches begins, for `extrapolate`."""
+        self._marks = {
+            schedule: schedule.steps_taken
+            for schedule in self._schedules
+            if schedule.can_step and schedule.scheduler not in self.per_epoch
+        }
+
+    def extrapolate(self, factor: float) -> None:
+        """Take ``factor`` times as many further steps as each one has taken since `mark`."""
+        for schedule, mark in self._marks.items():
+            schedule.step(round((schedule.steps_taken - mark) * factor))
+
+    def fast_forward(self, from_epochs: int, to_epochs: int) -> None:
+        """Step the schedulers as if the script had trained on from one epoch count to another."""
+        # A script whose schedulers cannot be moved is never stopped for being slow. It still gets
+        # here if its round is no longer needed, because such a round is stopped in any case.
+        if not self.can_skip:
+            return
+        # A scheduler may step in each epoch or in each batch, so scale the steps that it has taken.
+        for schedule in self._schedules:
+            taken = schedule.steps_taken
+            schedule.step(round(taken * to_epochs / from_epochs) - taken)
 
 
 class _Schedule:
     """Saves a scheduler together with the plan that it follows.
 
-    It must be created before the first epoch.
+    It must be created before the first epoch. ``is_only_scheduler`` says that no other scheduler
+    changes the same optimizer.
     """
 
-    def __init__(self, scheduler: Any, epochs: float | None, *, is_alone: bool) -> None:
+    def __init__(self, scheduler: Any, length: float | None, *, is_only_scheduler: bool) -> None:
         self.scheduler = scheduler
-        self._is_alone = is_alone
+        self._is_only_scheduler = is_only_scheduler
         self._start = deepcopy(scheduler.state_dict())
         self._start_groups = [
             {name: deepcopy(group[name]) for name in _SCHEDULED if name in group}
             for group in scheduler.optimizer.param_groups
         ]
-        # The state of a LambdaLR does not show its length. Other objects in a state may have their
-        # address in their repr.
-        length = None if epochs is None else float(epochs)
-        self._plan = repr((length, _numbers(self._start)))
+        # The plan changes if the schedule does. It includes the length, which the state of a
+        # LambdaLR does not show. Of the state, it includes only the numbers, because other objects
+        # may have their address in their repr.
+        self._plan = repr((length and float(length), _numbers(self._start)))
 
     def state_dict(self) -> tuple[str, Any]:
         return self._plan, self.scheduler.state_dict()
 
     def load_state_dict(self, state: tuple[str, Any]) -> None:
+        """Restore the saved state or, if the plan has changed, only its number of steps."""
         plan, saved = state
         if plan == self._plan:
             self.scheduler.load_state_dict(saved)
@@ -106,16 +136,17 @@ class _Schedule:
     def can_step(self) -> bool:
         """Whether calling ``step()`` repeatedly gives the rates that the script would get."""
         torch = sys.modules.get("torch")
-        if torch is None or not self._is_alone:
+        if torch is None or not self._is_only_scheduler:
             return False
         return isinstance(self.scheduler, torch.optim.lr_scheduler.LRScheduler)
 
-    def fast_forward(self, from_epochs: float, to_epochs: float) -> None:
-        # The script may take a step in each epoch, or in each batch.
-        steps_taken = _position(self.scheduler.state_dict()) - _position(self._start)
-        self._step(round(steps_taken * to_epochs / from_epochs) - steps_taken)
+    @property
+    def steps_taken(self) -> int:
+        """The scheduler's steps since the start of the job."""
+        return _position(self.scheduler.state_dict()) - _position(self._start)
 
     def _replay(self, saved: Any) -> None:
+        """Reset the scheduler and its rates, and step it as far as the saved state had come."""
         scheduler = self.scheduler
         if not self.can_step:
             raise TaskRefusedError(
@@ -125,22 +156,24 @@ class _Schedule:
         for group, start in zip(scheduler.optimizer.param_groups, self._start_groups, strict=True):
             group.update(deepcopy(start))
         scheduler.load_state_dict(deepcopy(self._start))
-        self._step(_position(saved) - _position(self._start))
+        self.step(_position(saved) - _position(self._start))
 
-    def _step(self, steps: int) -> None:
+    def step(self, steps: int) -> None:
+        """Step the scheduler this many times, without its optimizer."""
         with warnings.catch_warnings():
-            # A step of the scheduler before one of the optimizer.
+            # PyTorch warns if a scheduler steps before its optimizer has.
             warnings.filterwarnings("ignore", "Detected call of")
             for _ in range(steps):
                 self.scheduler.step()
 
 
 def _is_scheduler(value: object) -> bool:
+    """Return whether a value steps the settings of an optimizer, without being one itself."""
     inner = _unwrap(value)
     return (
         hasattr(getattr(inner, "optimizer", None), "param_groups")
         and hasattr(inner, "step")
-        and not hasattr(inner, "param_groups")
+        and not hasattr(inner, "param_groups")  # a wrapper around an optimizer has these
         and not is_from_opacus(inner)  # it schedules the noise or the clipping, not the rate
     )
 

@@ -5,8 +5,10 @@ PyTorch is used only if the script has imported it.
 
 from __future__ import annotations
 
+import pickle
 import random
 import sys
+from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -61,10 +63,23 @@ def has_state(value: Any) -> bool:
     return _find_parts(unwrap_loader(value)) is not None
 
 
+class _Kind(Enum):
+    """The kinds of parts, in the order in which they are restored.
+
+    The generators come last, because restoring a position in the data may draw from any of them.
+    """
+
+    POSITION = auto()
+    OTHER = auto()
+    GENERATOR = auto()
+
+
 class _Part(NamedTuple):
+    """How to read and restore one piece of the state."""
+
     get: Callable[[], Any]
     set: Callable[[Any], object]
-    is_position: bool = False
+    kind: _Kind = _Kind.OTHER
 
 
 class ClientState:
@@ -80,35 +95,57 @@ class ClientState:
         self._files = files
         # The modules of the global generators have the same accessors as a generator.
         self._parts = _parts_of_all([*objects, random, np.random])
-        # Positions come first, because restoring one may draw from any of the generators.
-        self._parts.sort(key=lambda part: not part.is_position)
+        # The parts are restored in this order; see `_Kind`.
+        self._parts.sort(key=lambda part: part.kind.value)
         if "torch" in sys.modules:
             from fedcore.tasks.torch.devices import get_generator_states, set_generator_states
 
-            self._parts.append(_Part(get_generator_states, set_generator_states))
+            self._parts.append(_Part(get_generator_states, set_generator_states, _Kind.GENERATOR))
         self._accelerators = torch_accelerators()
 
-    def save(self) -> bytes:
-        """Return the state."""
-        values = [part.get() for part in self._parts]
-        return dump_state((self._accelerators, values), self._files)
+    def save(self, *, is_within_pass: bool = False) -> bytes:
+        """Return the state.
+
+        Within a pass, it lacks the positions of the data, which that pass reaches by itself.
+        """
+        values = {
+            number: part.get()
+            for number, part in enumerate(self._parts)
+            if not (is_within_pass and part.kind is _Kind.POSITION)
+        }
+        return dump_state((self._accelerators, len(self._parts), values), self._files)
 
     def load(self, saved: bytes) -> None:
         """Restore what `save` has returned, also on a machine with other devices."""
-        accelerators, values = load_state(saved, self._files)
-        if len(values) != len(self._parts):
+        accelerators, part_count, values = load_state(saved, self._files)
+        if part_count != len(self._parts):
             raise TaskSetupError(
                 "the script passes different objects to its loop than in earlier rounds; undo "
                 "that, or start a new run"
             )
-        for part, value in zip(self._parts, values, strict=True):
+        for number, value in values.items():
             if accelerators == self._accelerators:
-                part.set(value)
+                self._parts[number].set(value)
             else:
-                _restore_on_other_devices(part, value)
+                _restore_on_other_devices(self._parts[number], value)
+
+    def save_data_order(self) -> bytes:
+        """Return the state of all that may decide the order of the next pass over the data."""
+        return pickle.dumps([part.get() for part in self._order_parts()])
+
+    def load_data_order(self, saved: bytes) -> None:
+        """Restore what `save_data_order` has returned."""
+        values = pickle.loads(saved)  # noqa: S301 - the script's own state
+        for part, value in zip(self._order_parts(), values, strict=True):
+            part.set(value)
+
+    def _order_parts(self) -> list[_Part]:
+        """Return the parts that may decide the order of the data: positions and generators."""
+        return [part for part in self._parts if part.kind is not _Kind.OTHER]
 
 
 def _restore_on_other_devices(part: _Part, state: Any) -> None:
+    """Restore a state that was saved with other accelerators, on the part's current devices."""
     # A GradScaler has no state without a GPU, and with one it refuses to load none.
     is_empty = isinstance(state, dict) and not state
     if not is_empty:
@@ -123,7 +160,12 @@ def _generator_part(generator: Any) -> _Part:
         if kind in states:
             generator.set_state(states[kind])
 
-    return _Part(lambda: {kind: generator.get_state()}, restore)
+    return _Part(lambda: {kind: generator.get_state()}, restore, _Kind.GENERATOR)
+
+
+def _attribute_part(owner: Any, name: str) -> _Part:
+    """Return the part of an attribute that holds the state of a generator."""
+    return _Part(partial(getattr, owner, name), partial(setattr, owner, name), _Kind.GENERATOR)
 
 
 def _find_parts(value: Any) -> list[_Part] | None:
@@ -131,25 +173,27 @@ def _find_parts(value: Any) -> list[_Part] | None:
     if is_loader(value):
         return _parts_of_all(loader_objects(value))
     if is_fastai_loader(value):
-        # It replaces its generator in each epoch.
-        return [_Part(partial(getattr, value, "rng"), partial(setattr, value, "rng"))]
+        # It replaces its generator in each epoch, so the attribute itself is saved.
+        return [_attribute_part(value, "rng")]
     if is_torch(value, "Generator"):
         return [_generator_part(value)]
     if is_from_opacus(value) and not is_torch(value, "nn.Module"):
         value = OpacusState(value)
     position = find_position(value)
     if position is not None:
-        return [_Part(position.save, position.restore, is_position=True)]
+        return [_Part(position.save, position.restore, _Kind.POSITION)]
     for getter, setter in _ACCESSORS.items():
         if hasattr(value, getter) and hasattr(value, setter):
-            return [_Part(getattr(value, getter), getattr(value, setter))]
+            # The other accessors are those of random number generators.
+            kind = _Kind.OTHER if getter == "state_dict" else _Kind.GENERATOR
+            return [_Part(getattr(value, getter), getattr(value, setter), kind)]
     if isinstance(value, np.random.Generator):
-        bits = value.bit_generator
-        return [_Part(partial(getattr, bits, "state"), partial(setattr, bits, "state"))]
+        return [_attribute_part(value.bit_generator, "state")]
     return None
 
 
 def _parts_of_all(objects: Sequence[Any]) -> list[_Part]:
+    """Return the parts of all objects, or raise `TaskSetupError` if one has no readable state."""
     parts = []
     for value in objects:
         value_parts = _find_parts(value)

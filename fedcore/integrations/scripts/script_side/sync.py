@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from fedcore.integrations.scripts.script_side.link import current_job
 from fedcore.integrations.scripts.script_side.loaders import unwrap_loaders
-from fedcore.integrations.scripts.script_side.loop import Loop, current_job, current_loop
+from fedcore.integrations.scripts.script_side.loop import Loop, current_loop
 from fedcore.integrations.scripts.script_side.schedules import with_schedules, without_schedules
 from fedcore.integrations.scripts.script_side.state import has_state
 from fedcore.tasks.errors import TaskRefusedError
@@ -15,6 +16,9 @@ if TYPE_CHECKING:
 
     from fedcore.tasks.task import Evaluated
     from fedcore.tasks.torch.sharing import Share
+
+_CALLS_AFTER_STEPS = 2
+"""The further calls of `sync` that are allowed once a job by steps is over."""
 
 
 class Synced:
@@ -51,6 +55,7 @@ class Synced:
     ) -> None:
         self._model = model
         self._objects = tuple(objects)
+        # `_SyncLoop` uses this to find out which results the script has ignored.
         self._unread = {"model", "objects", "epochs"}
         self._epochs = epochs
         self.rounds = rounds
@@ -94,7 +99,8 @@ def sync(
     """Exchange the model for the global one. If the script runs alone, only count the calls.
 
     Inside `epochs`, call ``sync(model)`` after an epoch's training. The validation and checkpoints
-    that follow then see the global model, in the last epoch of each round.
+    that follow then see the global model, in the last epoch of each round. In a job by steps, it
+    may also end the body of a loop over `batches`. It exchanges the model at a round's last step.
 
     Without `epochs`, call it once before training, which loads the global model and restores the
     objects, and then at the end of each epoch, after the scheduler's step. An epoch is whatever the
@@ -151,7 +157,7 @@ def sync(
     job = current_job()
     if job is None:
         EpochsAlone.done += 1
-        return Synced(model, objects, EpochsAlone.done, EpochsAlone.done)
+        return Synced(model, objects, epochs=EpochsAlone.done, rounds=EpochsAlone.done)
 
     loop = current_loop()
     if loop is None:
@@ -165,11 +171,8 @@ def sync(
     # The call is inside `fedcore.epochs`.
     _check_passed_before(objects, loop.objects)
     check_loads_in_place(loop)
-    if loop.running:
-        loop.pause()
-    # A loop that has not paused counts the epoch only at the end of its body.
-    epochs = loop.epochs if loop.is_global else loop.epochs + 1
-    return _result(loop, objects, epochs)
+    loop.pause()
+    return _result(loop, objects)
 
 
 def check_loads_in_place(loop: Loop) -> None:
@@ -185,7 +188,7 @@ def _update_options(
     loop: Loop, samples: int | None, evaluate: Any, share: Share | None, agree: Any
 ) -> None:
     """Apply the options of a call that is not the first."""
-    # The worker has registered with these.
+    # The worker has registered with these options, so a later call cannot introduce one.
     for name, value in {"evaluate": evaluate, "share": share, "agree": agree}.items():
         if value is not None and getattr(loop, name) is None:
             raise TaskRefusedError(f"pass {name} to fedcore.epochs or the first fedcore.sync")
@@ -207,10 +210,16 @@ def _check_passed_before(objects: Sequence[Any], earlier: Sequence[Any]) -> None
             )
 
 
-def _result(loop: Loop, objects: Sequence[Any], epochs: int) -> Synced:
-    model = loop.model.value
+def _result(loop: Loop, objects: Sequence[Any]) -> Synced:
+    """Return the result of `sync` at the loop's current position."""
+    position = loop.position
     return Synced(
-        model, objects, epochs, loop.rounds, is_global=loop.is_global, is_over=loop.is_over
+        loop.model.value,
+        objects,
+        position.epoch,
+        position.rounds,
+        is_global=loop.is_global,
+        is_over=loop.is_over,
     )
 
 
@@ -247,7 +256,8 @@ class _SyncLoop(Loop):
         passed = unwrap_loaders(list(filter(has_state, objects)))
         self._plain = _PlainValues(objects)
         self._last_result: Synced | None = None
-        stateful = [self._plain, *with_schedules(passed, job.epochs)]
+        self._calls = 0
+        stateful = [self._plain, *with_schedules(passed, job.length)]
         super().__init__(
             model, *stateful, samples=samples, evaluate=evaluate, share=share, agree=agree
         )
@@ -262,18 +272,22 @@ class _SyncLoop(Loop):
         self._check_ends()
 
         self._plain.by_position = plain
-        self.advance()
+        if self.is_between_steps:
+            self.sync_between_steps()
+        else:
+            self.advance()
+        self._calls += 1
 
         # The loop may have restored earlier plain values, which replace those that were passed.
         restored = dict(enumerate(objects)) | self._plain.by_position
-        self._last_result = _result(self, list(restored.values()), self.epochs)
+        self._last_result = _result(self, list(restored.values()))
         return self._last_result
 
     @property
     def follows_epochs(self) -> bool:
         """Whether the script has read `Synced.epochs` after its latest call, and not only once."""
         assert self._last_result is not None
-        return self.epochs_run > 0 and "epochs" not in self._last_result._unread  # noqa: SLF001 - not for users
+        return self._calls > 1 and "epochs" not in self._last_result._unread  # noqa: SLF001 - not for users
 
     def _check_result_was_used(self) -> None:
         """Refuse a script that has trained on with its local arrays instead of the new ones."""
@@ -291,7 +305,13 @@ class _SyncLoop(Loop):
         A script that is as long as the job has epochs left if it was restarted or has missed
         rounds. It may run them, and gets the final model again after each.
         """
-        if self.is_over and self.epochs_run >= (self.job.epochs or 0):
+        knows_job_is_over = self._last_result is not None and self._last_result.is_over
+        if self.job.steps:
+            # Allow for calls in the last batch, after the batches, and after the loop.
+            limit: float = self.position.epoch + _CALLS_AFTER_STEPS
+        else:
+            limit = self.job.epochs or 0
+        if knows_job_is_over and self.epochs_run >= limit:
             raise TaskRefusedError(
                 "the script trains on after the job's last round; size its loop with {epochs}, or "
                 "stop when fedcore.sync(...).is_over"

@@ -3,28 +3,33 @@
 from __future__ import annotations
 
 import sys
-import warnings
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
 
-from fedcore.integrations.scripts.checks.loop_checks import LoopChecks
+from fedcore.integrations.scripts.checks.loop_checks import LoopChecks, find_optimizers
 from fedcore.integrations.scripts.checks.saved_models import MARKER_VALUES, choose_marker_tensor
 from fedcore.integrations.scripts.opacus import is_from_opacus
-from fedcore.integrations.scripts.script_side.fedprox import ProximalHook
+from fedcore.integrations.scripts.script_side import step_hooks
 from fedcore.integrations.scripts.script_side.model import ScriptModel
 from fedcore.integrations.scripts.script_side.optimizers import AddedGroups, PendingGradients
+from fedcore.protocol.reasons import ModelWarning
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.torch.fedprox import ProximalTerm
 from fedcore.tasks.torch.precision import half_precision_parameters
+from fedcore.tasks.torch.scaffold import ControlVariates, has_control_variates
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing, default_share
 from fedcore.tasks.torch.state import list_names, named_tensors, tensor_roles, to_array, to_state
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
-    from fedcore.tasks.task import Weights
+    from torch.optim import Optimizer
+
+    from fedcore.tasks.local_round import GradientRule, LocalRound
+    from fedcore.tasks.task import Weights, Work
 
 _SHARDING_CLASSES = {"FullyShardedDataParallel", "FSDPModule", "DTensor", "ShardedTensor"}
 
@@ -44,6 +49,8 @@ class TorchModel(ScriptModel):
                 "the model has lazy layers without weights; run it on one batch before the loop"
             )
         self._module = module
+
+        # Sort the tensors into those that are sent, those that stay here, and frozen ones.
         tensors = named_tensors(module)
         self._names = set(tensors)
         if share is None:
@@ -56,29 +63,70 @@ class TorchModel(ScriptModel):
         self.frozen = self._sharing.frozen
         self.roles = _roles(module, self._sharing.sent, objects)
 
-        # A tensor without a role is a parameter that is trained.
+        # Roles mark exceptions, such as buffers. A tensor without one is a trained parameter.
         self._trained = {
             name: tensors[name] for name in self._sharing.sent if name not in self.roles
         }
         self._checks = LoopChecks(module, objects, self._trained)
-        self._proximal: ProximalHook | None = None
         self._gradients = PendingGradients(module)
         optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
         self._groups = [AddedGroups(module, optimizer) for optimizer in optimizers]
 
-        half_names = list(half_precision_parameters(module))
-        if half_names:
-            warnings.warn(
-                f"{len(half_names)} trained parameters, such as {half_names[0]}, are stored in "
-                "half precision, which rounds small steps away; keep them in float32 and use "
-                "mixed precision",
-                stacklevel=1,
-            )
+        self.local_round: LocalRound | None = None
+        self._counted_optimizers = find_optimizers(optimizers[:1])
+        """The first optimizer, with those that it wraps."""
+        self._scalers = _find_scalers(objects)
+        self._on_step: Callable[[], None] = lambda: None
+        # From now on, each step of an optimizer calls `before_step` and `after_step`.
+        step_hooks.listeners().add(self)
 
-    def use_proximal_term(self, mu: float) -> None:
-        """Train with FedProx unless ``mu`` is 0."""
+    def check_proximal_term(self, mu: float) -> None:
+        """Accept any coefficient of FedProx, which works with every PyTorch model."""
+
+    def gradient_rules(self, work: Work, mu: float, state: Weights) -> list[GradientRule]:
+        """Return FedProx and SCAFFOLD, if the job has them.
+
+        They keep arrays with the shapes and dtypes of the parameters in ``state``.
+        """
+        rules: list[GradientRule] = []
         if mu:
-            self._proximal = ProximalHook(self._trained.values(), mu)
+            rules.append(ProximalTerm(self._trained.values(), mu))
+        if has_control_variates(work):
+            rules.append(ControlVariates(named_tensors(self._module), work, state))
+        return rules
+
+    def follow(self, local_round: LocalRound | None) -> None:
+        """Apply the rules of a round to the script's steps from now on, or no rules."""
+        self.local_round = local_round
+
+    def report_steps(self, on_step: Callable[[], None]) -> bool:
+        """Call ``on_step`` after each step of the first optimizer; return whether there is one."""
+        self._on_step = on_step
+        # A script counts a step that its scaler has skipped, and so does its scheduler.
+        for scaler in self._scalers:
+            step_hooks.report_skipped_steps(scaler, self._count_step)
+        return bool(self._counted_optimizers)
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Check what has happened to the weights since the last step."""
+        self._checks.erasure.before_step(optimizer)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Check and count a step."""
+        self._gradients.after_step(optimizer)
+        self._checks.after_step(optimizer)
+        self._count_step(optimizer)
+
+    def _count_step(self, optimizer: Optimizer) -> None:
+        """Report a step to the loop if it is one of the first optimizer."""
+        if any(optimizer is counted for counted in self._counted_optimizers):
+            self._on_step()
+
+    def warnings(self) -> set[ModelWarning]:
+        """Return what is wrong with the model before any training."""
+        if half_precision_parameters(self._module):
+            return {ModelWarning.HALF_PRECISION}
+        return set()
 
     def must_change(self, rounds: int) -> bool:  # noqa: ARG002 - a warm-up may start at a rate of 0
         """Return whether an optimizer has stepped parameters that the script has not passed."""
@@ -95,11 +143,11 @@ class TorchModel(ScriptModel):
             A frozen tensor has changed, or tensors were added or removed, so these tensors no
             longer describe the model.
         """
-        changed = self._names ^ named_tensors(self._module).keys()
-        if changed:
+        added_or_removed = self._names ^ named_tensors(self._module).keys()
+        if added_or_removed:
             raise TaskRefusedError(
-                f"the loop has added or removed tensors of the model: {list_names(changed)}; do "
-                "that before the loop"
+                "the loop has added or removed tensors of the model: "
+                f"{list_names(added_or_removed)}; do that before the loop"
             )
         self._frozen.check()
         return self._arrays(self._sharing.sent)
@@ -107,14 +155,10 @@ class TorchModel(ScriptModel):
     def load(self, weights: Weights) -> None:
         """Copy arrays with the names, shapes and dtypes of `weights` into the module."""
         self._sharing.load(weights, {})
-        if self._proximal is not None:
-            self._proximal.after_load()
         self._checks.after_load()
 
     def before_send(self) -> list[str]:
         """Check a round's training, and return the names of the tensors that should change."""
-        if self._proximal is not None:
-            self._proximal.before_send()
         return self._checks.before_send()
 
     def has_stepped(self) -> bool:
@@ -180,8 +224,7 @@ class TorchModel(ScriptModel):
     def release(self) -> None:
         """Leave the model to the code after the loop."""
         self._checks.stop()
-        if self._proximal is not None:
-            self._proximal.remove()
+        step_hooks.listeners().discard(self)
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
@@ -217,11 +260,19 @@ class TorchModel(ScriptModel):
             to_state(self._module, state["personal"], partial=True)
 
     def _arrays(self, names: Sequence[str]) -> Weights:
+        """Return the module's tensors of these names as arrays."""
         tensors = named_tensors(self._module) if names else {}
         return {name: to_array(tensors[name]) for name in names}
 
 
+def _find_scalers(objects: Sequence[Any]) -> list[Any]:
+    """Return the ``GradScaler`` objects, also those in Accelerate's optimizers and in plugins."""
+    candidates = [*objects, *(getattr(value, "scaler", None) for value in objects)]
+    return [value for value in candidates if hasattr(value, "unscale_") and value.is_enabled()]
+
+
 def _marker(tensor: torch.Tensor) -> bytes:
+    """Return the raw bytes of a tensor's first values."""
     values = tensor.detach().flatten()[:MARKER_VALUES]
     return values.cpu().contiguous().view(torch.uint8).numpy().tobytes()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, TypeVar
 
-from fedcore.integrations.scripts.script_side.loop import current_job
+from fedcore.integrations.scripts.script_side.link import current_job
 from fedcore.integrations.scripts.trainers.training import refuse
 
 if TYPE_CHECKING:
@@ -23,12 +23,14 @@ _TRAINER_CLASSES = {
 }
 
 
-def federate(trainer: _T, *, share: Share | None = None, agree: object = None) -> _T:
+def federate(
+    trainer: _T, *, samples: int | None = None, share: Share | None = None, agree: object = None
+) -> _T:
     """Let a trainer's next ``train()`` or ``fit()`` take part in the job that runs this script.
 
     Without a job, do nothing.
 
-    The call then lasts for the whole job, whatever number of epochs the script asks for. Between
+    The call then lasts for the whole job, whatever epochs or steps the script asks for. Between
     rounds, the global model is loaded and evaluated on the trainer's validation data; at the end,
     the model holds the final global model. The optimizer, the schedule and the order of the data
     continue from round to round, and survive a restart. The trainers of Hugging Face and Lightning
@@ -38,6 +40,9 @@ def federate(trainer: _T, *, share: Share | None = None, agree: object = None) -
     ----------
     trainer : transformers.Trainer, lightning.Trainer or keras.Model
         The object whose ``train()`` or ``fit()`` the script calls next.
+    samples : int, optional
+        This worker's weight in the mean, such as its number of tokens. By default, the length of
+        its training data, or for a stream, the rows of a round.
     share : "all", "trainable", patterns, or callable (name, tensor) -> bool, optional
         Which tensors of a PyTorch model are sent; see `fedcore.epochs`. Of a Keras model, all
         weights are sent.
@@ -61,20 +66,21 @@ def federate(trainer: _T, *, share: Share | None = None, agree: object = None) -
     job = current_job()
     if job is None:
         return trainer
+    options = {"samples": samples, "share": share, "agree": agree}
     # Each module imports its framework.
     if package == "transformers":
         from fedcore.integrations.scripts.trainers import transformers
 
-        transformers.federate(trainer, share=share, agree=agree)
+        transformers.federate(trainer, options)
     elif package == "keras":
         from fedcore.integrations.scripts.trainers import keras
 
         refuse(job.processes > 1, "Keras with several processes", "remove task.script.processes")
-        keras.federate(trainer, share=share, agree=agree)
+        keras.federate(trainer, options)
     else:
         from fedcore.integrations.scripts.trainers import lightning
 
-        lightning.federate(trainer, package, share=share, agree=agree)
+        lightning.federate(trainer, package, options)
     return trainer
 
 

@@ -1,4 +1,4 @@
-"""Run one ``fit()`` of a Keras 3 model for the epochs of a job."""
+"""Run one ``fit()`` of a Keras 3 model for the length of a job."""
 
 # Keras has no public interface for the counter that orders the data, or for listing nested layers.
 # ruff: noqa: SLF001
@@ -21,21 +21,22 @@ from keras.src.trainers.data_adapters import array_slicing, get_data_adapter
 from xxhash import xxh3_128_hexdigest
 
 from fedcore.integrations.scripts.script_side.loaders import is_loader, loader_samples
+from fedcore.integrations.scripts.trainers.keras_data import JobAdapter
 from fedcore.integrations.scripts.trainers.training import (
     EARLY_STOPPING,
-    NO_LENGTH,
     REPLACES_GLOBAL_MODEL,
     RESUMING,
+    Refusals,
     Schedule,
     Training,
-    job_epochs,
-    refuse,
     refuse_stop,
+    trainer_job,
     worker_folder,
 )
 from fedcore.tasks import Evaluated
 
 if TYPE_CHECKING:
+    from fedcore.integrations.scripts.messages import ScriptSnapshot
     from fedcore.tasks.task import Weights
 
 _GLOBAL_GENERATOR = "global_seed_generator"
@@ -43,7 +44,7 @@ _CALLBACK_STATE = ("best", "wait", "cooldown_counter")
 """The attributes in which Keras's callbacks remember earlier epochs."""
 
 
-def federate(model: Any, **options: Any) -> None:
+def federate(model: Any, options: dict[str, Any]) -> None:
     """Make ``model.fit()`` take part in the job. ``options`` are passed to `Training`."""
     fit = model.fit
 
@@ -52,12 +53,13 @@ def federate(model: Any, **options: Any) -> None:
         call.apply_defaults()
         arguments = dict(call.arguments)
         arguments["callbacks"] = arguments["callbacks"] or []
-        _check_options(model, arguments)
+        x, adapter = _take_training_data(model, arguments)
+        _check_options(model, adapter, arguments)
         checkpoints = _write_to_worker_folder(arguments["callbacks"])
-        x, adapter = _take_training_data(arguments)
-        epochs = _KerasEpochs(model, adapter, x, arguments, options)
+        job_callbacks = _KerasEpochs(model, adapter, x, arguments, options)
+        # The job decides how many epochs there are: its callbacks end this endless `fit`.
         with suppress(_NoEpochsError):
-            fit(adapter, **arguments | {"epochs": sys.maxsize, "callbacks": epochs})
+            fit(adapter, **arguments | {"epochs": sys.maxsize, "callbacks": job_callbacks})
         for path, checkpoint in checkpoints.items():
             _save_global_model(model, checkpoint, path)
         return model.history
@@ -65,16 +67,28 @@ def federate(model: Any, **options: Any) -> None:
     model.fit = federated_fit
 
 
-def _check_options(model: Any, arguments: dict[str, Any]) -> None:
-    refuse(arguments["initial_epoch"], "initial_epoch", RESUMING)
+def _check_options(model: Any, adapter: JobAdapter, arguments: dict[str, Any]) -> None:
+    """Raise `TaskRefusedError` if ``fit`` has options that a job cannot follow."""
+    refusals = Refusals()
+    refusals.add(arguments["initial_epoch"], "initial_epoch", RESUMING)
     for callback in arguments["callbacks"]:
-        refuse(isinstance(callback, keras.callbacks.BackupAndRestore), "BackupAndRestore", RESUMING)
-        refuse(isinstance(callback, keras.callbacks.EarlyStopping), "EarlyStopping", EARLY_STOPPING)
-    for name in ("steps_per_epoch", "validation_steps"):
-        refuse(
-            arguments[name], name, "each epoch must cover the data; remove it, or pass less data"
-        )
-    refuse(getattr(_optimizer(model), "use_ema", False), "use_ema", REPLACES_GLOBAL_MODEL)
+        resumes = isinstance(callback, keras.callbacks.BackupAndRestore)
+        refusals.add(resumes, "BackupAndRestore", RESUMING)
+        stops_early = isinstance(callback, keras.callbacks.EarlyStopping)
+        refusals.add(stops_early, "EarlyStopping", EARLY_STOPPING)
+    refusals.add_stream(adapter.is_stream)
+    refusals.add(
+        arguments["validation_steps"],
+        "validation_steps",
+        "an evaluation must cover its data; remove it, and pass less data",
+    )
+    refusals.add(
+        adapter.needs_position and not adapter.can_position,
+        "workload.steps or steps_per_epoch",
+        "they need the backend jax or torch, and steps_per_execution=1",
+    )
+    refusals.add(getattr(_optimizer(model), "use_ema", False), "use_ema", REPLACES_GLOBAL_MODEL)
+    refusals.check()
 
 
 def _optimizer(model: Any) -> Any:
@@ -83,10 +97,10 @@ def _optimizer(model: Any) -> Any:
     return getattr(optimizer, "inner_optimizer", optimizer)
 
 
-def _take_training_data(arguments: dict[str, Any]) -> tuple[Any, Any]:
+def _take_training_data(model: Any, arguments: dict[str, Any]) -> tuple[Any, JobAdapter]:
     """Remove the training data from the arguments of ``fit``, and return its inputs and adapter.
 
-    ``fit`` would create the adapter itself, but its counter of epochs has to be restored.
+    ``fit`` would create the adapter itself, but the job has to say where an epoch begins.
     """
     x = arguments.pop("x")
     y = arguments.pop("y")
@@ -104,8 +118,7 @@ def _take_training_data(arguments: dict[str, Any]) -> tuple[Any, Any]:
         shuffle=arguments["shuffle"],
         class_weight=arguments.pop("class_weight"),
     )
-    refuse(adapter.num_batches is None, "data without a length", NO_LENGTH)
-    return x, adapter
+    return x, JobAdapter(adapter, arguments.pop("steps_per_epoch"), model.steps_per_execution)
 
 
 def _count_samples(x: Any) -> int:
@@ -117,11 +130,18 @@ def _count_samples(x: Any) -> int:
     first_input = keras.tree.flatten(x)[0]
     if hasattr(first_input, "shape"):
         return int(first_input.shape[0])
+    # Any other dataset has to be read to its end.
     return sum(_count_samples(batch) for batch in x)
 
 
 def _to_array(variable: Any) -> Any:
     return np.array(keras.ops.convert_to_numpy(variable))
+
+
+def _fetch_variables(model: Any) -> None:
+    """Bring a model's variables up to date. During an epoch, JAX keeps their values elsewhere."""
+    if hasattr(model, "jax_state_sync"):
+        model.jax_state_sync()
 
 
 class _Weights:
@@ -143,31 +163,36 @@ class _Weights:
 
     def state_dict(self) -> Weights:
         """Return copies of the weights, with the shapes and dtypes of the model's variables."""
+        _fetch_variables(self._model)
         return {name: _to_array(variable) for name, variable in self._variables.items()}
 
     def load_state_dict(self, weights: Weights) -> None:
         """Assign arrays with the names, shapes and dtypes of `state_dict`."""
-        scalers = [
+        normalizers = [
             layer for layer in self._layers() if isinstance(layer, keras.layers.Normalization)
         ]
-        before = _values(scalers)
+        before = _values(normalizers)
         for name, variable in self._variables.items():
             variable.assign(np.array(weights[name]))
-        # The layers compute with copies of their variables, which compiled functions hold as
-        # constants.
-        if _values(scalers) != before:
-            for layer in scalers:
+        # Normalization layers compute with copies of their variables, which compiled functions hold
+        # as constants. If the variables have changed, renew the copies and compile again.
+        if _values(normalizers) != before:
+            for layer in normalizers:
                 layer.finalize_state()
             self._model.make_train_function(force=True)
             self._model.make_test_function(force=True)
             self._model.make_predict_function(force=True)
 
     def fingerprint(self) -> str:
-        """Return a hash of what preprocessing layers keep outside their weights, if anything."""
+        """Return a hash of what preprocessing layers keep outside their weights, if anything.
+
+        Sites whose hashes differ would feed different inputs to the same weights.
+        """
         tables = []
         for layer in self._layers():
             if hasattr(layer, "get_vocabulary"):
                 tables.append(layer.get_vocabulary())
+            # These belong to Discretization and Normalization.
             for name in ("bin_boundaries", "input_mean", "input_variance"):
                 tables.append(getattr(layer, name, None))  # noqa: PERF401 - reads better
         values = [np.asarray(table).tolist() for table in tables if table is not None]
@@ -197,6 +222,47 @@ class _NoEpochsError(Exception):
     """The job has ended without an epoch for this process, as after a restart in the last round."""
 
 
+class _KerasTraining(Training):
+    """Adds the counters and metrics of Keras to the loop."""
+
+    def __init__(self, epochs: _KerasEpochs, *args: Any, **kwargs: Any) -> None:
+        self._epochs = epochs
+        super().__init__(_Weights(epochs.model), *args, **kwargs)
+
+    def rows_per_step(self) -> int:
+        return (self._epochs.adapter.batch_size or 1) * _batches_per_step(self._epochs.model)
+
+    def skip_steps(self, steps: int) -> None:
+        super().skip_steps(steps)
+        model = self._epochs.model
+        self._advance_schedule(steps * _batches_per_step(model) * model.steps_per_execution)
+
+    def _advance_schedule(self, batches: int) -> None:
+        """Move the optimizer's learning rate schedule, if it has one, past so many batches."""
+        model = self._epochs.model
+        optimizer = _optimizer(model)
+        if callable(optimizer._learning_rate):
+            _fetch_variables(model)
+            optimizer._iterations.assign_add(batches)
+
+    def skip_epochs(self, start: int, end: int) -> None:
+        self._advance_schedule((end - start) * (self._epochs.adapter.batches_per_epoch or 0))
+        # A callback may derive each rate from the previous one.
+        for epoch in range(start, end):
+            for callback in self._epochs.callbacks:
+                if isinstance(callback, keras.callbacks.LearningRateScheduler):
+                    callback.on_epoch_begin(epoch)
+
+    def collect(self) -> ScriptSnapshot:
+        self._epochs.pass_on_logs()
+        return super().collect()
+
+
+def _batches_per_step(model: Any) -> int:
+    """Return the number of batches whose gradients the optimizer accumulates for one step."""
+    return int(_optimizer(model).gradient_accumulation_steps or 1)
+
+
 class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras is not installed for the type checker
     """Starts and ends the epochs of ``fit`` as the job says.
 
@@ -204,7 +270,12 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
     """
 
     def __init__(
-        self, model: Any, adapter: Any, x: Any, arguments: dict[str, Any], options: dict[str, Any]
+        self,
+        model: Any,
+        adapter: JobAdapter,
+        x: Any,
+        arguments: dict[str, Any],
+        options: dict[str, Any],
     ) -> None:
         super().__init__(
             arguments["callbacks"],
@@ -212,14 +283,20 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
             add_progbar=arguments["verbose"] != 0,
             model=model,
             verbose=arguments["verbose"],
-            epochs=math.ceil(job_epochs()),
-            steps=adapter.num_batches,
+            epochs=math.ceil(trainer_job().epochs or arguments["epochs"]),
+            steps=adapter.batches_per_epoch,
         )
-        self._adapter = adapter
+        self.adapter = adapter
         self._arguments = arguments
         self._options = options
-        self._samples = _count_samples(x)
+        self._samples = None if adapter.is_stream else _count_samples(x)
         self._loaders = [x] if is_loader(x) else []
+        self._unreported_logs: Any = None
+        """Keras's latest logs, or None if the job has already got them."""
+        self._batches_in_logs = 0
+        """How many batches the means in those logs cover."""
+        self._reported = (0, 0.0)
+        """How many of this epoch's batches the job has got the loss of, and their mean."""
 
     def on_train_begin(self, logs: Any = None) -> None:
         """Join the job, and wait for the first epoch."""
@@ -229,72 +306,101 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         if not model.optimizer.built:
             model.optimizer.build(model.trainable_variables)
         has_validation_data = self._arguments["validation_data"] is not None
-        self._training = Training(
-            _Weights(model),
+        # Give the loop this number only if an epoch can begin at any step, which it then assumes.
+        steps_per_epoch = None
+        if self.adapter.can_position and self.adapter.batches_per_epoch:
+            steps_per_epoch = max(self.adapter.batches_per_epoch // _batches_per_step(model), 1)
+        self._training = _KerasTraining(
+            self,
             [self, *self._loaders],
-            self._schedule(),
+            self._schedules(),
+            steps_per_epoch,
+            self._options,
             samples=self._samples,
             evaluate=self._evaluate if has_validation_data else None,
-            **self._options,
         )
-        self._training.on_skip = self._skip_epochs
         self._epochs = iter(self._training)
         self._epoch = next(self._epochs, None)
         # Keras looks at stop_training only after it has trained.
         if self._epoch is None:
-            self.on_train_end({})
-            raise _NoEpochsError
+            self._end_without_epoch()
 
-    def _schedule(self) -> Schedule | None:
+    def _end_without_epoch(self) -> None:
+        """Leave ``fit`` by an exception, because Keras would otherwise train one more epoch."""
+        self.on_train_end({})
+        raise _NoEpochsError
+
+    def _schedules(self) -> list[Schedule]:
+        """Return the length of the schedule, if a callback or the optimizer has one."""
         has_scheduler = any(
             isinstance(callback, keras.callbacks.LearningRateScheduler)
             for callback in self.callbacks
         )
         if has_scheduler or callable(_optimizer(self.model)._learning_rate):
-            return Schedule("epochs", self._arguments["epochs"])
-        return None
-
-    def _skip_epochs(self, start: float, end: float) -> None:
-        """Move both kinds of learning rate schedule past the epochs that were left out."""
-        skipped = range(round(start), round(end))
-        optimizer = _optimizer(self.model)
-        if callable(optimizer._learning_rate):
-            optimizer._iterations.assign_add(len(skipped) * self._adapter.num_batches)
-        # A callback may derive each rate from the previous one.
-        for epoch in skipped:
-            for callback in self.callbacks:
-                if isinstance(callback, keras.callbacks.LearningRateScheduler):
-                    callback.on_epoch_begin(epoch)
+            return [Schedule("epochs", self._arguments["epochs"], "epoch")]
+        return []
 
     def on_epoch_begin(self, _epoch: int, logs: Any = None) -> None:
-        """Announce the job's epoch."""
-        self._is_needed = True
+        """Announce the job's epoch, and go to its next batch."""
         super().on_epoch_begin(self._epoch, logs)
+        self._batches_in_logs = 0
+        self._reported = (0, 0.0)
+        # Keras cannot run an epoch without a batch, as when a stream was resumed at its end.
+        while not self.adapter.begin_epoch(self._training):
+            self._training.end_batches()
+            self._epoch = next(self._epochs, None)
+            if self._epoch is None:
+                self._end_without_epoch()
+        # The optimizer accumulates gradients across epochs, so go on from its count of batches.
+        self._batches_seen = int(_to_array(_optimizer(self.model)._iterations))
 
     def on_train_batch_end(self, batch: int, logs: Any = None) -> None:
-        """Report the progress, and end an epoch that is no longer needed."""
+        """Count the batch, and end the epoch if the data or the job says so."""
         super().on_train_batch_end(batch, logs)
         refuse_stop(self.model.stop_training)
-        self._is_needed = self._training.report(min(1.0, (batch + 1) / self._adapter.num_batches))
-        self.model.stop_training = not self._is_needed
+        self._unreported_logs = logs
+        self._batches_in_logs += 1
+        self._batches_seen += self.model.steps_per_execution
+        if self._batches_seen % _batches_per_step(self.model) == 0:
+            self._training.note_step()
+        # This flag makes Keras leave the epoch. `on_epoch_end` clears it, so that `fit` goes on.
+        has_next_batch = self.adapter.end_batch(self._training)
+        self.model.stop_training = not has_next_batch
 
     def on_epoch_end(self, _epoch: int, logs: Any = None) -> None:
         """Wait for the job's next epoch, and end ``fit`` if there is none."""
-        self.model.stop_training = False
-        # Keras tells the adapter only of an epoch that has run to its end.
-        if not self._is_needed:
-            self._adapter.on_epoch_end()
+        self.model.stop_training = False  # `on_train_batch_end` has set it only to end the epoch
+        self.adapter.end_epoch()
         super().on_epoch_end(self._epoch, logs)
         refuse_stop(self.model.stop_training)
-        self._training.log(loss=float(logs["loss"]))
+        self.pass_on_logs()
         self._epoch = next(self._epochs, None)
         self.model.stop_training = self._epoch is None
 
+    def pass_on_logs(self) -> None:
+        """Give the job the metrics of the batches since the last call.
+
+        Keras logs means over the epoch so far. Only for the loss can the earlier part be taken out.
+        """
+        if self._unreported_logs is None:
+            return
+        metrics = {name: _to_array(value) for name, value in self._unreported_logs.items()}
+        metrics = {name: float(value) for name, value in metrics.items() if value.ndim == 0}
+        earlier_batches, earlier_mean = self._reported
+        self._reported = (self._batches_in_logs, metrics.get("loss", 0.0))
+        if "loss" in metrics:
+            # Turn both means into sums, to get the mean of the new batches alone.
+            new_sum = metrics["loss"] * self._batches_in_logs - earlier_mean * earlier_batches
+            metrics["loss"] = new_sum / (self._batches_in_logs - earlier_batches)
+        self._training.log(metrics)
+        self._unreported_logs = None
+
     def _local_variables(self) -> list[Any]:
-        """Return the optimizer's variables and the states of random layers."""
+        """Return the optimizer's variables and the states of random layers and of the metrics."""
+        _fetch_variables(self.model)
         sent = {id(variable) for variable in self.model.weights}
         seeds = [variable for variable in self.model.variables if id(variable) not in sent]
-        return [*self.model.optimizer.variables, *seeds]
+        return [*self.model.optimizer.variables, *seeds, *self.model.metrics_variables]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the local variables, the order of the data, and what the callbacks remember."""
@@ -307,7 +413,8 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         return {
             "generator": None if generator is None else _to_array(generator.state),
             "variables": [_to_array(variable) for variable in self._local_variables()],
-            "order": getattr(self._adapter, "_epoch", 0),
+            "order": self.adapter.order,
+            "reported": self._reported,
             "callbacks": memories,
         }
 
@@ -319,11 +426,14 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
             global_state.set_global_attribute(_GLOBAL_GENERATOR, None)
         else:
             global_seed_generator().state.assign(np.array(state["generator"]))
-        self._adapter._epoch = state["order"]
+        self.adapter.order = state["order"]
+        self._reported = state["reported"]
+        self._batches_in_logs = self._reported[0]
         for callback, memory in zip(self.callbacks, state["callbacks"], strict=True):
             vars(callback).update(memory)
 
     def _evaluate(self) -> Evaluated:
+        """Evaluate the model on the validation data that the script has passed to ``fit``."""
         arguments = self._arguments
         x, y, weights = keras.utils.unpack_x_y_sample_weight(arguments["validation_data"])
         batch_size = arguments["validation_batch_size"] or arguments["batch_size"]
@@ -349,6 +459,7 @@ def _write_to_worker_folder(callbacks: list[Any]) -> dict[str, Any]:
 
 
 def _worker_file(file: str) -> str:
+    """Return where this worker writes what the script directs to a file."""
     path = Path(file)
     return str(Path(worker_folder(str(path.parent)), path.name))
 

@@ -1,37 +1,24 @@
-"""The worker's side of ``task.script``: start the script's processes, and command their loop."""
+"""A script as a task: give it each global model and its client state, and check what it returns."""
 
 from __future__ import annotations
 
-import json
-import math
-import os
-import random
-import shlex
-import socket
-import subprocess
-import sys
-import tempfile
 import weakref
-from contextlib import suppress
-from dataclasses import asdict, replace
-from multiprocessing.connection import Connection, wait
+from dataclasses import replace
 from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore._util.process.log import log_event
 from fedcore._util.text import count
+from fedcore.client.task_profile import ScriptNotes
 from fedcore.integrations.scripts.checks.fitted_buffers import ReplacedBuffers
 from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
 from fedcore.integrations.scripts.messages import (
-    JOB_VARIABLE,
-    Description,
     ScriptCommand,
-    ScriptEnd,
-    ScriptFailure,
-    ScriptJob,
-    ScriptReply,
     ScriptSnapshot,
+    ScriptWork,
+    WaitingPlace,
 )
 from fedcore.integrations.scripts.opacus import StepLedger
 from fedcore.integrations.scripts.project_copy import (
@@ -40,35 +27,24 @@ from fedcore.integrations.scripts.project_copy import (
     writable_folders,
 )
 from fedcore.integrations.scripts.script_side.model import check_shapes
-from fedcore.integrations.scripts.torchrun import (
-    launcher_arguments,
-    launcher_variables,
-    requested_processes,
-)
+from fedcore.integrations.scripts.worker_side.arguments import describe_job
 from fedcore.integrations.scripts.worker_side.checkpoints import ScriptCheckpoints
+from fedcore.integrations.scripts.worker_side.processes import ScriptProcesses
 from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning
+from fedcore.protocol.strategy import CONTROL_PREFIX
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.project_lookup import find_script
-from fedcore.tasks.seeds import current_secret
-from fedcore.tasks.stall_clock_reset import report_progress
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
     from pathlib import Path
 
     from fedcore.integrations.scripts.export.check import ExportedModel
     from fedcore.tasks.context import Context
 
-_POLL_SECONDS = 0.1
-_EXIT_SECONDS = 5
-_ROUNDING = 1e-9
-_WAS_IDLE = "was-idle"
-"""Key of the client state, which is present once a round has trained nothing."""
-_IF_MISSING = {
-    "{epochs}": "the coordinator has not sent it",
-    "{data}": "set FEDCORE_DATA, or the dataset's path in the site's policy",
-}
+_WARNED = "warned/"
+"""Prefix of the keys in the client state that keep a round's warnings through a restart."""
 
 
 def load_script(path: str, search_dir: Path | None) -> Callable[[Context], ScriptTask]:
@@ -91,6 +67,10 @@ class ScriptTask:
         Here and in each method: the script has failed, or does not use its loop as it must.
     """
 
+    # The script refuses the job if it cannot heed these.
+    counts_steps = True
+    adds_proximal_term = True
+
     def __init__(
         self, folder: Path, path: str, context: Context, *, export_to: Sequence[str] = ()
     ) -> None:
@@ -102,7 +82,7 @@ class ScriptTask:
         self._files = ScriptFiles(files)
         self._checkpoints = ScriptCheckpoints(context.state, self._files)
         self.ledger = StepLedger(files.with_name("opacus.json"))
-        self._job = _describe_job(path, context, files)
+        self._job = describe_job(path, context, files)
         if export_to:
             self._job = replace(self._job, writable=list(export_to), is_export=True)
         self.exported: ExportedModel | None = None
@@ -111,31 +91,24 @@ class ScriptTask:
             require_confinement()
             self._folder = copy_project(folder, context.state_dir, context.data_dir)
             self._job = replace(self._job, writable=writable_folders(folder, context.state_dir))
-        self.skipped_rest = False
-        """Whether the last call went on from a state that lacks the rest of its epoch, because
-        the script was restarted after `fedcore.sync`."""
-        self.model_warnings: list[ModelWarning] = []
-        """What `finish` has found wrong."""
-        self.replaced_buffers: list[str] = []
-        """The first few tensors to which `ModelWarning.REPLACED_BUFFERS` applies."""
+        self.fedcore_notes = ScriptNotes()
         self._unchanged: list[str] | None = None
         """The tensors that should train, but that no round has changed. None before the first."""
-        self._script: _Script | None = _Script(self._folder, self._job)
+        # Run the script up to its loop, and keep the state and the model with which it gets there.
+        self._script: ScriptProcesses | None = ScriptProcesses(self._folder, self._job)
         self._description = self._script.descriptions[0]
         states = [description.snapshot.state for description in self._script.descriptions]
         self._checkpoints.save(states, is_paused=False)
         self._initial_files = self._checkpoints.file_names()
-        # A mapping would stay in memory once it has been read.
+        # Keep the file open instead of a memory map, which would stay in memory once read.
         self._initial_weights = self._files.weights.open("rb")
         weakref.finalize(self, self._initial_weights.close)
-        self.whole_epochs = self._description.whole_epochs
-        """Whether the script cannot train a fraction of an epoch."""
-        self.adds_proximal_term = True  # or the script has refused the job
         self.partial_work = self._description.partial_work
-        """Whether it can leave out the last epochs of a round."""
+        self.batch_size = self._description.batch_size
         self._buffers = ReplacedBuffers(context.state, self.roles())
         for warning in self._description.known_faults:
             context.log(f"warning: {warning}")
+            self._warn([ModelWarning.KNOWN_FAULT])
 
     @property
     def claimed_epsilon(self) -> float:
@@ -163,25 +136,26 @@ class ScriptTask:
         return self._description.fingerprint
 
     def train(self, weights: Weights, work: Work) -> Trained:
-        """Run the loop for the epochs of ``work``.
+        """Run the loop for the epochs or steps of ``work``.
 
         ``weights`` and the result have the shapes and dtypes of `initial_weights`.
         """
         # 1. Let the script end its previous epoch, and then train.
-        fractions = self._fractions(work.epochs)
         self._run_rest_of_epoch(weights, is_over=False)
+        self._stop_if_ahead(work)
         script = self._load(weights)
         self._checkpoints.delete_old_files(self._initial_files)
-        is_paused = self._run_epochs(script, fractions, work)
-        # A paused script needs its snapshot in any case, to run the rest of its epoch.
+        self._run_round(script, work)
+        is_paused = script.place is WaitingPlace.IN_SYNC
+        # The result of a superseded round is not used, so there is no need to fetch it. But a
+        # paused script needs its snapshot in any case, to run the rest of its epoch.
         if work.superseded() and not is_paused:
             return Trained(weights, 1)
 
         # 2. Fetch the result.
         snapshots: list[ScriptSnapshot] = script.ask(ScriptCommand.COLLECT)
-        if is_paused:
-            script.paused_states = _states(snapshots)
-        trained = self._files.read_weights({})
+        script.states = _states(snapshots)
+        reply = self._files.read_weights({})
         self._files.weights.unlink()
         first = snapshots[0]
         # Opacus's processes take each step together, so the first one speaks for all.
@@ -189,60 +163,106 @@ class ScriptTask:
             self.ledger.record(first.privacy_spent)
 
         # 3. Check it, and store the client state that belongs to it.
+        # With SCAFFOLD, the reply also holds control variates, which are no part of the model.
+        trained = {name: reply[name] for name in reply if not name.startswith(CONTROL_PREFIX)}
         _check_training(snapshots, weights, trained)
         if first.samples is None:
             raise TaskSetupError(
                 "the number of samples is unknown; pass the DataLoader to fedcore.epochs, or call "
                 "fedcore.log(samples=N)"
             )
-        if self._unchanged is None:
-            self._unchanged = first.should_change
-        self._unchanged = _find_unchanged(self._unchanged, weights, trained)
-        if not first.has_stepped and not work.superseded():
-            self._warn_if_idle(work.round, weights, trained)
-        self._buffers.after_round(map_arrays(self._initial_weights), weights, trained)
-        self._checkpoints.save(_states(snapshots), is_paused=is_paused)
+        if not work.superseded():
+            self._observe_round(snapshots, weights, trained)
+        self._checkpoints.save(script.states, is_paused=is_paused)
         metrics = _mean_metrics(snapshots)
         loss = metrics.pop("loss", None)
-        return Trained(trained, first.samples, loss, metrics)
+        return Trained(reply, first.samples, loss, metrics)
 
-    def _warn_if_idle(self, round_number: int, base: Weights, trained: Weights) -> None:
-        """Warn of the first round that has changed no parameter."""
-        if _WAS_IDLE in self._context.state:
+    def _stop_if_ahead(self, work: Work) -> None:
+        """End a script that counts steps, if its last update has not counted.
+
+        Only a new process can go back: the script's own counters and iterators are out of reach.
+        """
+        script = self._script
+        if script is None or script.place is WaitingPlace.AT_START:
             return
-        parameters = trained.keys() - self.roles().keys()
-        # A model may consist only of buffers.
-        names = parameters or trained.keys()
-        if all(np.array_equal(trained[name], base.get(name, ())) for name in names):
-            self._context.state[_WAS_IDLE] = np.ones((), bool)
-            self._context.log(f"warning: the script trained nothing in round {round_number}")
+        counts_steps = work.steps is not None or script.place is WaitingPlace.IN_BATCHES
+        # The worker rolls back the client state if an update does not count, so the two differ.
+        if counts_steps and script.states != self._checkpoints.latest():
+            log_event("script_restarted", why="its last update has not counted")
+            script.close()
+            self._script = None
 
-    def _run_epochs(self, script: _Script, fractions: Sequence[float], work: Work) -> bool:
-        """Run a round's epochs while they are needed, and return whether the script has paused."""
-        is_paused = False
-        for position, fraction in enumerate(fractions):
+    def _run_round(self, script: ScriptProcesses, work: Work) -> None:
+        """Let the script train from the model that it has loaded."""
+        order = ScriptWork(
+            work.epochs,
+            work.steps,
+            work.seed,
+            work.round,
+            dict(work.config),
+            has_extra=bool(work.extra),
+            may_stop_early=work.time_is_up is not None,
+        )
+        if work.extra:
+            self._files.write_weights(work.extra)
+        script.states = None
+        places = set(script.ask(ScriptCommand.TRAIN, [order] * self._job.processes, work))
+        if WaitingPlace.IN_SYNC in places and len(places) > 1:
+            raise TaskRefusedError("call fedcore.sync in all of the script's processes")
+        # With shards of different lengths, only some of them may be at the end of an epoch.
+        script.place = WaitingPlace.IN_BATCHES if len(places) > 1 else places.pop()
 
-            def report(done: float, start: int = position, part: float = fraction) -> None:
-                work.report((start + done * part) / sum(fractions))
+    def _observe_round(
+        self, snapshots: Sequence[ScriptSnapshot], base: Weights, trained: Weights
+    ) -> None:
+        """Update the notes. Both models have the same names, shapes and dtypes."""
+        first = snapshots[0]
+        warnings = set(first.warnings)
 
-            ends_round = position == len(fractions) - 1
-            may_skip = work.time_is_up is not None and not ends_round
-            arguments = [(fraction, ends_round, may_skip)] * self._job.processes
-            replies = script.ask(ScriptCommand.EPOCH, arguments, report, work.superseded)
-            report(1)
+        if not first.has_stepped and self._is_idle(base, trained):
+            warnings.add(ModelWarning.IDLE_ROUND)
 
-            skipped = 0.0
-            if may_skip:
-                can_skip = all(replies)
-                if can_skip and not work.superseded() and work.should_stop():
-                    skipped = sum(fractions[position + 1 :])
-                replies = script.ask(ScriptCommand.SKIP, [skipped] * self._job.processes)
-            is_paused = any(replies)
-            if is_paused and not all(replies):
-                raise TaskRefusedError("call fedcore.sync in all of the script's processes")
-            if skipped or work.superseded():
-                break
-        return is_paused
+        # Follow the buffers that the global model has replaced, and training leaves alone.
+        self._buffers.after_round(map_arrays(self._initial_weights), base, trained)
+
+        # Follow the tensors that should train, but have never changed.
+        if self._unchanged is None:
+            self._unchanged = first.should_change
+        self._unchanged = _find_unchanged(self._unchanged, base, trained)
+
+        # Keep the warnings in the client state, and put them into the notes.
+        for warning in warnings:
+            self._context.state[_WARNED + warning.name] = np.ones((), bool)
+        self._recall_warnings()
+        rows = None if first.rows is None else sum(snapshot.rows or 0 for snapshot in snapshots)
+        self.fedcore_notes = replace(self.fedcore_notes, whole_epochs=first.whole_epochs, rows=rows)
+
+    def _is_idle(self, base: Weights, trained: Weights) -> bool:
+        """Return whether a round has changed no parameter, of any shape and dtype."""
+        # Buffers have a role, and parameters have none. A model may consist only of buffers.
+        parameters = [name for name in trained if name not in self.roles()]
+        names = parameters or list(trained)
+        return all(np.array_equal(trained[name], base.get(name, ())) for name in names)
+
+    def _recall_warnings(self) -> None:
+        """Add the warnings that the client state has kept."""
+        state = self._context.state
+        self._warn([warning for warning in ModelWarning if _WARNED + warning.name in state])
+        replaced = self._buffers.names()
+        if replaced and not self.fedcore_notes.replaced_buffers:
+            named = tuple(replaced[:MAX_NAMED_BUFFERS])
+            self.fedcore_notes = replace(self.fedcore_notes, replaced_buffers=named)
+            self._warn([ModelWarning.REPLACED_BUFFERS])
+            self._context.log(f"the global model replaced these buffers: {', '.join(replaced)}")
+
+    def _warn(self, warnings: Iterable[ModelWarning]) -> None:
+        """Add warnings to the worker's next report, and log those that are new."""
+        known = self.fedcore_notes.warnings
+        new = [warning for warning in warnings if warning not in known]
+        for warning in new:
+            log_event("script_warning", at="warning", script=str(warning))
+        self.fedcore_notes = replace(self.fedcore_notes, warnings=(*known, *new))
 
     def _run_rest_of_epoch(self, weights: Weights, *, is_over: bool) -> None:
         """Let a script that has paused in `fedcore.sync` end its epoch with the global model.
@@ -250,15 +270,16 @@ class ScriptTask:
         It has to do so even if its update did not count. The next `_load` then undoes the epoch.
         """
         script = self._script
-        if script is None or script.paused_states is None:
+        if script is None or script.place is not WaitingPlace.IN_SYNC:
             return
-        has_counted = script.paused_states == self._checkpoints.saved()
-        self._send_model(script, weights, script.paused_states)
-        script.paused_states = None
+        assert script.states is not None
+        has_counted = script.states == self._checkpoints.saved()
+        self._send_model(script, weights, script.states)
+        script.place = WaitingPlace.BETWEEN_EPOCHS
         script.may_end = is_over
-        states = script.ask(ScriptCommand.RESUME, [is_over] * self._job.processes)
+        script.states = script.ask(ScriptCommand.RESUME, [is_over] * self._job.processes)
         if has_counted and not script.has_ended:
-            self._checkpoints.amend(states)
+            self._checkpoints.amend(script.states)
 
     def evaluate(self, weights: Weights) -> Evaluated:
         """Return the first process's evaluation.
@@ -268,11 +289,12 @@ class ScriptTask:
         script = self._load(weights)
         evaluated: Evaluated = script.ask(ScriptCommand.EVALUATE)[0]
         # An evaluator does not train, so a script that splits its rows wastes most of them.
-        unused = self.samples() or 0
-        if self._context.evaluate_only and evaluated.samples < unused:
+        training_samples = self.samples() or 0
+        if self._context.evaluate_only and evaluated.samples < training_samples:
             self._context.log(
                 f"warning: the script evaluated {count(evaluated.samples, 'sample')}, but loaded "
-                f"{unused} for training; to evaluate all rows, see docs/guides/validation.md"
+                f"{training_samples} for training; to evaluate all rows, see "
+                "docs/guides/validation.md"
             )
         return evaluated
 
@@ -286,7 +308,7 @@ class ScriptTask:
         """
         if self._context.evaluate_only:
             return
-        self.skipped_rest = False
+        self.fedcore_notes = replace(self.fedcore_notes, skipped_rest=False)
         try:
             self._run_rest_of_epoch(weights, is_over=True)
             # A script without `fedcore.epochs` gets the final model again if it trains on.
@@ -295,31 +317,19 @@ class ScriptTask:
                 script.may_end = True
                 script.ask(ScriptCommand.FINISH)
             self._script.wait()
-            self.model_warnings = self._script.end.warnings
+            self._warn(self._script.end.warnings)
             self.exported = self._script.end.exported
         finally:
             self._script = None  # it starts again if the job is extended
-        self._add_own_warnings()
-
-    def _add_own_warnings(self) -> None:
-        """Add what the worker has noticed to the warnings from the script's process."""
-        if self._description.known_faults:
-            self.model_warnings.append(ModelWarning.KNOWN_FAULT)
-        if _WAS_IDLE in self._context.state:
-            self.model_warnings.append(ModelWarning.IDLE_ROUND)
-        replaced = self._buffers.names()
-        self.replaced_buffers = replaced[:MAX_NAMED_BUFFERS]
-        if replaced:
-            self.model_warnings.append(ModelWarning.REPLACED_BUFFERS)
-            self._context.log(f"the global model replaced these buffers: {', '.join(replaced)}")
+        self._recall_warnings()
         if self._unchanged:
-            self.model_warnings.append(ModelWarning.UNCHANGED)
+            self._warn([ModelWarning.UNCHANGED])
             self._context.log(
                 f"warning: these tensors never changed: {', '.join(self._unchanged)}; train them "
                 "in place, or pass the new ones to fedcore.sync"
             )
 
-    def _load(self, weights: Weights) -> _Script:
+    def _load(self, weights: Weights) -> ScriptProcesses:
         """Give the script the global model and its client state, and start it if necessary."""
         states = self._checkpoints.latest()
         if len(states) != self._job.processes:
@@ -328,57 +338,24 @@ class ScriptTask:
                 f"{len(states)} in earlier rounds"
             )
         if self._script is None:
-            self._script = _Script(self._folder, self._job)
+            self._script = ScriptProcesses(self._folder, self._job)
         # Only the process that has paused can run the rest of its epoch.
-        can_resume = self._script.paused_states == states
-        self.skipped_rest = self._checkpoints.is_mid_epoch() and not can_resume
+        can_resume = self._script.place is WaitingPlace.IN_SYNC and self._script.states == states
+        skipped_rest = self._checkpoints.is_mid_epoch() and not can_resume
+        self.fedcore_notes = replace(self.fedcore_notes, skipped_rest=skipped_rest)
         self._send_model(self._script, weights, states)
         return self._script
 
-    def _send_model(self, script: _Script, weights: Weights, states: Sequence[bytes]) -> None:
+    def _send_model(
+        self, script: ScriptProcesses, weights: Weights, states: Sequence[bytes]
+    ) -> None:
+        """Let each of the script's processes load the weights, and its own one of the states."""
         # A library's error for a model that does not fit would count as a crash, and be retried.
         check_shapes(map_arrays(self._initial_weights), weights)
         self._files.write_weights(weights)
         noisy_steps = self.ledger.spent.history
         script.ask(ScriptCommand.LOAD, [(state, noisy_steps) for state in states])
         self._files.weights.unlink()
-
-    def _fractions(self, epochs: float) -> list[float]:
-        """Split a number of epochs into whole ones and a rest, such as 2.5 into 1, 1 and 0.5."""
-        whole = math.floor(epochs + _ROUNDING)
-        if epochs - whole <= _ROUNDING:
-            return [1.0] * whole
-        if self.whole_epochs:
-            raise TaskRefusedError(
-                f"spec.workload.epochs is {epochs:g}, but this script trains whole epochs; use a "
-                "whole number, and define a shorter epoch through a sampler, such as "
-                "RandomSampler(data, num_samples=1000)"
-            )
-        return [1.0] * whole + [epochs - whole]
-
-
-def _describe_job(path: str, context: Context, files: Path) -> ScriptJob:
-    """Return what a script is started with, except for the socket, which is new in each start."""
-    arguments = shlex.split(context.parameters.get("args", ""))
-    argv = [path] + [_substitute(argument, context) for argument in arguments]
-    processes = requested_processes(context.parameters)
-    job = ScriptJob(
-        socket="",
-        argv=argv,
-        seed=random.getrandbits(63),  # the worker has seeded this generator
-        index=context.index,
-        replicas=context.replicas,
-        processes=processes or 1,
-        epochs=context.planned_epochs,
-        files=str(files),
-        proximal_mu=context.proximal_mu,
-        passes_epochs=any("{epochs}" in argument for argument in arguments),
-        uses_torchrun=processes is not None,
-    )
-    secret = current_secret()
-    if secret is None:
-        return job
-    return replace(job, seed_secret=secret.read(), always_secret=secret.always)
 
 
 def _check_training(snapshots: Sequence[ScriptSnapshot], base: Weights, trained: Weights) -> None:
@@ -411,219 +388,3 @@ def _mean_metrics(snapshots: Sequence[ScriptSnapshot]) -> dict[str, float]:
 
 def _states(snapshots: Sequence[ScriptSnapshot]) -> list[bytes]:
     return [snapshot.state for snapshot in snapshots]
-
-
-class _Script:
-    """The processes of a script, from the start of its loop.
-
-    They end when this object is dropped.
-    """
-
-    def __init__(self, folder: Path, job: ScriptJob) -> None:
-        self._name = job.argv[0]
-        self._job_epochs = job.epochs
-        self.paused_states: list[bytes] | None = None
-        """While the processes wait in a `fedcore.sync` inside `fedcore.epochs`: their states."""
-        self.may_end = False
-        """Whether the script has been told that the job is over."""
-        self.has_ended = False
-        self.end = ScriptEnd()
-        self.descriptions: list[Description] = []
-        self._connections: list[Connection] = []
-        with (
-            tempfile.TemporaryDirectory(prefix="fedcore-") as private,
-            socket.socket(socket.AF_UNIX) as listener,
-        ):
-            job = replace(job, socket=f"{private}/script")
-            listener.bind(job.socket)
-            listener.listen(job.processes)
-            self._process = _start(folder, job)
-            self._close = weakref.finalize(self, _end, self._process, self._connections)
-            self._accept(listener, job.processes)
-        self.descriptions = self._collect()
-
-    def _accept(self, listener: socket.socket, processes: int) -> None:
-        """Wait until all processes have connected, and order the connections by rank."""
-        while len(self._connections) < processes:
-            if wait([listener], _POLL_SECONDS):
-                accepted, _ = listener.accept()
-                self._connections.append(Connection(accepted.detach()))
-            elif self._process.poll() is not None:
-                raise self._death()
-        # The first message of a process is its rank.
-        ranks = {}
-        for connection in self._connections:
-            _, ranks[connection] = self._receive(connection)
-        self._connections.sort(key=ranks.__getitem__)
-
-    def ask(
-        self,
-        command: ScriptCommand,
-        arguments: Sequence[object] = (),
-        report: Callable[[float], None] = lambda _done: None,
-        superseded: Callable[[], bool] = lambda: False,
-    ) -> list[Any]:
-        """Send a command, and return the replies by rank.
-
-        If the command takes an argument, ``arguments`` has one for each process.
-        """
-        self._send(command, arguments)
-        return self._collect(report, superseded)
-
-    def wait(self) -> None:
-        """Wait until the processes of a script that has ended have exited."""
-        self._process.wait()
-        self._close()
-
-    def _send(self, command: ScriptCommand, arguments: Sequence[object] = ()) -> None:
-        if not arguments:
-            arguments = [None] * len(self._connections)
-        for connection, argument in zip(self._connections, arguments, strict=True):
-            with suppress(OSError):  # the reply says why
-                connection.send((command, argument))
-
-    def _collect(
-        self,
-        report: Callable[[float], None] = lambda _done: None,
-        superseded: Callable[[], bool] = lambda: False,
-    ) -> list[Any]:
-        """Wait for each process's reply, and meanwhile pass on progress and any need to stop."""
-        replies: dict[Connection, Any] = {}
-        # Several processes would stop at different batches, and wait for each other.
-        can_stop = len(self._connections) == 1
-        while len(replies) < len(self._connections):
-            for connection in self._wait_for_messages(replies):
-                reply, value = self._receive(connection)
-                if reply is ScriptReply.ENDED:
-                    self._accept_end(value)
-                if reply is not ScriptReply.PROGRESS:
-                    replies[connection] = value
-                elif value is None:
-                    report_progress()
-                elif connection is self._connections[0]:
-                    report(value)
-            if can_stop and superseded():
-                can_stop = False
-                self._send(ScriptCommand.STOP)
-        return [replies[connection] for connection in self._connections]
-
-    def _wait_for_messages(self, replied: Collection[Connection]) -> list[Connection]:
-        """Wait briefly for the processes that have not replied, and return those with a message."""
-        waiting = [connection for connection in self._connections if connection not in replied]
-        ready = wait(waiting, _POLL_SECONDS)
-        # A process that the script has forked may keep the connection open.
-        if not ready and self._process.poll() is not None and not wait(waiting, 0):
-            raise self._death()
-        return [connection for connection in waiting if connection in ready]
-
-    def _accept_end(self, end: ScriptEnd) -> None:
-        """Note that the script has ended, or raise `TaskSetupError` if the job still needs it."""
-        if self.may_end:
-            self.has_ended = True
-            # Often only one process saves.
-            if not self.end.warnings:
-                self.end = end
-            return
-        self._close()
-        if not self.descriptions:
-            raise TaskRefusedError(
-                f"{self._name} ended without a loop; call fedcore.epochs, fedcore.sync or "
-                "fedcore.federate"
-            )
-        problem = f"{self._name} left its loop after {count(end.epochs, 'epoch')}"
-        # A restart helps here: it resets the script's counter and updates {epochs}.
-        if self._job_epochs is not None and end.epochs >= self._job_epochs:
-            raise TaskSetupError(f"{problem}, but the job was extended or has repeated a round")
-        needed = "more" if self._job_epochs is None else f"{self._job_epochs:g}"
-        raise TaskRefusedError(
-            f"{problem}, but the job has {needed}; size it with {{epochs}}, remove the break (use "
-            "spec.evaluation.patience to stop early), or add the first fedcore.sync before training"
-        )
-
-    def _receive(self, connection: Connection) -> tuple[ScriptReply, Any]:
-        try:
-            reply, value = connection.recv()
-        except (EOFError, OSError):
-            raise self._death() from None
-        if reply is ScriptReply.FAILED:
-            self._close()
-            raise _rebuild_error(value)
-        return reply, value
-
-    def _death(self) -> TaskSetupError:
-        with suppress(subprocess.TimeoutExpired):
-            self._process.wait(_EXIT_SECONDS)
-        self._close()
-        code = self._process.returncode
-        if code < 0:
-            return TaskSetupError(f"{self._name} was killed by signal {-code}")
-        return TaskSetupError(f"{self._name} exited with code {code}")
-
-
-def _rebuild_error(failure: ScriptFailure) -> TaskSetupError:
-    """Return the error that the worker raises for a failure in the script's process."""
-    if failure.is_refusal:
-        return TaskRefusedError(failure.message, failure.detail)
-    error = TaskSetupError(failure.message, failure.detail)
-    # A site's trial looks among the causes for a module that has to be installed.
-    if failure.missing_module is not None:
-        error.__cause__ = ModuleNotFoundError(failure.detail, name=failure.missing_module)
-    return error
-
-
-def _start(folder: Path, job: ScriptJob) -> subprocess.Popen[bytes]:
-    command = [
-        sys.executable,
-        *launcher_arguments(job),
-        "-m",
-        "fedcore.integrations.scripts.script_side.main",
-    ]
-    environment = {
-        # The first three are defaults, which the worker's own environment overrides.
-        "OMP_NUM_THREADS": os.environ.get("FEDCORE_TORCH_THREADS", "1"),
-        "PYTHONUNBUFFERED": "1",
-        # A script may number its labels in the order of a set, which depends on this seed.
-        "PYTHONHASHSEED": "0",
-        **os.environ,
-        **launcher_variables(job),
-        JOB_VARIABLE: json.dumps(asdict(job)),
-        "FEDCORE_WORKER_INDEX": str(job.index),
-    }
-    # A session of its own keeps a signal for the worker from looking like a crash of the script.
-    return subprocess.Popen(
-        command, cwd=folder, env=environment, stdin=subprocess.PIPE, start_new_session=True
-    )
-
-
-def _end(process: subprocess.Popen[bytes], connections: Sequence[Connection]) -> None:
-    assert process.stdin is not None
-    process.stdin.close()  # see `fedcore.integrations.scripts.script_side.main`
-    try:
-        process.wait(_EXIT_SECONDS)
-    except subprocess.TimeoutExpired:
-        process.kill()
-        process.wait()
-    for connection in connections:
-        connection.close()
-
-
-def _substitute(argument: str, context: Context) -> str:
-    """Return an argument with values in place of placeholders such as ``{index}``."""
-    values: dict[str, object] = {
-        "{index}": context.index,
-        "{replicas}": context.replicas,
-        "{seed}": context.seed,
-    }
-    if context.planned_epochs is not None:
-        values["{epochs}"] = math.ceil(context.planned_epochs - _ROUNDING)
-    if context.data_dir is not None:
-        values["{data}"] = context.data_dir.absolute()
-
-    for name, advice in _IF_MISSING.items():
-        if name in argument and name not in values:
-            raise TaskSetupError(
-                f"task.script.args uses {name}, but this worker has no value for it: {advice}"
-            )
-    for name, value in values.items():
-        argument = argument.replace(name, str(value))
-    return argument

@@ -1,0 +1,106 @@
+"""What a task says about itself. The bounds are checked if the records come from a sandbox."""
+
+from dataclasses import dataclass
+from typing import Annotated, Any, Literal, TypeAlias, cast, get_args
+
+from pydantic import Field
+
+from fedcore.protocol.messages import MAX_SAMPLES
+from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning
+
+OptionalMethod: TypeAlias = Literal[
+    "initial_weights",
+    "roles",
+    "evaluate",
+    "evaluate_records",
+    "patients",
+    "eval_patients",
+    "accepted",
+    "finish",
+]
+_OPTIONAL_METHODS: tuple[OptionalMethod, ...] = get_args(OptionalMethod)
+
+
+@dataclass(frozen=True, slots=True)
+class TaskProfile:
+    """The sizes and abilities of a new task."""
+
+    samples: int
+    """1 if the task knows the count only after training; 0 if the worker only evaluates."""
+    eval_samples: Annotated[int, Field(le=MAX_SAMPLES)]
+    samples_unknown: bool
+    eval_samples_unknown: bool
+    fingerprint: Annotated[str, Field(max_length=1024)]
+    private_batch_size: int
+    """Batch size of the task's steps with differential privacy; 0 if it makes none."""
+    methods: Annotated[list[OptionalMethod], Field(fail_fast=True)]
+    """The optional methods that it has."""
+    partial_work: bool | None = None
+    """Whether the task can stop early; None if it does not say."""
+    counts_steps: bool = False
+    adds_proximal_term: bool = False
+    """Whether the task heeds `Work.steps` and `Context.proximal_mu`."""
+    batch_size: Annotated[int, Field(ge=1)] = 1
+    """Samples in a step; 1 if the task does not say."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScriptNotes:
+    """What the task of a script has learned by running it."""
+
+    skipped_rest: bool = False
+    whole_epochs: bool = False
+    warnings: Annotated[
+        tuple[ModelWarning, ...], Field(max_length=len(ModelWarning), fail_fast=True)
+    ] = ()
+    replaced_buffers: Annotated[
+        tuple[str, ...], Field(max_length=MAX_NAMED_BUFFERS, fail_fast=True)
+    ] = ()
+    """These four are as in `fedcore.protocol.messages.ReportContent`."""
+    rows: Annotated[int, Field(ge=0)] | None = None
+    """After a round by steps: a lower bound on the different rows that it read. It is not sent."""
+
+
+NO_NOTES = ScriptNotes()
+
+
+def read_notes(task: Any) -> ScriptNotes:
+    """Return a script's latest notes, and `NO_NOTES` for any other task."""
+    return cast("ScriptNotes", getattr(task, "fedcore_notes", NO_NOTES))
+
+
+def read_profile(task: Any, *, trains: bool) -> TaskProfile:
+    """Ask a task about itself."""
+    # A task in another process has been asked there.
+    if hasattr(task, "fedcore_profile"):
+        return cast("TaskProfile", task.fedcore_profile)
+    samples = task.samples() if trains else 0
+    eval_samples = task.eval_samples() if hasattr(task, "eval_samples") else 0
+    fingerprint = str(task.fingerprint()) if hasattr(task, "fingerprint") else ""
+    batch_size = 0
+    if trains and hasattr(task, "private_batch_size"):
+        batch_size = int(task.private_batch_size())
+    return TaskProfile(
+        samples=_read_count(samples),
+        eval_samples=_read_count(eval_samples),
+        samples_unknown=samples is None,
+        eval_samples_unknown=eval_samples is None,
+        fingerprint=fingerprint,
+        private_batch_size=batch_size,
+        methods=[name for name in _OPTIONAL_METHODS if callable(getattr(task, name, None))],
+        partial_work=bool(task.partial_work) if hasattr(task, "partial_work") else None,
+        counts_steps=getattr(task, "counts_steps", False) is True,
+        adds_proximal_term=getattr(task, "adds_proximal_term", False) is True,
+        batch_size=_read_batch_size(task),
+    )
+
+
+def _read_batch_size(task: Any) -> int:
+    # A task may use this common name for something else, such as None for all samples.
+    size = getattr(task, "batch_size", None)
+    return max(size, 1) if isinstance(size, int) else 1
+
+
+def _read_count(samples: int | None) -> int:
+    """Return a task's sample count, or the placeholder 1 if the task does not know it yet."""
+    return 1 if samples is None else int(samples)

@@ -1,0 +1,245 @@
+"""Begin a pass over a script's data at a later batch, and count the rows that passes read.
+
+A loader's own saved position often repeats or loses rows (docs/reference/known-faults.md). So a
+pass is begun again from its start, with the same generators, and the earlier batches are left out.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sized
+from contextlib import contextmanager, suppress
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+from fedcore.integrations.scripts.opacus import poisson_sampler
+from fedcore.integrations.scripts.script_side.loaders import is_loader, is_torch, samplers_of
+from fedcore.tasks.stall_clock_reset import report_progress
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+_RANDOM_SAMPLERS = ("RandomSampler", "SubsetRandomSampler", "WeightedRandomSampler")
+
+
+class TrainingData:
+    """The batches that a script iterates over in an epoch.
+
+    Parameters
+    ----------
+    batches : iterable
+    loader : object, optional
+        Yields the same batches, one for one. By default, that is ``batches`` without any tqdm.
+    is_shuffled : bool, optional
+        Whether each pass has a new order. By default, if the loader has a random sampler.
+    """
+
+    def __init__(
+        self, batches: Iterable[Any], loader: Any = None, *, is_shuffled: bool | None = None
+    ) -> None:
+        self._batches = batches
+        self.loader = _without_progress_bar(batches) if loader is None else loader
+        self.length = _find_length(batches)
+        """The number of batches, or None for a stream."""
+        self.last_replayed: Any = None
+        """The last batch that `after` has read again; None if a sampler did the skipping."""
+        self._is_shuffled = _has_random_sampler(self.loader) if is_shuffled is None else is_shuffled
+
+    def after(self, count: int) -> Iterator[Any]:
+        """Return a pass in the state that it has after its first ``count`` batches."""
+        # The batches of Opacus are independent, and leaving some out would upset its steps.
+        if not count or poisson_sampler(self.loader) is not None:
+            return iter(self._batches)
+        # Skip all but the last of these batches without loading them. That one is loaded, because a
+        # sampler draws its seed only when the first batch is fetched.
+        with _skipping_indices(self.loader, count - 1) as sampler:
+            batches = iter(self._batches)
+            batch = next(batches, None)
+        # Read and discard those that the sampler could not skip, as in a stream.
+        for _ in range(count - 1 - sampler.skipped):
+            batch = next(batches, None)
+            report_progress()
+        self.last_replayed = None if sampler.is_in_use else batch
+        return batches
+
+    def rotated(self, first: int) -> Iterator[Any]:
+        """Return a pass that begins with the batch ``first``, and ends with those before it.
+
+        Otherwise a worker that always stops early would never reach its last rows.
+        """
+        if self._is_shuffled or not first:
+            return iter(self._batches)
+        return self._rotate(first)
+
+    def _rotate(self, first: int) -> Iterator[Any]:
+        """Yield the batches from ``first`` on, and then the earlier ones from a second pass."""
+        yield from without_restart(self.after(first))
+        yield from islice(self._batches, first)
+
+    def abandon(self) -> None:
+        """Note that a pass will not reach its end."""
+        # A loader of Accelerate counts its passes only there, and may seed its order by the count.
+        if is_loader(self.loader) and hasattr(self.loader, "iteration"):
+            self.loader.iteration += 1
+
+    def count_rows(self, batch: Any) -> int:
+        """Return the number of rows in a batch, judged by its first array."""
+        rows = count_rows(batch)
+        # The first axis may be time instead of rows, so the loader's batch size is the limit.
+        batch_size = getattr(self.loader, "batch_size", None)
+        return min(rows, batch_size) if isinstance(batch_size, int) else rows
+
+
+class Lookahead:
+    """An iterator that can tell whether it has ended. It reads ahead only when it is asked."""
+
+    def __init__(self, batches: Iterator[Any]) -> None:
+        self._batches = batches
+        self._waiting: list[Any] = []
+
+    def __iter__(self) -> Lookahead:
+        return self
+
+    def __next__(self) -> Any:
+        if self.is_used_up():
+            raise StopIteration
+        return self._waiting.pop()
+
+    def is_used_up(self) -> bool:
+        """Return whether there is no further batch."""
+        if not self._waiting:
+            self._waiting = list(islice(self._batches, 1))
+        return not self._waiting
+
+
+class RowCount:
+    """The rows that one round has read."""
+
+    def __init__(self) -> None:
+        self.different = 0
+        """A lower bound on the number of distinct rows: those of the longest pass."""
+        self.per_step = 0
+        """The rows of the largest step."""
+        self._in_pass = 0
+        self._in_step = 0
+
+    def begin_pass(self) -> None:
+        """Note that the rows may repeat from here on."""
+        self._in_pass = 0
+
+    def add(self, rows: int, *, ends_step: bool) -> None:
+        """Count a batch."""
+        self._in_pass += rows
+        self._in_step += rows
+        self.different = max(self.different, self._in_pass)
+        self.per_step = max(self.per_step, self._in_step)
+        if ends_step:
+            self._in_step = 0
+
+
+def start_persistent_workers(objects: Sequence[Any]) -> None:
+    """Begin a pass of each loader that keeps its processes, as the job's first epoch has done.
+
+    Only the first pass draws a seed for them, which would otherwise shift the order of a later one.
+    """
+    for loader in filter(is_loader, objects):
+        if loader.persistent_workers:
+            iter(loader)
+
+
+class _SkippingSampler:
+    """Leaves out the first items of a sampler, once."""
+
+    def __init__(self, sampler: Any, count: int) -> None:
+        self._sampler = sampler
+        self.to_skip = count
+        self.skipped = 0
+        self.is_in_use = False
+
+    def __iter__(self) -> Iterator[Any]:
+        self.is_in_use = True
+        for indices in self._sampler:
+            if self.skipped < self.to_skip:
+                self.skipped += 1
+            else:
+                yield indices
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._sampler, name)
+
+
+@contextmanager
+def _skipping_indices(loader: Any, count: int) -> Iterator[_SkippingSampler]:
+    """Let a pass that begins in this block leave out batches without loading them, if it can.
+
+    The sampler that is yielded tells how many were left out.
+    """
+    # Accelerate iterates over an inner loader.
+    if type(loader).__name__ == "DataLoaderShard":
+        loader = loader.base_dataloader
+    if not _loads_by_index(loader):
+        yield _SkippingSampler((), count=0)  # a stand-in that skips nothing
+        return
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    attributes = vars(loader)  # a loader does not let its samplers be assigned
+    original = attributes[name]
+    skipping = attributes[name] = _SkippingSampler(original, count)
+    try:
+        yield skipping
+    finally:
+        attributes[name] = original
+        skipping.to_skip = 0  # a loader with persistent workers reuses it in later passes
+
+
+def _loads_by_index(loader: Any) -> bool:
+    """Return whether a loader yields one batch for each item of its sampler."""
+    if not is_loader(loader) or is_torch(loader.dataset, "utils.data.IterableDataset"):
+        return False
+    return type(loader).__iter__ is sys.modules["torch"].utils.data.DataLoader.__iter__
+
+
+def without_restart(batches: Iterator[Any]) -> Iterator[Any]:
+    """Go on with an iterator whose ``__iter__`` may begin a new pass."""
+    with suppress(StopIteration):
+        while True:
+            yield next(batches)
+
+
+def _without_progress_bar(batches: Any) -> Any:
+    is_bar = type(batches).__module__.startswith("tqdm")
+    return batches.iterable if is_bar else batches
+
+
+def _has_random_sampler(loader: Any) -> bool:
+    return any(
+        is_torch(sampler, f"utils.data.{name}")
+        for sampler in samplers_of(loader)
+        for name in _RANDOM_SAMPLERS
+    )
+
+
+def _find_length(batches: Any) -> int | None:
+    """Return the number of batches, or None for a stream."""
+    # A loader or a progress bar around a stream has `__len__`, but it raises.
+    with suppress(TypeError, NotImplementedError):
+        return len(batches)
+    return None
+
+
+def count_rows(batch: Any) -> int:
+    """Return the length of the first array in a batch, or of a list of records."""
+    if hasattr(batch, "shape"):
+        return int(batch.shape[0]) if len(batch.shape) else 1
+    if isinstance(batch, Mapping):
+        columns = [column for column in batch.values() if isinstance(column, Sized)]
+        return count_rows(columns[0]) if columns else 1
+    if not isinstance(batch, list | tuple):
+        return 1
+    # A list or tuple holds either columns, such as (inputs, labels), of which the first is counted,
+    # or one record or text for each row.
+    is_pair_with_dict = isinstance(batch, tuple) and batch and isinstance(batch[0], Mapping)
+    has_columns = batch and (hasattr(batch[0], "shape") or isinstance(batch[0], list | tuple))
+    return count_rows(batch[0]) if has_columns or is_pair_with_dict else len(batch)

@@ -1,0 +1,75 @@
+"""What a script is started with: its arguments, and the facts about its job."""
+
+from __future__ import annotations
+
+import math
+import random
+import shlex
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from fedcore.integrations.scripts.messages import ScriptJob
+from fedcore.integrations.scripts.torchrun import requested_processes
+from fedcore.tasks.errors import TaskSetupError
+from fedcore.tasks.seeds import current_secret
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fedcore.tasks.context import Context
+
+_ROUNDING = 1e-9
+_IF_MISSING = {
+    "{epochs}": "the job has workload.steps, or the coordinator has not sent its length",
+    "{steps}": "the job has no workload.steps",
+    "{data}": "set FEDCORE_DATA, or the dataset's path in the site's policy",
+}
+
+
+def describe_job(path: str, context: Context, files: Path) -> ScriptJob:
+    """Return what a script is started with, except for the socket, which is new in each start."""
+    arguments = shlex.split(context.parameters.get("args", ""))
+    argv = [path] + [_substitute(argument, context) for argument in arguments]
+    processes = requested_processes(context.parameters)
+    job = ScriptJob(
+        socket="",
+        argv=argv,
+        seed=random.getrandbits(63),  # the worker has seeded this generator
+        index=context.index,
+        replicas=context.replicas,
+        processes=processes or 1,
+        epochs=context.planned_epochs,
+        files=str(files),
+        proximal_mu=context.proximal_mu,
+        steps=context.planned_steps,
+        passes_length=any("{epochs}" in word or "{steps}" in word for word in arguments),
+        uses_torchrun=processes is not None,
+    )
+    secret = current_secret()
+    if secret is None:
+        return job
+    return replace(job, seed_secret=secret.read(), always_secret=secret.always)
+
+
+def _substitute(argument: str, context: Context) -> str:
+    """Return an argument with values in place of placeholders such as ``{index}``."""
+    values: dict[str, object] = {
+        "{index}": context.index,
+        "{replicas}": context.replicas,
+        "{seed}": context.seed,
+    }
+    if context.planned_epochs is not None:
+        values["{epochs}"] = math.ceil(context.planned_epochs - _ROUNDING)
+    if context.planned_steps is not None:
+        values["{steps}"] = context.planned_steps
+    if context.data_dir is not None:
+        values["{data}"] = context.data_dir.absolute()
+
+    for name, advice in _IF_MISSING.items():
+        if name in argument and name not in values:
+            raise TaskSetupError(
+                f"task.script.args uses {name}, but this worker has no value for it: {advice}"
+            )
+    for name, value in values.items():
+        argument = argument.replace(name, str(value))
+    return argument

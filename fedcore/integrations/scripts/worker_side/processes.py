@@ -1,0 +1,307 @@
+"""Start the processes of a script, send them commands, and notice when they end."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import weakref
+from contextlib import suppress
+from dataclasses import asdict, replace
+from multiprocessing.connection import Connection, wait
+from typing import TYPE_CHECKING, Any
+
+from fedcore._util.text import count
+from fedcore.integrations.scripts.messages import (
+    JOB_VARIABLE,
+    Description,
+    ScriptCommand,
+    ScriptEnd,
+    ScriptFailure,
+    ScriptJob,
+    ScriptProgress,
+    ScriptReply,
+    ScriptVerdict,
+    WaitingPlace,
+)
+from fedcore.integrations.scripts.torchrun import launcher_arguments, launcher_variables
+from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from fedcore.tasks.stall_clock_reset import report_progress
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Sequence
+    from pathlib import Path
+
+    from fedcore.tasks.task import Work
+
+_POLL_SECONDS = 0.1
+_EXIT_SECONDS = 5
+_SECONDS_BETWEEN_REPORTS = 1.0
+_WORK_BETWEEN_REPORTS = 0.01
+"""A round that may be stopped early also reports after each such part of its work."""
+_MAX_GROWTH = 2.0
+"""Two reports in quick succession must not silence a script whose other steps are slow."""
+
+
+class ScriptProcesses:
+    """The processes of a script, from the start of its loop.
+
+    They end when this object is dropped.
+    """
+
+    def __init__(self, folder: Path, job: ScriptJob) -> None:
+        self._name = job.argv[0]
+        self._job = job
+        self.place = WaitingPlace.AT_START
+        self.states: list[bytes] | None = None
+        """The states with which the processes have come to that place, if they were collected."""
+        self.may_end = False
+        """Whether the script has been told that the job is over."""
+        self.has_ended = False
+        self.end = ScriptEnd()
+        self.descriptions: list[Description] = []
+        self._connections: list[Connection] = []
+        with (
+            tempfile.TemporaryDirectory(prefix="fedcore-") as private,
+            socket.socket(socket.AF_UNIX) as listener,
+        ):
+            job = replace(job, socket=f"{private}/script")
+            listener.bind(job.socket)
+            listener.listen(job.processes)
+            self._process = _start(folder, job)
+            self.close = weakref.finalize(self, _end, self._process, self._connections)
+            self._accept(listener, job.processes)
+        # Wait until each process has run up to its loop, and has described itself.
+        self.descriptions = self._collect()
+
+    def _accept(self, listener: socket.socket, processes: int) -> None:
+        """Wait until all processes have connected, and order the connections by rank."""
+        while len(self._connections) < processes:
+            if wait([listener], _POLL_SECONDS):
+                accepted, _ = listener.accept()
+                self._connections.append(Connection(accepted.detach()))
+            elif self._process.poll() is not None:
+                raise self._death()
+        # The first message of a process is its rank.
+        ranks = {}
+        for connection in self._connections:
+            _, ranks[connection] = self._receive(connection)
+        self._connections.sort(key=ranks.__getitem__)
+
+    def ask(
+        self, command: ScriptCommand, arguments: Sequence[object] = (), work: Work | None = None
+    ) -> list[Any]:
+        """Send a command, and return the replies by rank.
+
+        If the command takes an argument, ``arguments`` has one for each process. ``work`` gets the
+        progress of a training, and decides when it stops.
+        """
+        if not arguments:
+            arguments = [None] * len(self._connections)
+        for connection, argument in zip(self._connections, arguments, strict=True):
+            _send(connection, (command, argument))
+        return self._collect(work)
+
+    def wait(self) -> None:
+        """Wait until the processes of a script that has ended have exited."""
+        self._process.wait()
+        self.close()
+
+    def _collect(self, work: Work | None = None) -> list[Any]:
+        """Wait for each process's reply, and meanwhile pass on their progress."""
+        replies: dict[Connection, Any] = {}
+        questions: dict[Connection, ScriptProgress] = {}  # reports that wait for a verdict
+        judge = None if work is None else _ProgressJudge(work)
+        while len(replies) < len(self._connections):
+            for connection in self._wait_for_messages([*replies, *questions]):
+                reply, value = self._receive(connection)
+                if reply is ScriptReply.ALIVE:
+                    report_progress()
+                elif reply is ScriptReply.PROGRESS:
+                    questions[connection] = value
+                else:
+                    replies[connection] = value
+                if reply is ScriptReply.ENDED:
+                    self._accept_end(value)
+
+            # Once each process has asked or replied, give all that have asked the same verdict, so
+            # that they stop at the same step.
+            if questions and len(questions) + len(replies) == len(self._connections):
+                assert judge is not None
+                verdict = judge.decide(questions.values())
+                for connection in questions:
+                    _send(connection, verdict)
+                questions.clear()
+        return [replies[connection] for connection in self._connections]
+
+    def _wait_for_messages(self, replied: Collection[Connection]) -> list[Connection]:
+        """Wait briefly for the processes that have not replied, and return those with a message."""
+        waiting = [connection for connection in self._connections if connection not in replied]
+        ready = wait(waiting, _POLL_SECONDS)
+        # Check whether the script has died without a last message. Its connections need not
+        # show that, because a process that it has forked may keep them open.
+        if not ready and self._process.poll() is not None and not wait(waiting, 0):
+            raise self._death()
+        return [connection for connection in waiting if connection in ready]
+
+    def _accept_end(self, end: ScriptEnd) -> None:
+        """Note that the script has ended, or raise `TaskSetupError` if the job still needs it."""
+        if self.may_end:
+            self.has_ended = True
+            # Often only one process saves, so keep the first end that has warnings.
+            if not self.end.warnings:
+                self.end = end
+            return
+        self.close()
+        if not self.descriptions:
+            raise TaskRefusedError(
+                f"{self._name} ended without a loop; call fedcore.epochs, fedcore.sync or "
+                "fedcore.federate"
+            )
+        if self._job.steps is None:
+            raise _explain_early_end(self._name, "epoch", end.epochs, self._job.epochs)
+        raise _explain_early_end(self._name, "step", end.steps, self._job.steps)
+
+    def _receive(self, connection: Connection) -> tuple[ScriptReply, Any]:
+        """Return a process's next message, or raise if the script has failed or died."""
+        try:
+            reply, value = connection.recv()
+        except (EOFError, OSError):
+            raise self._death() from None
+        if reply is ScriptReply.FAILED:
+            self.close()
+            raise _rebuild_error(value)
+        return reply, value
+
+    def _death(self) -> TaskSetupError:
+        """Clean up after a script that has died, and return the error that says how it ended."""
+        with suppress(subprocess.TimeoutExpired):
+            self._process.wait(_EXIT_SECONDS)
+        self.close()
+        code = self._process.returncode
+        if code < 0:
+            return TaskSetupError(f"{self._name} was killed by signal {-code}")
+        return TaskSetupError(f"{self._name} exited with code {code}")
+
+
+def _send(connection: Connection, message: object) -> None:
+    with suppress(OSError):  # if the process has died, waiting for its reply raises the error
+        connection.send(message)
+
+
+class _ProgressJudge:
+    """Passes a round's progress on to its `Work`, and decides when to hear of it again."""
+
+    def __init__(self, work: Work) -> None:
+        self._work = work
+        self._reports_to_skip = 0
+        self._previous: tuple[float, float] | None = None
+        """The time and the fraction of the last report."""
+
+    def decide(self, progress: Collection[ScriptProgress]) -> ScriptVerdict:
+        """Answer the reports of all processes."""
+        done = min(report.done for report in progress)
+        self._work.report(done)
+        # A script that cannot leave out work is stopped only if its result is no longer wanted.
+        if all(report.can_stop for report in progress):
+            should_stop = self._work.should_stop()
+        else:
+            should_stop = self._work.superseded()
+
+        now = time.monotonic()
+        if self._previous is not None:
+            previous_time, previous_done = self._previous
+            self._reports_to_skip = self._plan_gap(
+                seconds=now - previous_time, fraction=done - previous_done
+            )
+        self._previous = (now, done)
+        return ScriptVerdict(should_stop, self._reports_to_skip)
+
+    def _plan_gap(self, seconds: float, fraction: float) -> int:
+        """Return how many reports to skip, given the time and the work since the last one."""
+        # Scale the last gap so that the next one takes the desired time.
+        scale = _MAX_GROWTH
+        if seconds > 0:
+            scale = min(scale, _SECONDS_BETWEEN_REPORTS / seconds)
+        # A script can be stopped only when it reports, so then limit the work in a gap too.
+        may_stop_early = self._work.time_is_up is not None
+        if may_stop_early and fraction > 0:
+            scale = min(scale, _WORK_BETWEEN_REPORTS / fraction)
+        # A gap consists of the skipped reports and the one that is sent.
+        last_gap = self._reports_to_skip + 1
+        next_gap = math.floor(last_gap * scale)
+        return max(next_gap - 1, 0)
+
+
+def _explain_early_end(script: str, unit: str, done: int, planned: float | None) -> TaskSetupError:
+    """Return the error for a script that has ended although the job still needs it."""
+    problem = f"{script} left its loop after {count(done, unit)}"
+    has_done_all = planned is not None and done >= planned
+    # A restart helps here: it resets the script's counter, and gives it the job's new length.
+    if has_done_all and unit == "epoch":
+        return TaskSetupError(f"{problem}, but the job was extended or has repeated a round")
+    if has_done_all:
+        return TaskRefusedError(
+            f"{problem}, without sending its last update; call fedcore.sync(model) after the loop"
+        )
+    if unit == "step":
+        problem += " of the first optimizer that it has passed"
+    needed = "more" if planned is None else f"{planned:g}"
+    return TaskRefusedError(
+        f"{problem}, but the job has {needed}; size it with {{{unit}s}}, remove the break (use "
+        "spec.evaluation.patience to stop early), or add the first fedcore.sync before training"
+    )
+
+
+def _rebuild_error(failure: ScriptFailure) -> TaskSetupError:
+    """Return the error that the worker raises for a failure in the script's process."""
+    if failure.is_refusal:
+        return TaskRefusedError(failure.message, failure.detail)
+    error = TaskSetupError(failure.message, failure.detail)
+    # A site's trial looks among the causes for a module that has to be installed.
+    if failure.missing_module is not None:
+        error.__cause__ = ModuleNotFoundError(failure.detail, name=failure.missing_module)
+    return error
+
+
+def _start(folder: Path, job: ScriptJob) -> subprocess.Popen[bytes]:
+    """Start the script in its folder, through torchrun if the job uses it."""
+    command = [
+        sys.executable,
+        *launcher_arguments(job),
+        "-m",
+        "fedcore.integrations.scripts.script_side.main",
+    ]
+    environment = {
+        # The first three are defaults, which the worker's own environment overrides.
+        "OMP_NUM_THREADS": os.environ.get("FEDCORE_TORCH_THREADS", "1"),
+        "PYTHONUNBUFFERED": "1",
+        # A script may number its labels in the order of a set, which depends on this seed.
+        "PYTHONHASHSEED": "0",
+        **os.environ,
+        **launcher_variables(job),
+        JOB_VARIABLE: json.dumps(asdict(job)),
+        "FEDCORE_WORKER_INDEX": str(job.index),
+    }
+    # A session of its own keeps a signal for the worker from looking like a crash of the script.
+    return subprocess.Popen(
+        command, cwd=folder, env=environment, stdin=subprocess.PIPE, start_new_session=True
+    )
+
+
+def _end(process: subprocess.Popen[bytes], connections: Sequence[Connection]) -> None:
+    """Ask the script to exit by closing its input, and kill it if it does not."""
+    assert process.stdin is not None
+    process.stdin.close()  # see `fedcore.integrations.scripts.script_side.main`
+    try:
+        process.wait(_EXIT_SECONDS)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+    for connection in connections:
+        connection.close()

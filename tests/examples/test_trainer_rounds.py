@@ -1,0 +1,16 @@
+"""Random jobs with the three trainers equal the plain loop of tests/reference/local_round."""
+
+import pytest
+
+from tests.reference.local_round.ways import draw
+
+pytestmark = [pytest.mark.examples, pytest.mark.fresh_process, pytest.mark.filterwarnings("ignore")]
+
+
+@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("way", ["transformers", "lightning", "keras"])
+def test_a_job_equals_the_plain_loop_or_is_refused(tmp_path, monkeypatch, way, seed):
+    from tests.reference.local_round.compare import check
+
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    check(*draw(way, seed), tmp_path)

@@ -1,0 +1,1 @@
+"""One model as a `TorchTask`, a script and three trainers, against one plain loop in NumPy."""
