@@ -31,6 +31,9 @@ def stragglers(
             help="Try a rule of bench/stragglers/virtual.py on a virtual clock. Repeatable.",
         ),
     ] = None,
+    script: Annotated[
+        bool, typer.Option("--script", help="Let real jobs train in a script, not in a task.")
+    ] = False,
     rounds: Annotated[int, typer.Option(min=3, help="Number of rounds of the control.")] = 20,
     seeds: Seeds = 3,
     epoch_seconds: Annotated[
@@ -49,7 +52,9 @@ def stragglers(
     scenarios = scenario or ["skewed", "own-digits"]
     require_known("--scenario", scenarios, SCENARIOS)
     require_known("--virtual", virtual or [], sorted(RULES.keys() - {"fixed"}))
-    comparison = Comparison(rounds, seeds, epoch_seconds, virtual)
+    if script and virtual:
+        raise typer.BadParameter("it needs real jobs; remove --virtual", param_hint="--script")
+    comparison = Comparison(rounds, seeds, epoch_seconds, virtual, script)
     report(measure_stragglers(comparison, scenarios, plot))
 
 
@@ -76,3 +81,21 @@ def stability(
     rules = rule or ["balanced"]
     require_known("--rule", rules, RULES)
     report(measure_stability(regressions, transformers, rules))
+
+
+@app.command()
+def slow_trainers() -> None:
+    """Compare the rounds of Hugging Face and Lightning under balanced with those of waiting."""
+    from bench.stragglers.within_epochs import measure_trainers
+
+    report(measure_trainers())
+
+
+@app.command()
+def step_overhead(
+    *, repeats: Annotated[int, typer.Option(min=1, help="Number of runs of each kind.")] = 3
+) -> None:
+    """Compare a step of 5 ms inside fedcore.batches with one of the script alone."""
+    from bench.stragglers.within_epochs import measure_step_overhead
+
+    report(measure_step_overhead(repeats))

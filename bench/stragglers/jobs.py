@@ -6,11 +6,12 @@ import json
 import shutil
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from bench.harness.job import run_job, temporary_folder
 from bench.stragglers import sites
 from bench.stragglers.curves import Curve
+from bench.stragglers.within_epochs import SCRIPTS
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -24,19 +25,25 @@ class RealJob:
     policy: str
     rounds: int
     epoch_seconds: float
+    as_script: bool
 
     def run(self, seed: int) -> Curve:
         """Run the job to its end."""
         parameters = {"scenario": self.scenario, "epochSeconds": str(self.epoch_seconds)}
+        task: dict[str, Any] = {"entrypoint": "sites:task", "parameters": parameters}
+        if self.as_script:
+            arguments = [*parameters.values(), "{index}", "{seed}"]
+            task = {"script": {"path": "digits.py", "args": arguments}}
         spec = {
             "rounds": self.rounds,
             "seed": seed,
-            "task": {"entrypoint": "sites:task", "parameters": parameters},
+            "task": task,
             "workers": {"replicas": len(sites.SCENARIOS[self.scenario].sizes)},
             "workload": {"policy": self.policy},
         }
         with temporary_folder() as folder:
             shutil.copy(sites.__file__, folder)
+            shutil.copy(SCRIPTS / "digits.py", folder)
             run_job(folder, spec, OMP_NUM_THREADS="1")
             return _read_curve(folder / "run")
 

@@ -37,6 +37,7 @@ class Comparison:
     seeds: int
     epoch_seconds: float
     virtual_rules: Sequence[str] | None
+    as_script: bool = False
 
     def run(self, scenario: str) -> Curves:
         """Run the control and its rivals."""
@@ -58,8 +59,8 @@ class Comparison:
         # Even the shortest possible rounds then take as long as the control.
         many_rounds = math.ceil(SCENARIOS[scenario].epoch_seconds.max() * self.rounds)
         jobs = [
-            RealJob(scenario, "fixed", self.rounds, self.epoch_seconds),
-            RealJob(scenario, "balanced", many_rounds, self.epoch_seconds),
+            RealJob(scenario, "fixed", self.rounds, self.epoch_seconds, self.as_script),
+            RealJob(scenario, "balanced", many_rounds, self.epoch_seconds, self.as_script),
         ]
         # The workers mostly sleep, so the seeds can run side by side.
         with ThreadPoolExecutor(3) as pool:

@@ -134,21 +134,29 @@ class Perceptron:
         return weights
 
     def train(self, weights: Weights, work: Work) -> Trained:
-        # The checkout of --against may be older than `should_stop`.
-        should_stop = getattr(work, "should_stop", work.superseded)
-        moments = {name: np.zeros((2, *array.shape), np.float32) for name, array in weights.items()}
+        moments = self.new_moments(weights)
         batches = Batches(self.samples(), BATCH_SIZE, work.epochs, work.seed)
         began = time.monotonic()
         for step, rows in enumerate(batches, 1):
-            for name, gradient in self._gradients(weights, rows).items():
-                direction = self._direction(gradient, moments[name], step)
-                weights[name] -= self._scenario.rate * direction
-            if self._batch_seconds:
-                time.sleep(max(began + step * self._batch_seconds - time.monotonic(), 0))
+            self.take_step(weights, moments, rows, step, began)
             work.report(step / len(batches))
-            if should_stop():
+            if work.should_stop():
                 break
         return Trained(weights, self.samples())
+
+    def new_moments(self, weights: Weights) -> Weights:
+        """Return the optimizer's state at the start of a round."""
+        return {name: np.zeros((2, *array.shape), np.float32) for name, array in weights.items()}
+
+    def take_step(
+        self, weights: Weights, moments: Weights, rows: NDArray[np.int64], step: int, began: float
+    ) -> None:
+        """Take a step, counted from 1, of a round that ``began`` at this monotonic time."""
+        for name, gradient in self._gradients(weights, rows).items():
+            direction = self._direction(gradient, moments[name], step)
+            weights[name] -= self._scenario.rate * direction
+        if self._batch_seconds:
+            time.sleep(max(began + step * self._batch_seconds - time.monotonic(), 0))
 
     def evaluate(self, weights: Weights) -> Evaluated:
         """Score the model for all sites, so that the result does not depend on who answers."""

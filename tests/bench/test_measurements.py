@@ -94,8 +94,19 @@ def test_balancing_is_stable_in_federations_in_which_scaled_deltas_diverge():
 
 
 @pytest.mark.long
-def test_stragglers_runs_real_jobs():
-    options = ["--scenario", "iid", "--seeds", "1", "--rounds", "3", "--epoch-seconds", "0.3"]
+@pytest.mark.parametrize("code", [[], ["--script"]], ids=["task", "script"])
+def test_stragglers_runs_real_jobs(code):
+    options = [
+        *code,
+        "--scenario",
+        "iid",
+        "--seeds",
+        "1",
+        "--rounds",
+        "3",
+        "--epoch-seconds",
+        "0.3",
+    ]
     found = bench("stragglers", *options)["scenarios"]["iid"]
     assert found["balanced"]["slow_same_rounds"] > 0.5
 
