@@ -170,7 +170,8 @@ def test_pytorch_ends_with_the_loss_of_the_script_alone_despite_a_discarded_roun
         task.train(weights, Work(2, 0, 2, report=progress.append)).weights["1.num_batches_tracked"]
         == 40
     )
-    assert progress == [0.5, 1]
+    # The round has 20 steps. Later reports are left out if they follow each other quickly.
+    assert progress[:2] == pytest.approx([1 / 20, 2 / 20])
     state.update(counted)
     task.train(weights, Work(2, 0, 2, superseded=lambda: True))
     state.update(counted)

@@ -249,8 +249,11 @@ class ScriptTask:
         """Add the warnings that the client state has kept."""
         state = self._context.state
         self._warn([warning for warning in ModelWarning if _WARNED + warning.name in state])
+
+    def _warn_of_replaced_buffers(self) -> None:
+        """Call this at the end of the job. Until then, a later round may still train a buffer."""
         replaced = self._buffers.names()
-        if replaced and not self.fedcore_notes.replaced_buffers:
+        if replaced:
             named = tuple(replaced[:MAX_NAMED_BUFFERS])
             self.fedcore_notes = replace(self.fedcore_notes, replaced_buffers=named)
             self._warn([ModelWarning.REPLACED_BUFFERS])
@@ -322,6 +325,7 @@ class ScriptTask:
         finally:
             self._script = None  # it starts again if the job is extended
         self._recall_warnings()
+        self._warn_of_replaced_buffers()
         if self._unchanged:
             self._warn([ModelWarning.UNCHANGED])
             self._context.log(
