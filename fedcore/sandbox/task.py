@@ -171,7 +171,7 @@ class IsolatedTask:
             name=name,
             order=order,
             private=private,
-            may_stop=work.time_is_up is not None,
+            may_stop=work.may_stop_early,
         )
 
         if answer.declined is not None:

@@ -82,6 +82,11 @@ class LocalRound:
         self._first_step = self.position.step
 
     @property
+    def counts_steps(self) -> bool:
+        """Whether the round's length is a number of steps, and not of whole epochs."""
+        return self.steps is not None
+
+    @property
     def steps_taken(self) -> int:
         """The steps of this round so far."""
         return self.position.step - self._first_step
@@ -99,7 +104,7 @@ class LocalRound:
     @property
     def stops_within_epochs(self) -> bool:
         """Whether the fraction that is done is known after each step."""
-        return self.steps is not None or self.batches_per_epoch is not None
+        return self.counts_steps or self.batches_per_epoch is not None
 
     @property
     def is_over(self) -> bool:
@@ -130,7 +135,7 @@ class LocalRound:
         self.position.epoch += 1
         self.position.batch = 0
         # The last report of a round that was stopped gives its update's weight, so it must stand.
-        if self.steps is None and not self.was_stopped:
+        if not self.counts_steps and not self.was_stopped:
             self._report()
 
     def finish(self) -> Weights:

@@ -295,6 +295,11 @@ class Work:
     time_is_up: Callable[[], bool] | None = None
     steps: int | None = None
 
+    @property
+    def may_stop_early(self) -> bool:
+        """Whether the training may be told to stop before all of its work is done."""
+        return self.time_is_up is not None
+
     def should_stop(self) -> bool:
         """Return whether to leave the training loop, and return the weights as they are.
 

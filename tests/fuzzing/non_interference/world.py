@@ -13,7 +13,7 @@ from fedcore.aggregation.tensors.request import RequestFile
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.analyses.tables import reading
 from fedcore.client.transport.errors import HttpStatusError, TransientError
-from fedcore.integrations.scripts.script_side import loop
+from fedcore.integrations.scripts.script_side import handover, loop
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat
 from fedcore.privacy.secure_aggregation.member import Member, MemberState
 from fedcore.privacy.secure_aggregation.trust import Trust
@@ -231,6 +231,7 @@ _SHORTCUTS = [
     (reading, "_read_file", _read_file),
     (SiteComparison, "write", lambda *_: None),
     (loop, "release_freed_memory", lambda: None),
+    (handover, "release_freed_memory", lambda: None),
 ]
 """Parsing files and rendering the site's own report would take most of the time."""
 

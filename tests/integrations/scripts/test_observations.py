@@ -3,6 +3,7 @@
 Site 0 has data for the first weight only, and site 1 for the second. Both weights should become 1.
 """
 
+import threading
 from textwrap import indent
 
 import numpy as np
@@ -19,6 +20,7 @@ import torch
 
 from fedcore.integrations.scripts.checks import loop_checks
 from fedcore.integrations.scripts.messages import ScriptJob
+from fedcore.integrations.scripts.script_side.forward_watch import ForwardWatch
 from fedcore.integrations.scripts.script_side.state import wrap_model
 from fedcore.integrations.scripts.worker_side import processes
 from fedcore.tasks.errors import TaskRefusedError
@@ -352,16 +354,53 @@ def test_a_constant_array_is_only_a_warning(tmp_path, capsys):
     assert "never changed: intercept;" in capsys.readouterr().err
 
 
-def test_steps_and_forward_passes_count_as_progress(monkeypatch):
+def test_steps_count_as_progress(monkeypatch):
     reports = []
     monkeypatch.setattr(loop_checks, "report_progress", lambda: reports.append(None))
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     watcher = wrap_model(model, None, [optimizer])
-    for work in (optimizer.step, lambda: model(torch.ones(1))):
-        reports.clear()
-        work()
-        assert reports
+    optimizer.step()
+    watcher.release()
+    assert reports
+
+
+def test_forward_passes_count_as_progress_and_a_hang_does_not():
+    reports = []
+    watch = ForwardWatch(lambda: reports.append(None))
+
+    class Hanging(torch.nn.Module):
+        def forward(self, inputs):
+            for _ in range(3):
+                watch.look()
+            return inputs
+
+    watch.look()
+    assert not reports
+    torch.nn.Sequential(Hanging(), Hanging())(torch.ones(1))
+    assert len(reports) == 2
+    for _ in range(3):
+        watch.look()
+    assert len(reports) == 3
+
+
+def test_the_watch_sees_forward_passes_from_its_own_thread():
+    has_reported = threading.Event()
+    watch = ForwardWatch(has_reported.set)
+
+    class Waiting(torch.nn.Module):
+        def forward(self):
+            return has_reported.wait(60)
+
+    watch.start()
+    assert Waiting()()
+    watch.stop()
+
+
+def test_a_loop_puts_no_hook_on_the_modules():
+    model = torch.nn.Linear(1, 1)
+    watcher = wrap_model(model, None, [])
+    assert not torch.nn.modules.module._has_any_global_hook()
     watcher.release()
 
 
@@ -374,7 +413,6 @@ def test_a_bias_that_a_normalization_cancels_is_not_expected_to_change():
     (model(torch.arange(5)) - torch.randn(5, 3)).square().mean().backward()
     assert model[1].bias.grad.any()  # rounding error
     assert watcher.before_send() == ["0.weight", "1.weight", "2.bias", "2.weight"]
-    watcher.stop()
 
 
 @pytest.mark.slow

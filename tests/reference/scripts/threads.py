@@ -178,6 +178,7 @@ def script_threads(text, folder):
         (main, "runpy", SimpleNamespace(run_path=run_path)),
         (link, "process", _PerThread()),
         (link, "on_progress", lambda _listener: None),
+        (link.ForwardWatch, "start", lambda _watch: None),
         (sys, "argv", []),
         (sys, "path", [str(Path(folder).resolve()), *map(os.path.abspath, sys.path)]),
     ]

@@ -8,7 +8,6 @@ The checks only observe: they use PyTorch's global hooks, and change none of the
 from __future__ import annotations
 
 import warnings
-import weakref
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -36,7 +35,7 @@ _SEVERAL_MODULES = (
 
 
 class LoopChecks:
-    """Watches the optimizers and modules that a loop uses, and reports their work as progress.
+    """Watches the optimizers and modules that a loop uses, and reports steps as progress.
 
     Parameters
     ----------
@@ -77,12 +76,6 @@ class LoopChecks:
         self.has_trained_other = False
         """Whether, since the last load, an optimizer has stepped parameters that the script has not
         passed."""
-
-        # This hook slows down all modules a little, so it does not outlast the loop.
-        hook = register_module_forward_pre_hook(_report_forward)
-        self._remove_hook = weakref.finalize(self, hook.remove)
-        # A compiled module warns that such a hook runs once more, which does no harm here.
-        warnings.filterwarnings("ignore", ".*when there are global hooks on modules")
 
     def _check_optimizers(self, objects: Sequence[Any]) -> None:
         if not _parameter_ids(self._optimizers) <= self._passed_parameters:
@@ -148,10 +141,6 @@ class LoopChecks:
         negligible = _ROUNDING_ERROR * max(norms.values(), default=0)
         self._names_with_gradient.update(name for name in norms if norms[name] > negligible)
 
-    def stop(self) -> None:
-        """Stop watching, since the code after the loop may train as it likes."""
-        self._remove_hook()
-
     @contextmanager
     def evaluating(self) -> Iterator[None]:
         """Raise `TaskRefusedError` at the end if other modules that the script has passed were run,
@@ -161,7 +150,10 @@ class LoopChecks:
             yield
             return
         called: set[nn.Module] = set()
-        with register_module_forward_pre_hook(lambda module, _inputs: called.add(module)):
+        hook = register_module_forward_pre_hook(lambda module, _inputs: called.add(module))
+        with hook, warnings.catch_warnings():
+            # A compiled module warns that such a hook runs once more, which does no harm here.
+            warnings.filterwarnings("ignore", ".*when there are global hooks on modules")
             yield
         has_run_model = not called.isdisjoint(self._module.modules())
         has_run_other = not called.isdisjoint(nn.ModuleList(self._other_modules).modules())
@@ -170,12 +162,6 @@ class LoopChecks:
                 "evaluate runs a module that stays at this worker, such as a moving average, "
                 f"instead of the global model; evaluate the model; {_SEVERAL_MODULES}"
             )
-
-
-def _report_forward(_module: nn.Module, _inputs: object) -> None:
-    # The compiler could not trace the report.
-    if not torch.compiler.is_compiling():
-        report_progress()
 
 
 def _parameter_ids(optimizers: Iterable[Optimizer]) -> set[int]:

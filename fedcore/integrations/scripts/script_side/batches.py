@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from fedcore.integrations.scripts.script_side.link import current_job
-from fedcore.integrations.scripts.script_side.loop import LoopStage, current_loop
+from fedcore.integrations.scripts.script_side.loop import current_loop
 from fedcore.integrations.scripts.script_side.passes import TrainingData
+from fedcore.integrations.scripts.script_side.stages import LoopStage
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -70,7 +71,7 @@ class ScriptBatches(Generic[_Batch]):
         loop = _training_loop()
         if loop is None:
             return iter(self._loader)
-        return loop.iterate(TrainingData(self._loader))
+        return loop.batches.iterate(TrainingData(self._loader))
 
     def enumerate(self, start: int = 0) -> Iterator[tuple[int, Any]]:
         """Yield each batch with its index in the epoch, counted from ``start``."""

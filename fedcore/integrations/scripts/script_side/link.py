@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import threading
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from fedcore.integrations.scripts.messages import ScriptProgress, ScriptReply, ScriptVerdict
+from fedcore.integrations.scripts.script_side.forward_watch import ForwardWatch
 from fedcore.integrations.scripts.torchrun import refuse_in_child
 from fedcore.tasks.stall_clock_reset import on_progress
 from fedcore.tasks.task import Work
@@ -63,31 +66,48 @@ class WorkerLink:
         assert process.job is not None
         assert process.connection is not None
         self._connection = process.connection
-        self._owner: tuple[int, int] | None = (os.getpid(), threading.get_ident())
-        """The process and thread that may send signs of life; None once the loop has ended."""
-        self._alive_at = -math.inf
+        self._owner = (os.getpid(), threading.get_ident())
+        """The process and the thread whose work counts as progress."""
+        self._sending = threading.Lock()  # the watch sends from its own thread
+        self._next_sign_of_life = -math.inf
+        """The earliest time for one; infinite once the loop has ended."""
         self._verdict = ScriptVerdict()
         self._unsent_reports = 0
         on_progress(self.report_alive)
+        self._watch = ForwardWatch(self._send_sign_of_life)
+        if "torch" in sys.modules:
+            self._watch.start()
 
     def answer(self, reply: object) -> tuple[ScriptCommand, Any]:
         """Answer the last command, and return the next one with its argument."""
-        self._connection.send((ScriptReply.DONE, reply))
-        command, argument = self._connection.recv()
+        command, argument = self._ask(ScriptReply.DONE, reply)
         return command, argument
 
+    def _ask(self, reply: ScriptReply, value: object) -> Any:
+        """Send a message, and wait for the worker's next one."""
+        with self._sending:
+            self._connection.send((reply, value))
+        return self._connection.recv()
+
     def report_alive(self) -> None:
-        """Restart the worker's stall clock."""
-        if self._owner != (os.getpid(), threading.get_ident()):
-            return
-        now = time.monotonic()
-        if now - self._alive_at >= _REPORT_SECONDS:
-            self._alive_at = now
-            self._connection.send((ScriptReply.ALIVE, None))
+        """Restart the worker's stall clock, unless that has just been done."""
+        is_due = time.monotonic() >= self._next_sign_of_life
+        if is_due and self._owner == (os.getpid(), threading.get_ident()):
+            self._send_sign_of_life()
+
+    def _send_sign_of_life(self) -> None:
+        # If the worker is gone, the script's next question raises the error.
+        with self._sending, suppress(OSError):
+            now = time.monotonic()
+            if now >= self._next_sign_of_life:
+                self._next_sign_of_life = now + _REPORT_SECONDS
+                self._connection.send((ScriptReply.ALIVE, None))
 
     def fall_silent(self) -> None:
         """Report no more progress, because the loop has ended."""
-        self._owner = None
+        self._watch.stop()
+        with self._sending:
+            self._next_sign_of_life = math.inf
 
     def rebuild_work(self, work: ScriptWork, extra: Weights, can_stop: Callable[[], bool]) -> Work:
         """Return the `Work` of a round, with ``extra`` arrays of any shape and dtype.
@@ -103,16 +123,16 @@ class WorkerLink:
                 self._unsent_reports += 1
                 return
             self._unsent_reports = 0
-            self._connection.send((ScriptReply.PROGRESS, ScriptProgress(done, can_stop())))
-            self._verdict = self._connection.recv()
+            self._verdict = self._ask(ScriptReply.PROGRESS, ScriptProgress(done, can_stop()))
 
         return Work(
             epochs=work.epochs,
             seed=work.seed,
             round=work.round,
             report=report,
-            # This stands for any reason to stop. Only the worker has to know which it is.
-            time_is_up=lambda: self._verdict.should_stop,
+            # The verdict stands for either reason to stop. Only the worker knows which it is.
+            superseded=lambda: self._verdict.should_stop,
+            time_is_up=(lambda: self._verdict.should_stop) if work.may_stop_early else None,
             extra=extra,
             config=work.config,
             steps=work.steps,

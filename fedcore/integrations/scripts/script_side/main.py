@@ -64,7 +64,10 @@ def _run_script(path: str) -> ScriptEnd:
     except SystemExit as error:
         if error.code:
             raise
-    script_loop = loop.current_loop()
+    finally:
+        script_loop = loop.current_loop()
+        if script_loop is not None:
+            script_loop.close()  # nothing may interrupt or follow this process's last message
     return ScriptEnd() if script_loop is None else script_loop.describe_end()
 
 

@@ -30,8 +30,9 @@ class PendingGradients:
         """Note that a step has used the gradients of an optimizer's parameters."""
         for group in optimizer.param_groups:
             for parameter in group["params"]:
-                if parameter.grad is not None:
-                    setattr(parameter.grad, _VERSION_AT_STEP, _version(parameter.grad))
+                gradient = parameter.grad
+                if gradient is not None:
+                    setattr(gradient, _VERSION_AT_STEP, _version(gradient))
 
     def state_dict(self) -> list[Tensor | None]:
         """Return a gradient or None for each parameter, with its shape and dtype."""

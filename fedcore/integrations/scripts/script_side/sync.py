@@ -195,7 +195,7 @@ def _update_options(
     if evaluate is not None:
         loop.evaluate = evaluate
     if samples is not None:
-        loop.samples = samples
+        loop.report.samples = samples
 
 
 def _check_passed_before(objects: Sequence[Any], earlier: Sequence[Any]) -> None:
@@ -273,7 +273,7 @@ class _SyncLoop(Loop):
 
         self._plain.by_position = plain
         if self.is_between_steps:
-            self.sync_between_steps()
+            self.batches.sync()
         else:
             self.advance()
         self._calls += 1

@@ -43,41 +43,50 @@ class TorchModel(ScriptModel):
     def __init__(self, module: nn.Module, share: Share | None, objects: Sequence[Any]) -> None:
         self.value = module
         _refuse_sharding(module)
-        module = _unwrap(module)
-        if any(map(nn.parameter.is_lazy, module.parameters())):
-            raise TaskRefusedError(
-                "the model has lazy layers without weights; run it on one batch before the loop"
-            )
-        self._module = module
+        self._module = _unwrap(module)
+        _refuse_lazy_layers(self._module)
+        self._sort_tensors(share, objects)
+        self._watch_steps(objects)
 
-        # Sort the tensors into those that are sent, those that stay here, and frozen ones.
+    def _sort_tensors(self, share: Share | None, objects: Sequence[Any]) -> None:
+        """Sort the tensors into those that are sent, those that stay here, and frozen ones."""
+        module = self._module
         tensors = named_tensors(module)
         self._names = set(tensors)
         if share is None:
             share = default_share(module)
         self._sharing = TensorSharing(module, share, frozen_parts_train=True)
-        self._frozen = FrozenTensors(module, self._sharing.frozen)
-        self.fingerprint = self._frozen.fingerprint
-        self.has_personal_head = self._sharing.has_personal_head
-        self.personal = [*self._sharing.personal, *_other_trained_tensors(module, objects)]
-        self.frozen = self._sharing.frozen
-        self.roles = _roles(module, self._sharing.sent, objects)
 
-        # Roles mark exceptions, such as buffers. A tensor without one is a trained parameter.
-        self._trained = {
-            name: tensors[name] for name in self._sharing.sent if name not in self.roles
-        }
-        self._checks = LoopChecks(module, objects, self._trained)
-        self._gradients = PendingGradients(module)
+        # Of the tensors that are sent, buffers and frozen ones have a role. The others are trained.
+        sent = self._sharing.sent
+        self.roles = _roles(module, sent, objects)
+        self._trained = {name: tensors[name] for name in sent if name not in self.roles}
+
+        # Personal tensors are trained, but stay at this worker.
+        self.personal = [*self._sharing.personal, *_other_trained_tensors(module, objects)]
+        self.has_personal_head = self._sharing.has_personal_head
+
+        # Frozen tensors are not sent either, so the workers compare a hash of them.
+        self.frozen = self._sharing.frozen
+        self._frozen = FrozenTensors(module, self.frozen)
+        self.fingerprint = self._frozen.fingerprint
+
+    def _watch_steps(self, objects: Sequence[Any]) -> None:
+        """From now on, let each step of an optimizer call `before_step` and `after_step`."""
+        module = self._module
         optimizers = [value for value in objects if isinstance(value, torch.optim.Optimizer)]
+        self._checks = LoopChecks(module, objects, self._trained)
+
+        # What a restart needs beside the optimizers' own state.
+        self._gradients = PendingGradients(module)
         self._groups = [AddedGroups(module, optimizer) for optimizer in optimizers]
 
-        self.local_round: LocalRound | None = None
+        # The loop counts the steps of the first optimizer, or of one that it wraps.
         self._counted_optimizers = find_optimizers(optimizers[:1])
-        """The first optimizer, with those that it wraps."""
         self._scalers = _find_scalers(objects)
         self._on_step: Callable[[], None] = lambda: None
-        # From now on, each step of an optimizer calls `before_step` and `after_step`.
+
+        self.local_round: LocalRound | None = None
         step_hooks.listeners().add(self)
 
     def check_proximal_term(self, mu: float) -> None:
@@ -223,7 +232,6 @@ class TorchModel(ScriptModel):
 
     def release(self) -> None:
         """Leave the model to the code after the loop."""
-        self._checks.stop()
         step_hooks.listeners().discard(self)
 
     @contextmanager
@@ -285,6 +293,14 @@ def _refuse_sharding(module: nn.Module) -> None:
         raise TaskRefusedError(
             "a sharded model (FSDP, DTensor) cannot be used in a federated job: each process must "
             "hold the whole model; use DistributedDataParallel"
+        )
+
+
+def _refuse_lazy_layers(module: nn.Module) -> None:
+    """Raise `TaskRefusedError` if a layer will create its weights only when it is first run."""
+    if any(map(nn.parameter.is_lazy, module.parameters())):
+        raise TaskRefusedError(
+            "the model has lazy layers without weights; run it on one batch before the loop"
         )
 
 

@@ -347,7 +347,7 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         self._reported = (0, 0.0)
         # Keras cannot run an epoch without a batch, as when a stream was resumed at its end.
         while not self.adapter.begin_epoch(self._training):
-            self._training.end_batches()
+            self._training.batches.end()
             self._epoch = next(self._epochs, None)
             if self._epoch is None:
                 self._end_without_epoch()
@@ -362,7 +362,7 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         self._batches_in_logs += 1
         self._batches_seen += self.model.steps_per_execution
         if self._batches_seen % _batches_per_step(self.model) == 0:
-            self._training.note_step()
+            self._training.batches.note_step()
         # This flag makes Keras leave the epoch. `on_epoch_end` clears it, so that `fit` goes on.
         has_next_batch = self.adapter.end_batch(self._training)
         self.model.stop_training = not has_next_batch

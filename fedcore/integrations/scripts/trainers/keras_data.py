@@ -111,7 +111,7 @@ class JobAdapter(DataAdapter):  # type: ignore[misc]  # Keras is not installed f
         """Go to the next batch of the job's current epoch, and return whether there is one."""
         self._adapter.on_epoch_begin()
         data = self._describe_epoch(training.position.epoch)
-        feed = self._epoch_batches = _Feed(training.begin_batches(data), data)
+        feed = self._epoch_batches = _Feed(training.batches.begin(data), data)
         if self.can_position:
             self._feed = feed
         has_batch = feed.has_untrained()
@@ -139,11 +139,11 @@ class JobAdapter(DataAdapter):  # type: ignore[misc]  # Keras is not installed f
         rows = self._epoch_batches.untrained_rows.pop(0)
         if not self.can_position:
             next(self._epoch_batches)  # drop the placeholder, since Keras fetched its own batch
-        if not training.end_batch(rows):
+        if not training.batches.end_batch(rows):
             return False
         if self._epoch_batches.has_untrained():
             return True
-        training.end_batches()
+        training.batches.end()
         return False
 
     def end_epoch(self) -> None:

@@ -298,11 +298,11 @@ class _LightningEpochs:
         fit_loop.on_advance_start()
         fit_loop.epoch_loop.reset()
         self._data = data
-        self._hand_to_fetcher(self._training.begin_batches(data))
+        self._hand_to_fetcher(self._training.batches.begin(data))
 
         has_reached_end = self._run_batches()
         if has_reached_end:
-            self._training.end_batches()
+            self._training.batches.end()
         elif not self._training.is_over:
             self._end_short_epoch()
         fit_loop.on_advance_end()
@@ -333,11 +333,11 @@ class _LightningEpochs:
             # With manual optimization, a hook on the first optimizer notes the steps instead.
             is_automatic = trainer.lightning_module.automatic_optimization
             if is_automatic and not epoch_loop._should_accumulate():
-                self._training.note_step()
+                self._training.batches.note_step()
             epoch_loop.on_advance_end(fetcher)
             epoch_loop.on_iteration_done()
             refuse_stop(trainer.should_stop)
-            if not self._training.end_batch(self._rows_in_batch):
+            if not self._training.batches.end_batch(self._rows_in_batch):
                 return False
         return True
 

@@ -145,7 +145,7 @@ class Schedule(NamedTuple):
 class Training(Loop):
     """The loop of a trainer, whose learning rate schedule must be as long as the job.
 
-    The trainer calls `note_step` after each step.
+    The trainer calls `BatchLoop.note_step` after each step.
 
     Parameters
     ----------
@@ -186,7 +186,7 @@ class Training(Loop):
         loop_options = defaults | given_options
         length = sum(schedule.length for schedule in self._finite_schedules)
         super().__init__(model, *with_schedules(objects, length), **loop_options)
-        self.each_batch_is_step = False  # the trainer calls `note_step` instead
+        self.batches.each_batch_is_step = False  # the trainer calls `note_step` instead
 
     def count_samples(self) -> int | None:
         """Return None, because a trainer gives the number if its data has a length."""

@@ -206,7 +206,7 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
             samples=None if is_stream else trainer.num_examples(loader),
             evaluate=None if trainer.eval_dataset is None else lambda: _evaluate(trainer),
         )
-        training.warnings |= self._warnings
+        training.report.warnings |= self._warnings
 
         callbacks = trainer.callback_handler
         is_first_epoch = True
@@ -237,7 +237,7 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
         batches_left = sys.maxsize  # a stream has no known end
         if self._data.length is not None:
             batches_left = self._data.length - training.position.batch
-        fetch = partial(self._fetch, training.iterate(self._data))
+        fetch = partial(self._fetch, training.batches.iterate(self._data))
         return {
             "epoch": epoch,
             "train_dataloader": _Requests(fetch),
@@ -271,7 +271,7 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
         training = self._training
         assert training is not None
         self._is_amid_step = False
-        training.note_step()
+        training.batches.note_step()
         training.log({"loss": self._step_loss})
         self._step_loss = 0.0
         if state.global_step >= state.max_steps:

@@ -229,8 +229,7 @@ class _ProgressJudge:
         if seconds > 0:
             scale = min(scale, _SECONDS_BETWEEN_REPORTS / seconds)
         # A script can be stopped only when it reports, so then limit the work in a gap too.
-        may_stop_early = self._work.time_is_up is not None
-        if may_stop_early and fraction > 0:
+        if self._work.may_stop_early and fraction > 0:
             scale = min(scale, _WORK_BETWEEN_REPORTS / fraction)
         # A gap consists of the skipped reports and the one that is sent.
         last_gap = self._reports_to_skip + 1

@@ -202,7 +202,7 @@ class ScriptTask:
             work.round,
             dict(work.config),
             has_extra=bool(work.extra),
-            may_stop_early=work.time_is_up is not None,
+            may_stop_early=work.may_stop_early,
         )
         if work.extra:
             self._files.write_weights(work.extra)

@@ -1,0 +1,116 @@
+"""Move the model and the client state between a script's objects and its worker."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from xxhash import xxh3_128
+
+from fedcore._util.process.memory import release_freed_memory
+from fedcore.integrations.scripts.files import ScriptFiles, raw_bytes
+from fedcore.integrations.scripts.opacus import History, OpacusTraining
+from fedcore.integrations.scripts.script_side.state import ClientState
+from fedcore.tasks.seeds import draws_privacy_noise, reseed
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from fedcore.integrations.scripts.messages import ScriptJob
+    from fedcore.integrations.scripts.script_side.model import ScriptModel
+    from fedcore.tasks.task import Weights
+
+
+class _Loaded(NamedTuple):
+    """The arguments of `Handover._restore`."""
+
+    state: bytes
+    noisy_steps: History
+    weights: Weights
+
+
+class Handover:
+    """Loads what the worker sends, and writes what it collects.
+
+    Parameters
+    ----------
+    job : ScriptJob
+    model : ScriptModel
+    objects : sequence
+        What the script has passed beside its model.
+    own_objects : sequence
+        FedCore's own counters and checks, whose state is kept in the same way.
+    """
+
+    def __init__(
+        self, job: ScriptJob, model: ScriptModel, objects: Sequence[Any], own_objects: Sequence[Any]
+    ) -> None:
+        self._job = job
+        self._model = model
+        self._files = ScriptFiles(Path(job.files))
+        self.state = ClientState([*own_objects, model, *objects], self._files)
+        # After the client state, which must not save the generators that this gives to Opacus.
+        self.opacus = OpacusTraining(model.value, objects)
+        self._kept: _Loaded | None = None
+
+    def read_arrays(self) -> Weights:
+        """Return the arrays that the worker has sent last, with their shapes and dtypes."""
+        return self._files.read_weights({})
+
+    def load(self, state: bytes, noisy_steps: History) -> None:
+        """Restore a client state, and load the model that the worker has sent."""
+        self._kept = None
+        self._restore(state, noisy_steps, weights=None)
+
+    def keep_loaded(self, state: bytes, noisy_steps: History) -> None:
+        """Keep the arguments and the model of the latest `load`, for `load_again`."""
+        self._kept = _Loaded(state, noisy_steps, self.read_arrays())
+
+    def load_again(self) -> None:
+        """Undo whatever the script has changed since the load that was kept."""
+        assert self._kept is not None
+        self._restore(*self._kept)
+
+    def forget_loaded(self) -> None:
+        """Free the model that was kept."""
+        self._kept = None
+
+    def _restore(self, state: bytes, noisy_steps: History, weights: Weights | None) -> None:
+        """Load a client state, and these weights or else those in the worker's file."""
+        self.state.load(state)  # first, because an object's state may include the model
+        self.opacus.restore(noisy_steps)
+        release_freed_memory()
+        if weights is None:
+            weights = self._files.read_weights(self._model.memory())
+        self._model.load(weights)
+
+        # Privacy noise must not come from the restored generators, which would repeat earlier
+        # noise or follow the script's public seed.
+        if draws_privacy_noise():
+            inputs = [weights, state, noisy_steps]
+            reseed("round", self._job.index, os.environ.get("RANK"), inputs=inputs)
+
+    def write_model(self, extra: Weights) -> str:
+        """Write the model and ``extra`` arrays, of any shape and dtype, to the worker's file.
+
+        Of several processes, only the first writes. Each returns a hash of its own model, so that
+        the worker can compare them. A single process returns an empty string.
+        """
+        weights = self._model.weights()
+        is_only_process = self._job.processes == 1
+        if is_only_process or os.environ["RANK"] == "0":
+            self._files.write_weights(weights | extra)
+        return "" if is_only_process else self._hash(weights)
+
+    def hash_model(self) -> str:
+        """Return a hash of the model's trained tensors."""
+        return self._hash(self._model.weights())
+
+    def _hash(self, weights: Weights) -> str:
+        digest = xxh3_128()
+        for name, array in weights.items():
+            is_trained = name not in self._model.roles  # the others are buffers, or are frozen
+            if is_trained:
+                digest.update(raw_bytes(array))
+        return digest.hexdigest()

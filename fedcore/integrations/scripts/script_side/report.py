@@ -1,0 +1,47 @@
+"""What a script reports with its update: the number of samples, metrics and warnings."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from fedcore.integrations.scripts.script_side.metrics import LoggedMetrics
+from fedcore.integrations.scripts.script_side.passes import RowCount
+from fedcore.protocol.reasons import ModelWarning
+from fedcore.tasks.errors import TaskRefusedError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class TrainingReport:
+    """Collects the report of one process. ``samples`` is None until the number is known."""
+
+    def __init__(self, samples: int | None, warnings: set[ModelWarning]) -> None:
+        self.samples = samples
+        self.warnings = warnings
+        self.metrics = LoggedMetrics()
+        self.rows = RowCount()
+        self._epoch_with_samples: int | None = None
+        """The epoch in which the script last logged its samples."""
+
+    def begin_round(self) -> None:
+        """Forget the metrics and rows of the previous round."""
+        self.metrics = LoggedMetrics()
+        self.rows = RowCount()
+
+    def log(self, metrics: Mapping[str, Any], samples: int | None, epoch: int) -> None:
+        """Record the arguments of `fedcore.log`, which the script has called in this epoch."""
+        if samples is not None:
+            if epoch == self._epoch_with_samples:
+                raise TaskRefusedError(
+                    "samples is the size of the whole training data, not of a batch; log it at "
+                    "most once in an epoch"
+                )
+            self.samples = int(samples)
+            self._epoch_with_samples = epoch
+        self.metrics.add(metrics)
+
+    def weigh_stream(self, steps: int, processes: int) -> None:
+        """Take the rows of a full round as the samples of data whose size is unknown."""
+        self.samples = steps * self.rows.per_step * processes
+        self.warnings.add(ModelWarning.STREAM_WEIGHT)
