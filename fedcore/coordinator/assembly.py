@@ -10,6 +10,7 @@ from fedcore.engine.features.algorithm_terms import AlgorithmTerms, algorithm_fi
 from fedcore.engine.features.balancing import Balancing, BalancingAdvice
 from fedcore.engine.features.client_states import ClientStates
 from fedcore.engine.features.model_selection import ModelSelection, SelectionState
+from fedcore.engine.features.progress_events import ProgressEvents
 from fedcore.engine.features.sample_limits import SampleLimits
 from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
 from fedcore.engine.features.script_warnings import ScriptWarnings
@@ -109,7 +110,7 @@ def _select_features(
 ) -> list[Feature]:
     """Return the features of a job, in the order in which the engine calls their hooks."""
     spec = state.spec
-    features: list[Feature] = []
+    features: list[Feature] = [ProgressEvents(state)]
     if not spec.only_evaluates:
         features.append(ModelSelection(state))
     if algorithm_fields(spec):

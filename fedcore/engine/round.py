@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from fedcore.engine.progress_rate import ProgressRate
 from fedcore.engine.workload import PlannedWork, training_limit
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.protocol.causes import Decline, DeclineCause  # noqa: TC001 - pydantic reads the annotations
@@ -49,10 +50,17 @@ class Participant:
     """Whether it may have had the order before, from this coordinator or the last one."""
     done: float = 0.0
     """Fraction of the order that is done, as last reported."""
+    rate: ProgressRate = field(default_factory=ProgressRate)
+    """How fast ``done`` grows."""
     answered: Answered | None = None
     decline: Decline | None = None
     """Why it last declined. This stays set if it is asked again."""
     rejections: int = 0
+
+    def note_progress(self, done: float, now: float) -> None:
+        """Store the fraction of its order that it has done."""
+        self.done = min(max(0.0, done), 1.0)  # in this order, NaN becomes 0
+        self.rate.note(self.done, now)
 
     def has_resent(self, train_seconds: float) -> bool:
         """Return whether its accepted update was trained before the order was last sent.
@@ -124,17 +132,6 @@ class Round:
     def training(self) -> ClientMetrics:
         """Training metrics of the accepted updates, weighted by samples."""
         return combine(self.results[index] for index in sorted(self.counted))
-
-    @property
-    def done(self) -> float:
-        """Fraction of all orders that is done, 0 to 1, as last reported."""
-        if not self.participants:
-            return 0.0
-        shares = [
-            participant.done if participant.answered is None else 1.0
-            for participant in self.participants.values()
-        ]
-        return sum(shares) / len(shares)
 
     def train_limit(self, index: int) -> float | None:
         """Return after how many seconds a worker should stop training; None without a limit."""

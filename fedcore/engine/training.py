@@ -155,7 +155,7 @@ class TrainingRounds:
         evaluate = current.evaluate_base and OrderKind.EVALUATE in worker.kinds
         participant.is_order_repeated |= participant.sent_at is not None
         participant.sent_at = now
-        participant.done = 0.0  # the fraction of the order
+        participant.note_progress(0.0, now)
         self._unresponsive.discard(worker.index)
         participant.has_long_grace = True
         participant.knows_limit = False
@@ -197,7 +197,7 @@ class TrainingRounds:
         current = self._round
         self.extend_deadline(worker, now)
         if worker.index in current.participants:
-            current.participants[worker.index].done = min(max(done, 0.0), 1.0)
+            current.participants[worker.index].note_progress(done, now)
             for feature in self._features:
                 feature.on_progress(current, now)
 

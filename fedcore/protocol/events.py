@@ -23,6 +23,7 @@ from pydantic import (
 )
 
 from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - as above
+from fedcore.protocol.progress_response import RoundOutlook, WorkerProgress
 from fedcore.protocol.reasons import (  # noqa: TC001 - as above
     FullWork,
     ModelWarning,
@@ -319,14 +320,36 @@ class RoundOpened(Event):
 
 
 class RoundProgressed(Event):
-    """Some of a round's simulated clients have been trained. Written every few seconds, because
-    such a round may be long.
+    """A round is still collecting updates. Written every ten seconds at first, and once a minute
+    in a long round.
     """
+
+    min_interval_seconds: ClassVar[float] = 10.0
+    """A shorter round has no such event."""
 
     event: Literal["round_progressed"] = "round_progressed"
     round: int
+    open_s: float = 0.0
+    """For how long the round has been open."""
     done: float
     """Fraction of the work that is done, 0 to 1."""
+    left_s: float | None = None
+    """Estimated time until the round closes, without a wait for lost workers."""
+    awaited: int = 0
+    """Number of workers that the round waits for."""
+    workers: list[WorkerProgress] = []
+    """Up to 20 of them, lost ones first and then those that are furthest behind. Each has the keys
+    ``worker``, ``done``, ``left_s``, ``awaited`` and ``lost``."""
+
+    @classmethod
+    def of(cls, round_number: int, outlook: RoundOutlook) -> RoundProgressed:
+        """Return the event for a round's outlook."""
+        return cls(round=round_number, **dict(outlook))
+
+    @property
+    def outlook(self) -> RoundOutlook:
+        """The outlook that the event records."""
+        return RoundOutlook.model_validate(self, from_attributes=True)
 
 
 class TaskSent(Event):

@@ -8,12 +8,17 @@ from pydantic import BaseModel, ConfigDict, Field
 
 MAX_MISSING = 16
 """Maximum number of different reasons for which workers are listed as missing."""
+MAX_AWAITED = 20
+"""Maximum number of workers that a `RoundOutlook` lists."""
 MAX_SITE_REPORTS = 32
 NOTE_CHARS = 300
 """How much of a site's note the progress has. The event log has all of it."""
 BUCKET_UNAVAILABLE = "BucketUnavailable"
 """Reason of a coordinator that cannot reach its bucket. While it is starting, its `Progress` then
 has only a message, and no figures."""
+
+_Fraction = Annotated[float, Field(ge=0, le=1)]
+_Seconds = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 
 
 class Missing(BaseModel):
@@ -42,6 +47,39 @@ class SiteStatement(BaseModel):
     note: str = ""
 
 
+class WorkerProgress(BaseModel):
+    """How far one participant of a round is."""
+
+    model_config = ConfigDict(frozen=True, extra="ignore", defer_build=True)
+
+    worker: str
+    done: _Fraction
+    """Fraction of its planned work, as last reported."""
+    left_s: _Seconds | None = None
+    """Estimated time until it has trained; None if that is unknown."""
+    awaited: bool = True
+    """Whether the round waits for it."""
+    lost: bool = False
+
+
+class RoundOutlook(BaseModel):
+    """How far the open round is, and for whom it waits."""
+
+    model_config = ConfigDict(frozen=True, extra="ignore", defer_build=True)
+
+    open_s: _Seconds
+    """For how long it has been open."""
+    done: _Fraction
+    """Mean of its participants' fractions."""
+    left_s: _Seconds | None = None
+    """Estimated time until it closes; None if that is unknown. A wait for lost workers is not
+    included."""
+    awaited: int
+    """Number of workers that it waits for."""
+    workers: list[WorkerProgress] = Field([], max_length=MAX_AWAITED)
+    """The first of them: lost ones, and then those that are furthest behind."""
+
+
 class Progress(BaseModel):
     """Progress of a job. New fields may be added; readers ignore unknown ones."""
 
@@ -65,6 +103,10 @@ class Progress(BaseModel):
     sites: list[Annotated[int, Field(ge=0, le=999)]] = Field([], max_length=1000)
     """Indexes of the live workers that belong to sites."""
     missing: list[Missing] = Field([], max_length=MAX_MISSING)
+    outlook: RoundOutlook | None = None
+    """None unless a round is collecting updates."""
+    run_left_s: _Seconds | None = None
+    """Estimated time until the last round closes; None if that is unknown."""
     site_reports: list[SiteStatement] = Field([], max_length=MAX_SITE_REPORTS)
     quorum_met: bool
     quorum_lost_seconds: float

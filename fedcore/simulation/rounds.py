@@ -13,9 +13,9 @@ from pydantic import TypeAdapter, ValidationError
 
 from fedcore._util.text import count
 from fedcore.engine.feature import Feature
-from fedcore.engine.state import EndRequest, Stage, rounded
+from fedcore.engine.state import EndRequest, Stage
 from fedcore.privacy.rounds import out_of_budget
-from fedcore.protocol.events import ClientResult, ClientsEvaluated, RoundProgressed
+from fedcore.protocol.events import ClientResult, ClientsEvaluated
 from fedcore.protocol.messages import ClientSums, OrderKind
 from fedcore.protocol.reasons import EndReason
 from fedcore.simulation.assignment import among, assigned_clients, sample_clients
@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from fedcore.protocol.messages import Hello, Order, ReportContent, Welcome
     from fedcore.spec import Spec
 
-_PROGRESS_SECONDS = 5.0
-"""Minimum time between two ``round_progressed`` events."""
 _CLIENT_COUNTS = {"clients", "clients_empty", "clients_rejected", "clients_spent"}
 """The fields of a report that are added up for the ``round_closed`` event."""
 
@@ -47,7 +45,6 @@ class SimulatedRounds(Feature):
         super().__init__(state)
         self._sampled: Sequence[int] = ()
         self._counts: Counter[str] = Counter()
-        self._progress_at = 0.0
 
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:  # noqa: ARG002 - the signature of the hook
         """Tell a process which clients are its own."""
@@ -70,7 +67,6 @@ class SimulatedRounds(Feature):
         else:
             self._sampled = self.state.requested_clients or range(spec.clients)
         self._counts = Counter()
-        self._progress_at = current.opened_at
 
     def on_order(self, worker: Worker, order: Order) -> Order:
         """Name the process's sampled clients for training, and all of them for the final orders."""
@@ -79,12 +75,6 @@ class SimulatedRounds(Feature):
         assigned = assigned_clients(self.state.spec, worker.index)
         clients = among(self._sampled, assigned) if order.kind is OrderKind.TRAIN else assigned
         return order.model_copy(update={"clients": format_indexes(clients)})
-
-    def on_progress(self, current: Round, now: float) -> None:
-        """Record the progress of a long round from time to time."""
-        if now - self._progress_at >= _PROGRESS_SECONDS:
-            self._progress_at = now
-            self.state.record(RoundProgressed(round=current.number, done=rounded(current.done)))
 
     def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:
         """Record the results by client in an evaluation of the final model."""
@@ -190,6 +180,3 @@ class SecretlySampledRounds(SimulatedRounds):
         assigned = assigned_clients(self.state.spec, worker.index)
         training = format_indexes(among(self._secret_sample, assigned))
         return order.model_copy(update={"clients": training, "evaluators": order.clients})
-
-    def on_progress(self, current: Round, now: float) -> None:
-        """Record nothing, because the fraction of clients that are done reveals their number."""

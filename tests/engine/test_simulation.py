@@ -85,7 +85,7 @@ def test_progress_of_a_long_round_is_recorded_from_time_to_time(bottle):
     clients_of(job)
     job.beat(0, 1, done=0.1)
     assert job.events("round_progressed") == []
-    job.wait(6)
+    job.wait(11)
     job.beat(0, 1, done=0.5)
     job.beat(1, 1, done=0.6)
     assert [event["done"] for event in job.events("round_progressed")] == [0.25]
