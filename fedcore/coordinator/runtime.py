@@ -21,8 +21,10 @@ from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.input_files import copy_with_layout, merge_layouts
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.coordinator.strategy import StrategyAggregator
+from fedcore.coordinator.time_left import run_seconds_left
 from fedcore.coordinator.transfer_watch import TransferWatch
 from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.outlook import round_outlook
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.secure_aggregation.errors import UnmaskingError
 from fedcore.protocol.events import (
@@ -542,6 +544,7 @@ class Runtime:
             end_reason = str(engine.end.reason)
             end_message = engine.end.message
         accepted = 0 if engine.round is None else engine.round.accepted
+        outlook = round_outlook(engine.state, self.now())
         return Progress(
             schema=1,
             uid=self.uid,
@@ -558,6 +561,8 @@ class Runtime:
             registered=engine.members.live_count,
             sites=sorted(engine.spec.workers.site_slots & live_indexes),
             missing=engine.missing,
+            outlook=outlook,
+            run_left_s=run_seconds_left(engine, outlook, self.counters.history.recent),
             site_reports=self._site_statements(),
             quorum_met=engine.quorum.met,
             quorum_lost_seconds=round(engine.quorum.lost_seconds(self.now()), 3),

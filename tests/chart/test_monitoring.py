@@ -88,7 +88,7 @@ def test_coordinators_are_found_and_speak_for_their_own_job_only(render):
     assert monitor["selector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
     (endpoint,) = monitor["podMetricsEndpoints"]
     assert endpoint["port"] in {one["name"] for one in pod["spec"]["containers"][0]["ports"]}
-    assert (endpoint["honorLabels"], monitor["sampleLimit"]) == (False, 15_000)
+    assert (endpoint["honorLabels"], monitor["sampleLimit"]) == (False, 20_000)
     label = "__meta_kubernetes_pod_label_" + re.sub(r"[^a-zA-Z0-9_]", "_", names.JOB_LABEL)
     assert endpoint["relabelings"] == [
         {"action": "replace", "sourceLabels": [label], "targetLabel": "federatedjob"}

@@ -27,7 +27,7 @@ spec:
   namespaceSelector: {{ if .Values.namespaces }}{matchNames: {{ toJson .Values.namespaces }}}{{ else }}{any: true}{{ end }}
   selector:
     matchLabels: {fedcore.dev/role: coordinator}
-  sampleLimit: 15000
+  sampleLimit: 20000
   podMetricsEndpoints:
     - port: metrics
       interval: {{ .Values.monitoring.interval }}

@@ -17,31 +17,14 @@ if TYPE_CHECKING:
 
     from prometheus_client import CollectorRegistry
 
+_DECADE = (1, 1.3, 1.8, 2.4, 3.2, 4.2, 5.6, 7.5)
+"""Each bound is at most 1.4 times the last, so a bucket's middle is off by less than a fifth."""
 ROUNDS = (
-    0.01,
-    0.025,
-    0.05,
-    0.1,
-    0.25,
-    0.5,
-    1,
-    2.5,
-    5,
-    10,
-    20,
-    30,
-    45,
-    60,
-    90,
-    120,
-    180,
-    300,
-    600,
-    1800,
-    3600,
+    *(0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.75),
+    *(round(bound * 10**power, 1) for power in range(6) for bound in _DECADE),
 )
-"""Buckets for rounds and round trips, in seconds. They are the same for all jobs, so that
-histograms can be added."""
+"""Buckets for rounds and round trips, in seconds: from 5 ms to over a week. They are the same for
+all jobs, so that histograms can be added."""
 OPERATIONS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60)
 """Buckets for short operations, in seconds."""
 EPOCHS = (0.05, 0.1, 0.25, 0.5, 1, 2, 4, 8, 16, 32, 64)

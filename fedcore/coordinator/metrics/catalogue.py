@@ -74,9 +74,22 @@ CURRENT_ROUND = gauge(
 )
 TARGET_ROUNDS = gauge("fedcore_target_rounds", "Number of rounds to complete (spec.rounds)")
 ROUND_START = gauge(
-    "fedcore_round_start_timestamp_seconds", "Start of the open round, Unix time; 0 if none is open"
+    "fedcore_round_start_timestamp_seconds",
+    "Start of the open round, Unix time, later by the coordinator's downtime; 0 if none is open",
 )
 ROUND_TIMEOUT = gauge("fedcore_round_timeout_seconds", "Time limit of the round, with extensions")
+ROUND_PROGRESS = gauge(
+    "fedcore_round_progress_ratio", "Share of the open round's work that is done"
+)
+ROUND_AWAITED = gauge("fedcore_round_awaited_workers", "Workers that the open round waits for")
+ROUND_REMAINING = gauge(
+    "fedcore_round_remaining_seconds",
+    "Estimated time until the open round closes, without a wait for lost workers",
+)
+RUN_REMAINING = gauge("fedcore_run_remaining_seconds", "Estimated time until the last round closes")
+USUAL_DURATION = gauge(
+    "fedcore_usual_round_duration_seconds", "Median duration of the last five closed rounds"
+)
 ROUNDS_ENDED = counter(
     "fedcore_rounds_total",
     (
@@ -124,6 +137,7 @@ QUORUM_WAIT = histogram(
     "Time from the first accepted update of a round to its quorum",
     ROUNDS,
 )
+LAST_DURATION = gauge("fedcore_last_round_duration_seconds", "Duration of the last closed round")
 LAST_ACCEPTED = gauge(
     "fedcore_last_round_accepted_updates", "Accepted updates of the last closed round"
 )
@@ -155,6 +169,11 @@ ROUND_TRIP = histogram(
     ROUNDS,
     Label("result", _TRIP_RESULTS),
 )
+LAST_ROUND_TRIPS = gauge(
+    "fedcore_last_round_trip_seconds",
+    "The fastest, median and slowest of all workers' last round trips",
+    Label("rank", ("fastest", "median", "slowest")),
+)
 UPDATES = counter(
     "fedcore_updates_total",
     "Submitted updates by result; stale means too late",
@@ -163,6 +182,15 @@ UPDATES = counter(
 UPDATES_REJECTED = counter(
     "fedcore_updates_rejected_total",
     "Rejected updates by failed check",
+    Label("reason", tuple(str(reason) for reason in Rejection)),
+)
+RECENT_STALE = gauge(
+    "fedcore_recent_stale_updates_ratio",
+    "Share of the updates during the last five closed rounds that came too late",
+)
+RECENT_REJECTED = gauge(
+    "fedcore_recent_rejected_updates",
+    "Updates rejected during the last closed round or since, by failed check",
     Label("reason", tuple(str(reason) for reason in Rejection)),
 )
 STALENESS = histogram(
@@ -269,6 +297,17 @@ WORKER_LAST_SEEN = gauge(
 WORKER_ROUND_TRIP = gauge(
     "fedcore_worker_last_round_trip_seconds", "Duration of the worker's last round trip", _WORKER
 )
+WORKER_PROGRESS = gauge(
+    "fedcore_worker_progress_ratio",
+    "Share of its work in the open or last round that the worker has done",
+    _WORKER,
+)
+WORKER_REMAINING = gauge(
+    "fedcore_worker_remaining_seconds", "Estimated time until the worker has trained", _WORKER
+)
+WORKER_AWAITED = gauge(
+    "fedcore_worker_awaited", "1 if the open round waits for the worker, else 0", _WORKER
+)
 WORKER_LAST_ROUND = gauge(
     "fedcore_worker_last_accepted_round",
     "Last round with an accepted update from the worker",
@@ -298,6 +337,9 @@ PER_WORKER = (
     WORKER_UP,
     WORKER_LAST_SEEN,
     WORKER_ROUND_TRIP,
+    WORKER_PROGRESS,
+    WORKER_REMAINING,
+    WORKER_AWAITED,
     WORKER_LAST_ROUND,
     WORKER_EPOCHS,
     WORKER_SAMPLES,
@@ -322,6 +364,11 @@ CATALOGUE = (
     TARGET_ROUNDS,
     ROUND_START,
     ROUND_TIMEOUT,
+    ROUND_PROGRESS,
+    ROUND_AWAITED,
+    ROUND_REMAINING,
+    RUN_REMAINING,
+    USUAL_DURATION,
     ROUNDS_ENDED,
     ROUND_DURATION,
     ROUND_OVERHEAD,
@@ -336,6 +383,7 @@ CATALOGUE = (
     LOSS_GRACE,
     QUORUM_WAIT,
     # The last closed round
+    LAST_DURATION,
     LAST_ACCEPTED,
     LAST_PARTICIPANTS,
     LAST_STRAGGLERS,
@@ -344,8 +392,11 @@ CATALOGUE = (
     WORKERS,
     REGISTRATIONS,
     ROUND_TRIP,
+    LAST_ROUND_TRIPS,
     UPDATES,
     UPDATES_REJECTED,
+    RECENT_STALE,
+    RECENT_REJECTED,
     STALENESS,
     STRAGGLERS,
     WORKERS_LOST,

@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 
 from fedcore._util.process.metrics import Kind, build
 from fedcore.coordinator.metrics import catalogue as m
+from fedcore.coordinator.metrics.recent_rounds import RecentRounds
 from fedcore.protocol.events import (
     CheckpointWritten,
     CoordinatorResumed,
@@ -87,6 +88,7 @@ class MetricsState:
     final_bytes: tuple[int, int] | None = None
     """Bytes sent and received according to the last event of the run."""
     workers: dict[str, WorkerHistory] = field(default_factory=dict)
+    recent: RecentRounds = field(default_factory=RecentRounds)
     run: RunState = field(default_factory=RunState)
     """The state of the run without its evaluations, which would fill the memory."""
     _opened_here: bool = False
@@ -98,6 +100,7 @@ class MetricsState:
         """Update the state with an event, and return its increments."""
         if not isinstance(event, VersionEvaluated):
             self.run.feed(event)
+        self.recent.feed(event, self.run.active_seconds)
         match event:
             case RoundOpened():
                 return self._on_round_opened(event)
@@ -204,7 +207,8 @@ class MetricsState:
         if event.outcome is not Outcome.ABORTED:
             self.closed = event
             self.closed_rounds += 1
-            added.append(Increment(m.ROUND_DURATION, (event.outcome,), event.duration_s))
+            seconds = self.recent.closed[-1].seconds
+            added.append(Increment(m.ROUND_DURATION, (event.outcome,), seconds))
             added.append(Increment(m.STRAGGLERS, value=event.stragglers))
         return added
 

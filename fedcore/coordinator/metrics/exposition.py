@@ -18,13 +18,7 @@ from prometheus_client.registry import Collector
 from fedcore._util.process.metrics import BUILD_INFO, Kind, Labelled, families
 from fedcore.coordinator.metrics import catalogue as m
 from fedcore.coordinator.metrics.counters import READ_COUNTERS
-from fedcore.coordinator.metrics.gauges import (
-    WorkerSelection,
-    job_series,
-    participation_series,
-    read_workers,
-    worker_series,
-)
+from fedcore.coordinator.metrics.gauges import WorkerSelection, job_series, timed_series
 from fedcore.coordinator.metrics.last_scrape import seconds_to_spare
 from fedcore.http_server.bodies import send_response
 from fedcore.runs.trackers import Trackers
@@ -120,17 +114,7 @@ class MetricsPage:
             yield m.TRACKER_ERRORS, (tracker,), errors
         yield m.UPLOADS_IN_FLIGHT, (), runtime.uploads_in_flight
         yield from job_series(engine, history, resumes=runtime.event_log.resume)
-
-        readings, counts = read_workers(engine, history, runtime.now(), time.time())
-        yield from counts
-        # Only some workers may get their own series.
-        selected = self._selection.choose_for_round(
-            spec.metrics.per_worker, readings, history.closed_rounds
-        )
-        yield from worker_series(readings, selected)
-        yield from participation_series(
-            history.run.participation, spec.metrics.per_worker, selected
-        )
+        yield from timed_series(engine, history, self._selection, runtime.now(), time.time())
 
 
 def _encoder(accept: str) -> tuple[Callable[[Collector], bytes], str]:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from statistics import median
 from typing import TYPE_CHECKING, Literal, TypeAlias
 
 from fedcore.coordinator.metrics import catalogue as m
 from fedcore.coordinator.metrics.counters import WorkerHistory
+from fedcore.coordinator.time_left import run_seconds_left
+from fedcore.engine.outlook import round_outlook, worker_progress
 from fedcore.privacy.client_level.rounds import ClientPrivateRounds
 from fedcore.privacy.rounds import PrivateRounds
 from fedcore.spec.main_metric import leading_metric
@@ -16,8 +19,10 @@ if TYPE_CHECKING:
 
     from fedcore._util.process.metrics import MetricDefinition
     from fedcore.coordinator.metrics.counters import MetricsState
+    from fedcore.coordinator.metrics.recent_rounds import RecentRounds
     from fedcore.engine.engine import Engine
     from fedcore.engine.membership import Worker
+    from fedcore.protocol.progress_response import RoundOutlook
     from fedcore.runs.participation import Participation
 
 
@@ -30,6 +35,8 @@ _MAX_ALL = 200
 """The ``auto`` policy selects all workers up to this number."""
 _SELECTED = 50
 """Number of workers that ``auto`` selects in larger jobs."""
+_LAST_AWAITED = 10
+"""Once a round waits for no more workers than this, they are selected too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +108,8 @@ def job_series(engine: Engine, history: MetricsState, *, resumes: int) -> Iterat
     yield from _state(engine, history)
     yield from _quorum(engine, history)
     yield from _last_round(history)
+    yield from _recent_rounds(history.recent)
+    yield from _round_trips(history)
     yield from _evaluation(engine)
     yield from _main_metric(history)
     yield m.RESTARTS, (), resumes
@@ -125,9 +134,14 @@ def _state(engine: Engine, history: MetricsState) -> Iterator[Series]:
     """Yield the gauges for the job's phase, times and rounds."""
     spec = engine.spec
     end_reason = None if engine.end is None else engine.end.reason
-    round_opened_at = history.round_opened_at if engine.round_open else 0.0
+    round_opened_at = 0.0
+    extension_seconds = 0.0
     open_round = engine.state.open_round
-    extension_seconds = 0 if open_round is None else open_round.extension_seconds
+    if open_round is not None:
+        # A restart opens the round again, with a new time limit. It is still the same round.
+        earlier_seconds = history.recent.seconds_before_restart
+        round_opened_at = history.round_opened_at - earlier_seconds
+        extension_seconds = open_round.extension_seconds + earlier_seconds
     yield from _one_of(m.PHASE, engine.phase)
     yield from _one_of(m.FINISHED, end_reason)
     yield m.RUN_START, (), history.started_at
@@ -176,6 +190,29 @@ def _last_round(history: MetricsState) -> Iterator[Series]:
         yield m.TRAIN_METRIC, (name,), trained[name]
 
 
+def _recent_rounds(recent: RecentRounds) -> Iterator[Series]:
+    if recent.closed:
+        yield m.LAST_DURATION, (), recent.closed[-1].seconds
+    if recent.usual_seconds is not None:
+        yield m.USUAL_DURATION, (), recent.usual_seconds
+    if recent.stale_share is not None:
+        yield m.RECENT_STALE, (), recent.stale_share
+    rejected = recent.rejected
+    for reason in m.RECENT_REJECTED.labels[0].values:
+        yield m.RECENT_REJECTED, (reason,), rejected[reason]
+
+
+def _round_trips(history: MetricsState) -> Iterator[Series]:
+    """Yield the range of the last round trips, which also covers workers without series."""
+    workers = history.workers.values()
+    trips = [worker.round_trip_s for worker in workers if worker.round_trip_s is not None]
+    if not trips:
+        return
+    yield m.LAST_ROUND_TRIPS, ("fastest",), min(trips)
+    yield m.LAST_ROUND_TRIPS, ("median",), median(trips)
+    yield m.LAST_ROUND_TRIPS, ("slowest",), max(trips)
+
+
 def _evaluation(engine: Engine) -> Iterator[Series]:
     if engine.state.metrics_version is None:
         return
@@ -206,6 +243,68 @@ def _as_labels(names: Iterable[str]) -> list[str]:
     """Return the names of the task's metrics that get a series."""
     usable = [name for name in names if len(name) <= _MAX_NAME_CHARS and name.isprintable()]
     return sorted(usable)[:_MAX_TASK_METRICS]
+
+
+def timed_series(
+    engine: Engine, history: MetricsState, selection: WorkerSelection, now: float, unix_now: float
+) -> Iterator[Series]:
+    """Yield the series that depend on the time: those of the workers, and the round's outlook.
+
+    ``now`` is the engine's time, and ``unix_now`` the same moment as Unix time.
+    """
+    outlook = round_outlook(engine.state, now)
+    yield from _outlook(engine, history, outlook)
+    readings, counts = read_workers(engine, history, now, unix_now)
+    yield from counts
+
+    # Only some workers may get their own series. The last few that a round waits for always do.
+    policy = engine.spec.metrics.per_worker
+    selected = set(selection.choose_for_round(policy, readings, history.closed_rounds))
+    if policy != "never" and outlook is not None and outlook.awaited <= _LAST_AWAITED:
+        selected.update(worker.worker for worker in outlook.workers)
+    yield from worker_series(readings, selected)
+    yield from _progress_series(engine, selected, now)
+    yield from participation_series(history.run.participation, policy, selected)
+
+
+def _outlook(
+    engine: Engine, history: MetricsState, outlook: RoundOutlook | None
+) -> Iterator[Series]:
+    run_left = run_seconds_left(engine, outlook, history.recent)
+    if run_left is not None:
+        yield m.RUN_REMAINING, (), run_left
+    if outlook is not None:
+        yield m.ROUND_PROGRESS, (), outlook.done
+        yield m.ROUND_AWAITED, (), outlook.awaited
+        if outlook.left_s is not None:
+            yield m.ROUND_REMAINING, (), outlook.left_s
+    elif engine.round is not None:  # the last round has its updates
+        yield m.ROUND_PROGRESS, (), 1
+        yield m.ROUND_AWAITED, (), 0
+        yield m.ROUND_REMAINING, (), 0
+
+
+def _progress_series(engine: Engine, selected: Collection[str], now: float) -> Iterator[Series]:
+    """Yield each participant's progress; in a large job, that of the selected ones.
+
+    A lost worker keeps these series for the whole round, because the round may wait for it.
+    """
+    shows_all = _shows_all(engine.spec.metrics.per_worker, engine.spec.workers.replicas)
+    workers = worker_progress(engine.state, now)
+    # A name has one series. If several workers have had it, a live one wins.
+    lost_first = sorted(workers, key=lambda worker: not worker.lost)
+    by_name = {worker.worker: worker for worker in lost_first}
+    for name, worker in by_name.items():
+        if not shows_all and name not in selected:
+            continue
+        yield m.WORKER_PROGRESS, (name,), worker.done
+        yield m.WORKER_AWAITED, (name,), float(worker.awaited)
+        if worker.left_s is not None:
+            yield m.WORKER_REMAINING, (name,), worker.left_s
+
+
+def _shows_all(policy: Policy, workers: int) -> bool:
+    return policy == "always" or (policy == "auto" and workers <= _MAX_ALL)
 
 
 def read_workers(
@@ -301,8 +400,7 @@ def participation_series(
 
     A worker that has left keeps these series, because it goes on missing rounds.
     """
-    is_small = len(participation.workers) <= _MAX_ALL
-    shows_all = policy == "always" or (policy == "auto" and is_small)
+    shows_all = _shows_all(policy, len(participation.workers))
     data_shares = participation.data_shares()
     for name, share in participation.workers.items():
         is_shown = shows_all or name in selected
