@@ -30,24 +30,15 @@ tests:
               runbook_url: docs/runbooks/FedCoreRoundStalled.md
       - {alertname: FedCoreRoundStalled, eval_time: 10m, exp_alerts: []}
 
-  - name: a round that takes three times the median
+  - name: a round that takes three times as long as usual
     interval: 1m
     input_series:
-      - {series: 'fedcore_round_duration_seconds_bucket{namespace="lab",federatedjob="a",outcome="full",le="60"}', values: 0x40}
-      - {series: 'fedcore_round_duration_seconds_bucket{namespace="lab",federatedjob="a",outcome="full",le="90"}', values: 0+1x40}
-      - {series: 'fedcore_round_duration_seconds_bucket{namespace="lab",federatedjob="a",outcome="full",le="+Inf"}', values: 0+1x40}
-      - {series: 'fedcore_round_duration_seconds_bucket{namespace="lab",federatedjob="a",outcome="quorum",le="60"}', values: 0x40}
-      - {series: 'fedcore_round_duration_seconds_bucket{namespace="lab",federatedjob="a",outcome="quorum",le="90"}', values: 0+1x40}
-      - {series: 'fedcore_round_duration_seconds_bucket{namespace="lab",federatedjob="a",outcome="quorum",le="+Inf"}', values: 0+1x40}
+      - {series: 'fedcore_usual_round_duration_seconds{namespace="lab",federatedjob="a"}', values: 75x40}
       - {series: 'fedcore_round_start_timestamp_seconds{namespace="lab",federatedjob="a"}', values: 0x19 1200x9 1800x5}
       - {series: 'fedcore_round_timeout_seconds{namespace="lab",federatedjob="a"}', values: 3600x40}
       - {series: 'fedcore_current_round{namespace="lab",federatedjob="a"}', values: 7x40}
       - {series: 'fedcore_quorum_accepted_updates{namespace="lab",federatedjob="a"}', values: 2x40}
       - {series: 'fedcore_quorum_required_updates{namespace="lab",federatedjob="a"}', values: 3x40}
-    promql_expr_test:
-      - expr: federatedjob:fedcore_round_duration_seconds:p50_1h
-        eval_time: 20m
-        exp_samples: [{labels: 'federatedjob:fedcore_round_duration_seconds:p50_1h{namespace="lab",federatedjob="a"}', value: 75}]
     alert_rule_test:
       - {alertname: FedCoreRoundStalled, eval_time: 24m, exp_alerts: []}  # 180 s at 23m is above 120, but not above 225
       - alertname: FedCoreRoundStalled
@@ -57,25 +48,31 @@ tests:
             exp_annotations:
               summary: Job lab/a is stuck in a round
               description: >-
-                Round 7 has been open for 5m 0s, the median round of the last hour took 1m 15s; it has 2 of the 3 updates it requires.
+                Round 7 has been open for 5m 0s, a round usually takes 1m 15s; it has 2 of the 3 updates it requires.
               command: kubectl fedjob why a -n lab
               runbook_url: docs/runbooks/FedCoreRoundStalled.md
       - {alertname: FedCoreRoundStalled, eval_time: 30m, exp_alerts: []}
 
-  - name: rounds of less than a second may still take two minutes; without rounds there is no median
+  - name: after rounds of 15 minutes, a worker crawls for four hours, and the time limit is extended again and again
     interval: 1m
     input_series:
-      - {series: 'fedcore_round_duration_seconds_bucket{namespace="lab",federatedjob="a",outcome="full",le="0.5"}', values: 0x40}
-      - {series: 'fedcore_round_duration_seconds_bucket{namespace="lab",federatedjob="a",outcome="full",le="1"}', values: 0+1x40}
-      - {series: 'fedcore_round_duration_seconds_bucket{namespace="lab",federatedjob="a",outcome="full",le="+Inf"}', values: 0+1x40}
+      - {series: 'fedcore_usual_round_duration_seconds{namespace="lab",federatedjob="a"}', values: 900x370}
+      - {series: 'fedcore_round_start_timestamp_seconds{namespace="lab",federatedjob="a"}', values: 0x119 7200x240 21660x9}
+      - {series: 'fedcore_round_timeout_seconds{namespace="lab",federatedjob="a"}', values: 600x119 600+60x240 600x9}
+    promql_expr_test:
+      - expr: sum(count_over_time(ALERTS{alertname="FedCoreRoundStalled",alertstate="firing"}[6h]))
+        eval_time: 360m
+        exp_samples: [{labels: "{}", value: 194}]  # every minute from 167m on
+    alert_rule_test:
+      - {alertname: FedCoreRoundStalled, eval_time: 166m, exp_alerts: []}
+      - {alertname: FedCoreRoundStalled, eval_time: 361m, exp_alerts: []}
+
+  - name: rounds of less than a second may still take two minutes
+    interval: 1m
+    input_series:
+      - {series: 'fedcore_usual_round_duration_seconds{namespace="lab",federatedjob="a"}', values: 0.75x40}
       - {series: 'fedcore_round_start_timestamp_seconds{namespace="lab",federatedjob="a"}', values: 0x19 1200x4 stale}
       - {series: 'fedcore_round_timeout_seconds{namespace="lab",federatedjob="a"}', values: 3600x40}
-      - {series: 'fedcore_round_duration_seconds_bucket{namespace="lab",federatedjob="b",outcome="full",le="1"}', values: 0x40}
-      - {series: 'fedcore_round_duration_seconds_bucket{namespace="lab",federatedjob="b",outcome="full",le="+Inf"}', values: 0x40}
-    promql_expr_test:
-      - expr: federatedjob:fedcore_round_duration_seconds:p50_1h
-        eval_time: 20m
-        exp_samples: [{labels: 'federatedjob:fedcore_round_duration_seconds:p50_1h{namespace="lab",federatedjob="a"}', value: 0.75}]
     alert_rule_test:
       - {alertname: FedCoreRoundStalled, eval_time: 23m, exp_alerts: []}  # 120 s at 22m is not above 120
       - alertname: FedCoreRoundStalled
@@ -84,7 +81,7 @@ tests:
           - exp_labels: {namespace: lab, federatedjob: a, severity: warning}
             exp_annotations:
               summary: Job lab/a is stuck in a round
-              description: Round has been open for 4m 0s, the median round of the last hour took 750ms.
+              description: Round has been open for 4m 0s, a round usually takes 750ms.
               command: kubectl fedjob why a -n lab
               runbook_url: docs/runbooks/FedCoreRoundStalled.md
       - {alertname: FedCoreRoundStalled, eval_time: 25m, exp_alerts: []}  # the coordinator is gone
@@ -185,27 +182,17 @@ tests:
               runbook_url: docs/runbooks/FedCoreWorkerLost.md
       - {alertname: FedCoreWorkerLost, eval_time: 13m, exp_alerts: []}
 
-  - name: 31 of 100 updates late is too much, 30 (b) is not, and of a job that stands still (c) or was over within minutes (d) nothing is said
+  - name: 31 of 100 updates late is too much, 30 (b) is not, and of a job that had one bad moment (c) or was over within minutes (d) nothing is said
     interval: 1m
     input_series:
       - {series: 'fedcore_phase{namespace="lab",federatedjob="a",phase="Running"}', values: 1x60}
       - {series: 'fedcore_phase{namespace="lab",federatedjob="b",phase="Running"}', values: 1x60}
       - {series: 'fedcore_phase{namespace="lab",federatedjob="c",phase="Running"}', values: 1x60}
       - {series: 'fedcore_phase{namespace="lab",federatedjob="d",phase="Running"}', values: 1x3 stale}
-      - {series: 'fedcore_updates_total{namespace="lab",federatedjob="d",result="accepted"}', values: 0+10x3 stale}
-      - {series: 'fedcore_updates_total{namespace="lab",federatedjob="d",result="stale"}', values: 0+90x3 stale}
-      - {series: 'fedcore_updates_total{namespace="lab",federatedjob="a",result="accepted"}', values: 0+69x60}
-      - {series: 'fedcore_updates_total{namespace="lab",federatedjob="a",result="stale"}', values: 0+31x20 620x40}
-      - {series: 'fedcore_updates_total{namespace="lab",federatedjob="b",result="accepted"}', values: 0+70x60}
-      - {series: 'fedcore_updates_total{namespace="lab",federatedjob="b",result="stale"}', values: 0+30x60}
-      - {series: 'fedcore_updates_total{namespace="lab",federatedjob="c",result="stale"}', values: 9x60}
-    promql_expr_test:
-      - expr: federatedjob:fedcore_updates_stale:ratio_rate15m
-        eval_time: 16m
-        exp_samples:
-          - {labels: 'federatedjob:fedcore_updates_stale:ratio_rate15m{namespace="lab",federatedjob="a"}', value: 0.31000000000000005}
-          - {labels: 'federatedjob:fedcore_updates_stale:ratio_rate15m{namespace="lab",federatedjob="b"}', value: 0.3}
-          - {labels: 'federatedjob:fedcore_updates_stale:ratio_rate15m{namespace="lab",federatedjob="d"}', value: 0.8999999999999999}
+      - {series: 'fedcore_recent_stale_updates_ratio{namespace="lab",federatedjob="a"}', values: _ 0.31x19 0x40}
+      - {series: 'fedcore_recent_stale_updates_ratio{namespace="lab",federatedjob="b"}', values: 0.3x60}
+      - {series: 'fedcore_recent_stale_updates_ratio{namespace="lab",federatedjob="c"}', values: 0x20 0.5 0x39}
+      - {series: 'fedcore_recent_stale_updates_ratio{namespace="lab",federatedjob="d"}', values: 0.9x3 stale}
     alert_rule_test:
       - {alertname: FedCoreStaleUpdates, eval_time: 15m, exp_alerts: []}
       - alertname: FedCoreStaleUpdates
@@ -214,7 +201,7 @@ tests:
           - exp_labels: {namespace: lab, federatedjob: a, severity: warning}
             exp_annotations:
               summary: Job lab/a discards many late updates
-              description: 31% of the updates of the last 15 minutes arrived after their round had closed and were not counted.
+              description: 31% of the recent updates arrived after their round had closed and were not counted.
               command: kubectl fedjob why a -n lab
               runbook_url: docs/runbooks/FedCoreStaleUpdates.md
       - {alertname: FedCoreStaleUpdates, eval_time: 22m, exp_alerts: []}
@@ -234,7 +221,7 @@ tests:
           - exp_labels: {namespace: lab, federatedjob: a, severity: warning}
             exp_annotations:
               summary: Job lab/a rejects updates
-              description: 'Updates rejected in the last 15 minutes: about 1, for non_finite.'
+              description: 'Updates rejected recently: about 1, for non_finite.'
               command: kubectl fedjob why a -n lab
               runbook_url: docs/runbooks/FedCoreUpdatesRejected.md
       - {alertname: FedCoreUpdatesRejected, eval_time: 21m, exp_alerts: []}

@@ -6,22 +6,20 @@ groups:
     rules:
       - record: federatedjob:fedcore_round_open_seconds:max
         expr: time() - (max by (namespace, federatedjob) (fedcore_round_start_timestamp_seconds) > 0)
-      # After an hour without rounds the quantile is NaN, and the comparison drops it.
-      - record: federatedjob:fedcore_round_duration_seconds:p50_1h
-        expr: >-
-          histogram_quantile(0.5, sum by (namespace, federatedjob, le) (rate(fedcore_round_duration_seconds_bucket[1h]))) >= 0
-      - record: federatedjob:fedcore_updates_stale:ratio_rate15m
-        expr: >-
-          sum by (namespace, federatedjob) (rate(fedcore_updates_total{result="stale"}[15m]))
-            / (sum by (namespace, federatedjob) (rate(fedcore_updates_total[15m])) > 0)
+      # The coordinator counts these two in rounds, since a window in time may hold no round at all.
+      - record: federatedjob:fedcore_usual_round_duration_seconds:max
+        expr: max by (namespace, federatedjob) (fedcore_usual_round_duration_seconds)
+      # Five short rounds are too few to judge by, hence the mean over time.
+      - record: federatedjob:fedcore_recent_stale_updates_ratio:avg15m
+        expr: avg by (namespace, federatedjob) (avg_over_time(fedcore_recent_stale_updates_ratio[15m]))
       - record: federatedjob:fedcore_workers_live:sum
         expr: sum by (namespace, federatedjob) (fedcore_workers{state=~"training|idle"})
 
       - alert: FedCoreRoundStalled
-        # The minimum of 120 s and the extra 60 s allow for the age of a scrape. For the first round there is no median, only the timeout.
+        # The minimum of 120 s and the extra 60 s allow for the age of a scrape. For the first round there is no usual duration, only the timeout.
         expr: >-
           federatedjob:fedcore_round_open_seconds:max
-            > clamp_min(3 * federatedjob:fedcore_round_duration_seconds:p50_1h, 120)
+            > clamp_min(3 * federatedjob:fedcore_usual_round_duration_seconds:max, 120)
           or
           federatedjob:fedcore_round_open_seconds:max
             > max by (namespace, federatedjob) (fedcore_round_timeout_seconds) + 60
@@ -33,8 +31,8 @@ groups:
             Round
             {{- with printf "max(fedcore_current_round{namespace='%s',federatedjob='%s'})" $labels.namespace $labels.federatedjob | query }} {{ . | first | value }}{{ end }}
             has been open for {{ $value | humanizeDuration }}
-            {{- with printf "federatedjob:fedcore_round_duration_seconds:p50_1h{namespace='%s',federatedjob='%s'}" $labels.namespace $labels.federatedjob | query }},
-            the median round of the last hour took {{ . | first | value | humanizeDuration }}{{ end }}
+            {{- with printf "federatedjob:fedcore_usual_round_duration_seconds:max{namespace='%s',federatedjob='%s'}" $labels.namespace $labels.federatedjob | query }},
+            a round usually takes {{ . | first | value | humanizeDuration }}{{ end }}
             {{- with printf "max(fedcore_quorum_accepted_updates{namespace='%s',federatedjob='%s'})" $labels.namespace $labels.federatedjob | query }};
             it has {{ . | first | value }}{{ end }}
             {{- with printf "max(fedcore_quorum_required_updates{namespace='%s',federatedjob='%s'})" $labels.namespace $labels.federatedjob | query }}
@@ -94,27 +92,30 @@ groups:
           runbook_url: docs/runbooks/FedCoreWorkerLost.md
 
       - alert: FedCoreStaleUpdates
-        # The rate still has a value for a while after a job has ended, hence the condition on its phase.
+        # The mean still has a value for a while after a job has ended, hence the condition on its phase.
         expr: >-
-          federatedjob:fedcore_updates_stale:ratio_rate15m > 0.3
+          federatedjob:fedcore_recent_stale_updates_ratio:avg15m > 0.3
             and max by (namespace, federatedjob) (fedcore_phase{phase=~"Running|Degraded"}) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: Job {{ $labels.namespace }}/{{ $labels.federatedjob }} discards many late updates
           description: >-
-            {{ $value | humanizePercentage }} of the updates of the last 15 minutes arrived after their round had closed and were not counted.
+            {{ $value | humanizePercentage }} of the recent updates arrived after their round had closed and were not counted.
           command: kubectl fedjob why {{ $labels.federatedjob }} -n {{ $labels.namespace }}
           runbook_url: docs/runbooks/FedCoreStaleUpdates.md
 
       - alert: FedCoreUpdatesRejected
-        expr: sum by (namespace, federatedjob) (increase(fedcore_updates_total{result="rejected"}[15m])) > 0
+        # The first part holds the alert for 15 minutes. The second holds it until a long round has passed without a rejection.
+        expr: >-
+          sum by (namespace, federatedjob) (increase(fedcore_updates_total{result="rejected"}[15m])) > 0
+            or sum by (namespace, federatedjob) (fedcore_recent_rejected_updates) > 0
         labels: {severity: warning}
         annotations:
           summary: Job {{ $labels.namespace }}/{{ $labels.federatedjob }} rejects updates
           description: >-
-            Updates rejected in the last 15 minutes: about {{ $value | printf "%.0f" }}, for
-            {{- range printf "sum by (reason) (increase(fedcore_updates_rejected_total{namespace='%s',federatedjob='%s'}[15m])) > 0" $labels.namespace $labels.federatedjob | query }} {{ .Labels.reason }}{{ end }}.
+            Updates rejected recently: about {{ $value | printf "%.0f" }}, for
+            {{- range printf "sum by (reason) (increase(fedcore_updates_rejected_total{namespace='%s',federatedjob='%s'}[15m])) > 0 or sum by (reason) (fedcore_recent_rejected_updates{namespace='%s',federatedjob='%s'}) > 0" $labels.namespace $labels.federatedjob $labels.namespace $labels.federatedjob | query }} {{ .Labels.reason }}{{ end }}.
           command: kubectl fedjob why {{ $labels.federatedjob }} -n {{ $labels.namespace }}
           runbook_url: docs/runbooks/FedCoreUpdatesRejected.md
 
