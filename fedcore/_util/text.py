@@ -51,6 +51,12 @@ def join_names(names: Sequence[str]) -> str:
     return "".join(names)
 
 
+def whole_percent(done: float) -> int:
+    """Round a fraction of some work to percent. Only work that is complete gives 100."""
+    percent = round(100 * done)
+    return min(percent, 99) if done < 1 else percent
+
+
 def printable(text: str) -> str:
     """Escape control characters, because untrusted text could contain terminal escape sequences."""
     if text.isprintable():

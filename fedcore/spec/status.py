@@ -32,6 +32,7 @@ HEARTBEAT_SECONDS = 30
 written more often anyway."""
 
 Count = Annotated[int, Field(ge=0)]
+Percent = Annotated[int, Field(ge=0, le=100)]
 Word = Annotated[str, Field(max_length=128)]
 Number = Annotated[str, Field(max_length=32)]
 Ranges = Annotated[str, Field(max_length=4096)]
@@ -356,6 +357,34 @@ class MissingWorkers(StatusModel):
     """Why they are missing."""
 
 
+class AwaitedWorker(StatusModel):
+    """A worker that the open round waits for."""
+
+    worker: Word
+    """Name of the worker."""
+    percent: Percent
+    """How much of its work it has done, as last reported."""
+    seconds_left: Count | None = None
+    """Estimated time until it has trained. Unset if that is unknown."""
+    lost: bool = False
+    """Whether it has stopped responding."""
+
+
+class OpenRound(StatusModel):
+    """The round that is collecting updates."""
+
+    seconds: Count
+    """For how long it has been open."""
+    percent: Percent
+    """How much of its work is done."""
+    seconds_left: Count | None = None
+    """Estimated time until it closes, without a wait for lost workers. Unset if that is unknown."""
+    awaited: Count
+    """Number of workers that it waits for."""
+    workers: tuple[AwaitedWorker, ...] = Field((), max_length=20)
+    """The first 20 of them: lost ones, and then those that are furthest behind."""
+
+
 class SiteMessage(StatusModel):
     """What a site has last said about the job."""
 
@@ -407,6 +436,10 @@ class ProgressStatus(StatusModel):
     ``transport.compression`` would shorten them."""
     missing: tuple[MissingWorkers, ...] = Field((), max_length=16)
     """Who the job is waiting for."""
+    open_round: OpenRound | None = None
+    """How far the open round is. Unset between rounds."""
+    seconds_left: Count | None = None
+    """Estimated time until the last round closes. Unset if that is unknown."""
     site_reports: tuple[SiteMessage, ...] = Field((), max_length=32)
     """What the sites have said."""
     observed_time: Time | None = None

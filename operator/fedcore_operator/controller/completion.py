@@ -25,6 +25,7 @@ from fedcore_operator.controller.progress import (
     format_metrics,
     metric_fields,
     set_final_progress,
+    without_outlook,
 )
 
 if TYPE_CHECKING:
@@ -145,6 +146,6 @@ def _end(
     # to be left at this moment.
     workers = status.workers.model_copy(update={"active": 0, "ready": 0, "display": "-"})
     coordinator = status.coordinator.model_copy(update={"ready": False})
-    return status.model_copy(
+    return without_outlook(status).model_copy(
         update={"completion_time": now, "coordinator": coordinator, "workers": workers}
     )

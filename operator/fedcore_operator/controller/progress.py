@@ -9,16 +9,18 @@ import math
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from fedcore._util.text import one_line
+from fedcore._util.text import one_line, whole_percent
 from fedcore.protocol.progress_response import BUCKET_UNAVAILABLE
 from fedcore.protocol.reasons import Phase
 from fedcore.spec import format_indexes, parse_indexes
 from fedcore.spec.main_metric import leading_metric, main_first
 from fedcore.spec.status import (
     MISSING_CHARS,
+    AwaitedWorker,
     BestRound,
     MetricValue,
     MissingWorkers,
+    OpenRound,
     ProgressStatus,
     RecentRound,
     SiteMessage,
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
     from datetime import datetime
 
-    from fedcore.protocol.progress_response import Progress
+    from fedcore.protocol.progress_response import Progress, RoundOutlook
     from fedcore.spec import Status
     from fedcore_operator.api.job import Job, StoredJob
     from fedcore_operator.controller.observation import JobPod, Observation, ProgressPoll
@@ -159,6 +161,14 @@ def set_last_summary(status: Status, observed: Observation) -> Status:
     return status.model_copy(update={"summary": pod.exit.summary})
 
 
+def without_outlook(status: Status) -> Status:
+    """Return the status of a job that has stopped training: no open round, and no time left."""
+    if status.progress is None:
+        return status
+    progress = status.progress.model_copy(update={"open_round": None, "seconds_left": None})
+    return status.model_copy(update={"progress": progress})
+
+
 def _progress_status(poll: ProgressPoll) -> ProgressStatus:
     """Return the progress in the form of the status.
 
@@ -207,6 +217,8 @@ def _progress_status(poll: ProgressPoll) -> ProgressStatus:
             )
             for group in progress.missing
         ),
+        open_round=None if progress.outlook is None else _open_round(progress.outlook),
+        seconds_left=_whole_seconds(progress.run_left_s),
         site_reports=tuple(
             SiteMessage(
                 site=one_line(report.site)[:45],
@@ -217,6 +229,28 @@ def _progress_status(poll: ProgressPoll) -> ProgressStatus:
         ),
         observed_time=poll.at,
     )
+
+
+def _open_round(outlook: RoundOutlook) -> OpenRound:
+    return OpenRound(
+        seconds=_limit_count(round(outlook.open_s)),
+        percent=whole_percent(outlook.done),
+        seconds_left=_whole_seconds(outlook.left_s),
+        awaited=_limit_count(outlook.awaited),
+        workers=tuple(
+            AwaitedWorker(
+                worker=one_line(worker.worker)[:128],
+                percent=whole_percent(worker.done),
+                seconds_left=_whole_seconds(worker.left_s),
+                lost=worker.lost,
+            )
+            for worker in outlook.workers
+        ),
+    )
+
+
+def _whole_seconds(seconds: float | None) -> int | None:
+    return None if seconds is None else _limit_count(round(seconds))
 
 
 def format_metrics(metrics: Mapping[str, Any], main: str | None = None) -> tuple[MetricValue, ...]:

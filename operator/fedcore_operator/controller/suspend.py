@@ -13,6 +13,7 @@ from fedcore_operator.api.conditions import (
     set_condition,
 )
 from fedcore_operator.controller.admission import is_accepted
+from fedcore_operator.controller.progress import without_outlook
 from fedcore_operator.resources.checkpoint_volume import mounted_claim
 
 if TYPE_CHECKING:
@@ -130,6 +131,7 @@ def reopen(status: Status, job: Job, observed: Observation, now: datetime) -> St
 def reset_attempts(status: Status, observed: Observation) -> Status:
     """Return the status with every process at a fresh attempt, without backoff or quorum."""
     status = remove_conditions(status, ConditionType.GATED)
+    status = without_outlook(status)
     # A pod may exist that the status does not know of yet.
     worker_attempts = [status.attempt_base]
     worker_attempts += [entry.attempt for entry in status.worker_indexes]

@@ -3,7 +3,9 @@
 import pytest
 
 from fedcore.spec.status import Status
+from fedcore_operator.controller.completion import fail
 from fedcore_operator.controller.progress import belongs_to, poll_address, set_progress
+from fedcore_operator.controller.suspend import reset_attempts
 from support.operator_objects import (
     NOW,
     ago,
@@ -41,6 +43,8 @@ def test_all_fields():
         "slowestWorkers": [{"worker": "worker-2", "round": 6, "seconds": "1.4"}],
         "slowTransferPercent": None,
         "missing": [],
+        "openRound": None,
+        "secondsLeft": None,
         "siteReports": [],
         "observedTime": "2026-11-25T12:00:00Z",
     }
@@ -139,3 +143,43 @@ def test_who_is_missing_is_safe_to_show():
         "full \\x1bx",
         512,
     )
+
+
+OUTLOOK = {
+    "open_s": 7200.4,
+    "done": 0.7,
+    "left_s": 3599.6,
+    "awaited": 2,
+    "workers": [
+        {"worker": "worker-1", "done": 0.4, "lost": True},
+        {"worker": "worker-2", "done": 0.999, "left_s": 1e300},
+    ],
+}
+
+
+def test_the_open_round_and_the_time_left():
+    fields = after(make_poll(age=0, outlook=OUTLOOK, run_left_s=14_400)).to_api()
+    assert fields["secondsLeft"] == 14_400
+    assert fields["openRound"] == {
+        "seconds": 7200,
+        "percent": 70,
+        "secondsLeft": 3600,
+        "awaited": 2,
+        "workers": [
+            {"worker": "worker-1", "percent": 40, "lost": True},
+            {"worker": "worker-2", "percent": 99, "secondsLeft": 10**9, "lost": False},
+        ],
+    }
+
+
+def test_the_progress_of_a_worker_causes_no_write_of_its_own():
+    assert after(make_poll(age=0, outlook=OUTLOOK), **written(9)).open_round is None
+
+
+def test_a_job_that_has_stopped_has_no_time_left():
+    progress = after(make_poll(age=0, outlook=OUTLOOK, run_left_s=14_400))
+    job = make_job(status=running_status(progress=progress.to_api()))
+    failed = fail(job.status, job, "DeadlineExceeded", "", NOW)
+    suspended = reset_attempts(job.status, observe())
+    for status in (failed, suspended):
+        assert (status.progress.open_round, status.progress.seconds_left) == (None, None)

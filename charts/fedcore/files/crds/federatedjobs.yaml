@@ -1931,6 +1931,58 @@ spec:
                           maxLength: 512
                       required: [workers, reason]
                     x-kubernetes-list-type: atomic
+                  openRound:
+                    description: How far the open round is. Unset between rounds.
+                    type: object
+                    properties:
+                      seconds:
+                        description: For how long it has been open.
+                        type: integer
+                        minimum: 0
+                      percent:
+                        description: How much of its work is done.
+                        type: integer
+                        minimum: 0
+                        maximum: 100
+                      secondsLeft:
+                        description: Estimated time until it closes, without a wait for lost workers. Unset if that is unknown.
+                        type: integer
+                        minimum: 0
+                      awaited:
+                        description: Number of workers that it waits for.
+                        type: integer
+                        minimum: 0
+                      workers:
+                        description: 'The first 20 of them: lost ones, and then those that are furthest behind.'
+                        type: array
+                        maxItems: 20
+                        items:
+                          description: A worker that the open round waits for.
+                          type: object
+                          properties:
+                            worker:
+                              description: Name of the worker.
+                              type: string
+                              maxLength: 128
+                            percent:
+                              description: How much of its work it has done, as last reported.
+                              type: integer
+                              minimum: 0
+                              maximum: 100
+                            secondsLeft:
+                              description: Estimated time until it has trained. Unset if that is unknown.
+                              type: integer
+                              minimum: 0
+                            lost:
+                              description: Whether it has stopped responding.
+                              type: boolean
+                          required: [worker, percent]
+                        x-kubernetes-list-type: atomic
+                    required: [seconds, percent, awaited]
+                  secondsLeft:
+                    description: Estimated time until the last round closes. Unset if that is unknown.
+                    type: integer
+                    minimum: 0
                   siteReports:
                     description: What the sites have said.
                     type: array
