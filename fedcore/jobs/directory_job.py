@@ -27,6 +27,7 @@ from fedcore.reporting.views.explanations import (
 )
 from fedcore.reporting.views.final_message import explain_end, short
 from fedcore.reporting.views.live_state import LiveState
+from fedcore.reporting.views.round_outlook import describe_forecast
 from fedcore.runs.account import describe_absences
 from fedcore.runs.continuation import find_resumption
 from fedcore.runs.event_reader import read_events
@@ -96,9 +97,13 @@ class DirectoryJob(ABC):
         speed = [Remark(sentence) for sentence in describe_speed(summary)]
         if summary.phase == Phase.RUNNING:
             advice = ASK_SITES if self.definition().spec.workers.sites else read_logs
-            obstacles = [Remark(sentence, (advice,)) for sentence in self._find_obstacles()]
+            state = self._read_live_state()
+            # The events lack the steps of secure aggregation, so ask the coordinator too.
+            progress = _read_progress(self._metrics_address())
+            obstacles = [Remark(text, (advice,)) for text in _find_obstacles(state, progress)]
+            facts = [*_forecast(state, progress), *describe_absences(summary)]
             headline = Remark(f"{self.name} is running, and has completed {done}")
-            return [headline, *obstacles, *map(Remark, describe_absences(summary)), *speed]
+            return [headline, *obstacles, *map(Remark, facts), *speed]
         if not summary.has_ended:
             return [Remark(f"{self.name} is queued, and has completed {done}")]
 
@@ -166,29 +171,38 @@ class DirectoryJob(ABC):
         starts = list(read_events(self._run_dir / EVENTS, Listening))
         return starts[-1].metrics if starts else ""
 
-    def _find_obstacles(self) -> Iterator[str]:
-        """Yield what blocks a running job."""
+    def _read_live_state(self) -> LiveState:
+        """Return the state of the job according to its events."""
         spec = self.definition().spec
         state = LiveState.begin(
             spec.rounds, spec.workers.replicas, spec.quorum, evaluators=spec.workers.evaluators
         )
         for event in read_events(self._run_dir / EVENTS):
             state.feed(event)
-        # The events lack the steps of secure aggregation, so ask the coordinator too.
-        progress = _read_progress(self._metrics_address())
-        now = datetime.now(UTC)
-        yield from state.problems(now, absent=progress is None)
-        if progress is None:
-            yield "The coordinator is not responding, so it is unknown who else is missing"
-            return
-        if progress.missing and state.opened is not None:
-            waited = span((now - state.opened).total_seconds())
-            yield (
-                f"Round {progress.round} has {count(progress.accepted, 'update')} "
-                f"({progress.required} required) after {waited}"
-            )
-        for worker in progress.missing:
-            yield worker.sentence
+        return state
+
+
+def _find_obstacles(state: LiveState, progress: Progress | None) -> Iterator[str]:
+    """Yield what blocks a running job. ``progress`` is None if its coordinator is silent."""
+    now = datetime.now(UTC)
+    yield from state.problems(now, absent=progress is None)
+    if progress is None:
+        yield "The coordinator is not responding, so it is unknown who else is missing"
+        return
+    if progress.missing and state.opened is not None:
+        waited = span((now - state.opened).total_seconds())
+        yield (
+            f"Round {progress.round} has {count(progress.accepted, 'update')} "
+            f"({progress.required} required) after {waited}"
+        )
+    for worker in progress.missing:
+        yield worker.sentence
+
+
+def _forecast(state: LiveState, progress: Progress | None) -> list[str]:
+    if progress is None:
+        return []
+    return describe_forecast(progress.round, progress.outlook, progress.run_left_s, state.labels)
 
 
 def _read_from(file: Path, offset: int, *, whole_lines: bool) -> bytes:

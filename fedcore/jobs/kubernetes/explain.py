@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, join_names
+from fedcore.jobs.kubernetes.snapshot import round_outlook
 from fedcore.protocol.progress_response import Missing
 from fedcore.protocol.reasons import EndReason
 from fedcore.reporting.caveats import describe_note, recommend_compression
@@ -28,6 +29,7 @@ from fedcore.reporting.views.explanations import (
     reasoned,
     upper_first,
 )
+from fedcore.reporting.views.round_outlook import describe_forecast
 from fedcore.spec.status import HEARTBEAT_SECONDS
 
 if TYPE_CHECKING:
@@ -191,6 +193,10 @@ def _progress(snapshot: Snapshot, now: datetime) -> Iterator[str]:
     reported = progress.observed_time or now
     if _seconds(reported, status.last_heartbeat_time or now) > _SILENT_SECONDS:
         yield f"The coordinator last reported round {progress.round}, {_ago(reported, now)}"
+    elif status.coordinator.ready:
+        outlook = round_outlook(progress)
+        labels = snapshot.sites or {}
+        yield from describe_forecast(progress.round, outlook, progress.seconds_left, labels)
     if progress.late:
         yield f"{count(progress.late, 'update')} arrived late"
 

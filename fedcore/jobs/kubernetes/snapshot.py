@@ -15,6 +15,7 @@ from pydantic import ValidationError
 from fedcore._util.text import count
 from fedcore.jobs.kubernetes.pods import PodSummary, summarize_pods
 from fedcore.jobs.python_api.task_module import MODULE, STRATEGY_MODULE
+from fedcore.protocol.progress_response import RoundOutlook, WorkerProgress
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.summary import End
 from fedcore.spec import Quorum, Site, Status, Workers
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from fedcore.spec import Condition
-    from fedcore.spec.status import MetricValue
+    from fedcore.spec.status import MetricValue, ProgressStatus
 
 
 @dataclass(frozen=True)
@@ -217,3 +218,26 @@ def _find_notebook_code(spec: Mapping[str, Any]) -> tuple[str, ...]:
         if entrypoint.startswith(f"{module}:"):
             fields.append(field)
     return tuple(fields)
+
+
+def round_outlook(progress: ProgressStatus) -> RoundOutlook | None:
+    """Return the open round of a status as the coordinator has reported it, up to rounding."""
+    current = progress.open_round
+    if current is None:
+        return None
+    workers = [
+        WorkerProgress(
+            worker=worker.worker,
+            done=worker.percent / 100,
+            left_s=worker.seconds_left,
+            lost=worker.lost,
+        )
+        for worker in current.workers
+    ]
+    return RoundOutlook(
+        open_s=current.seconds,
+        done=current.percent / 100,
+        left_s=current.seconds_left,
+        awaited=current.awaited,
+        workers=workers,
+    )

@@ -5,10 +5,11 @@ The status has only the last five rounds, so earlier rounds may be missing if th
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import first_names
-from fedcore.jobs.kubernetes.snapshot import metric_values, number
+from fedcore.jobs.kubernetes.snapshot import metric_values, number, round_outlook
 from fedcore.protocol.events import (
     CoordinatorExited,
     Event,
@@ -20,6 +21,7 @@ from fedcore.protocol.events import (
     QuorumRegained,
     RoundClosed,
     RoundOpened,
+    RoundProgressed,
     RunFinished,
     RunStarted,
     SiteReported,
@@ -198,8 +200,26 @@ def _rounds(before: Snapshot | None, after: Snapshot) -> Iterator[Event]:
     opened = _open_round(after)
     if opened is not None:
         if before is None or opened != _open_round(before):
-            yield RoundOpened(round=progress.round, required=after.required)
+            yield _opened(progress, after.required)
         yield ProgressMade(round=progress.round, accepted=progress.accepted)
+        yield from _progressed(earlier, progress)
+
+
+def _opened(progress: ProgressStatus, required: int) -> RoundOpened:
+    """Return the opening of the current round, which may have been hours ago."""
+    if progress.open_round is None or progress.observed_time is None:
+        return RoundOpened(round=progress.round, required=required)
+    opened_at = progress.observed_time - timedelta(seconds=progress.open_round.seconds)
+    return RoundOpened(time=opened_at, round=progress.round, required=required)
+
+
+def _progressed(earlier: ProgressStatus, progress: ProgressStatus) -> Iterator[Event]:
+    """Yield a new report on the open round, unless the round has only just opened."""
+    outlook = round_outlook(progress)
+    if outlook is None or progress.open_round == earlier.open_round:
+        return
+    if outlook.open_s >= RoundProgressed.min_interval_seconds:
+        yield RoundProgressed.of(progress.round, outlook)
 
 
 def _open_round(snapshot: Snapshot) -> tuple[int, int] | None:

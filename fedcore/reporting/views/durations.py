@@ -20,6 +20,19 @@ def span(seconds: float) -> str:
     return f"{whole} s"
 
 
+def stopwatch(seconds: float, decimals: int) -> str:
+    """Format a duration that a view counts up: ``1.4 s``, or from two minutes on as `span`."""
+    return f"{seconds:.{decimals}f} s" if seconds < 2 * _MINUTE else span(seconds)
+
+
+def countdown(seconds: float) -> str:
+    """Format a duration that a view counts down: ``2:05``, or from an hour on as `span`."""
+    if seconds >= _HOUR:
+        return span(seconds)
+    minutes, rest = divmod(int(seconds), _MINUTE)
+    return f"{minutes}:{rest:02d}"
+
+
 def _in_two_units(seconds: int, unit: str, smaller_unit: str) -> str:
     number, rest = divmod(seconds, _SECONDS_PER_UNIT[unit])
     smaller_number = rest // _SECONDS_PER_UNIT[smaller_unit]

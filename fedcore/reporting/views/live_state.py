@@ -44,7 +44,9 @@ from fedcore.protocol.events import (
 from fedcore.protocol.reasons import ModelWarning, Outcome, Result
 from fedcore.protocol.run_files import worker_name
 from fedcore.reporting.caveats import describe_note, describe_script_warning
+from fedcore.reporting.views.durations import countdown, stopwatch
 from fedcore.reporting.views.explanations import SIGNAL_EXITS, upper_first
+from fedcore.reporting.views.round_outlook import describe_outlook
 from fedcore.reporting.views.worker_status import WorkerState, WorkerStatus
 from fedcore.spec.main_metric import leading_metric
 from fedcore.spec.quorum import required, sample_size
@@ -99,10 +101,8 @@ class LiveState:
     _openings: deque[RoundOpened] = field(
         default_factory=lambda: deque(maxlen=_REMEMBERED_ROUNDS + 1)
     )
-    _trained_fraction: float = 0.0
-    """Fraction of the current round's simulated clients that have finished training."""
-    _extrapolated_round_seconds: float | None = None
-    """Round duration in seconds, extrapolated from that fraction."""
+    _progressed: RoundProgressed | None = None
+    """The latest report on the current round."""
     _participants: set[str] = field(default_factory=set)
     _counted: set[str] = field(default_factory=set)
     _closed: RoundClosed | None = None
@@ -151,11 +151,13 @@ class LiveState:
                 worker.state = WorkerState.TRAINING
                 worker.since = event.time
                 worker.epochs = event.epochs
+                worker.progress = None
                 self._participants.add(name)
             case UpdateReceived():
                 self._receive_update(event, worker)
             case UpdateDeclined():
                 worker.change(WorkerState.IDLE, f"declined round {event.round}: {event.reason}")
+                worker.progress = None
                 self._participants.discard(name)
             case TaskSuperseded():
                 worker.last_late_round = event.round
@@ -209,11 +211,8 @@ class LiveState:
             case RoundDeadlineMissed():
                 self.deadlines_missed += 1
             # Progress counts only during a round. Between rounds, `opened` is None.
-            case RoundProgressed() if self.opened is not None and event.done:
-                # `done` is the fraction of the round's simulated clients that have finished.
-                self._trained_fraction = event.done
-                elapsed_seconds = (event.time - self.opened).total_seconds()
-                self._extrapolated_round_seconds = elapsed_seconds / event.done
+            case RoundProgressed() if self.opened is not None:
+                self._store_progress(event)
             case ProgressMade() if self.opened is not None:
                 self.accepted = event.accepted
             case RoundClosed():
@@ -281,16 +280,31 @@ class LiveState:
         if self.opened is None:
             return float(self.completed)
         updates = min(self.accepted / self.required, 1.0) if self.required else 0.0
-        return self.completed + max(updates, self._trained_fraction)
+        trained = 0.0 if self._progressed is None else self._progressed.done
+        return self.completed + max(updates, trained)
 
     def progress(self, now: datetime) -> str:
         """Describe the progress of the current round, or what the job is doing between rounds."""
         if self.opened is None:
             return self.status
-        return (
-            f"{(now - self.opened).total_seconds():.1f} s, {self.accepted} of "
-            f"{count(self.required, 'update')}"
-        )
+        elapsed = stopwatch((now - self.opened).total_seconds(), decimals=1)
+        return f"{elapsed}, {self.accepted} of {count(self.required, 'update')}"
+
+    @property
+    def labels(self) -> dict[str, str]:
+        """The name to show for each worker."""
+        return {name: worker.label for name, worker in self.workers.items()}
+
+    def outlook(self) -> str:
+        """Say how far a long round is and for whom it waits; empty if that is unknown."""
+        if self.opened is None or self._progressed is None:
+            return ""
+        # Leave out the workers that have answered since the event.
+        outlook = self._progressed.outlook
+        waiting = [worker for worker in outlook.workers if worker.worker not in self._counted]
+        answered = len(outlook.workers) - len(waiting)
+        changes = {"workers": waiting, "awaited": outlook.awaited - answered}
+        return describe_outlook(self.round, outlook.model_copy(update=changes), self.labels)
 
     def remaining(self, now: datetime) -> str:
         """Describe the remaining time.
@@ -300,8 +314,7 @@ class LiveState:
         left = self.seconds_left(now)
         if not left:
             return ""
-        minutes, seconds = divmod(int(left), 60)
-        return f"about {minutes}:{seconds:02d} left"
+        return f"about {countdown(left)} left"
 
     def shown(self, limit: int, now: datetime) -> list[WorkerStatus]:
         """Return the workers by index.
@@ -310,7 +323,7 @@ class LiveState:
         """
         worst = sorted(
             self.workers.values(),
-            key=lambda worker: (worker.state, worker.since or now, _index(worker)),
+            key=lambda worker: (worker.state, _done(worker), worker.since or now, _index(worker)),
         )
         return worst[:limit] if len(worst) > limit else sorted(worst, key=_index)
 
@@ -367,23 +380,48 @@ class LiveState:
         return f"{text}; the job fails in {max(left, 0):.0f} s"
 
     def seconds_left(self, now: datetime) -> float | None:
-        """Estimate the remaining seconds from recent rounds.
+        """Estimate the remaining seconds from the current round's progress and from recent rounds.
 
-        None until two rounds have completed or the first one reports its progress.
+        None until two rounds have opened, or the end of the first one can be estimated.
         """
-        seconds_per_round = self._extrapolated_round_seconds
-        if len(self._openings) > 1:
-            oldest = self._openings[0]
-            newest = self._openings[-1]
-            # Use the round numbers, because on a cluster, the view misses the opening of some
-            # rounds.
-            rounds_between = max(newest.round - oldest.round, 1)
-            seconds_per_round = (newest.time - oldest.time).total_seconds() / rounds_between
-        if seconds_per_round is None or self.status == _ENDED:
+        if not self._openings or self.status == _ENDED:
             return None
-        rounds_left = self.rounds - self.round + 1  # including the current one
-        spent_on_current = (now - self._openings[-1].time).total_seconds()
-        return max(rounds_left * seconds_per_round - spent_on_current, 0.0)
+        later_rounds = self.rounds - self.round
+        spent = (now - self._openings[-1].time).total_seconds()
+        seconds_per_round = self._seconds_per_round()
+        left_in_round = self._seconds_left_in_round(now)
+        if seconds_per_round is None:
+            if left_in_round is None:
+                return None
+            seconds_per_round = spent + left_in_round
+        if left_in_round is None:
+            left_in_round = seconds_per_round - spent
+        return max(left_in_round + later_rounds * seconds_per_round, 0.0)
+
+    def _seconds_per_round(self) -> float | None:
+        """Return the mean time between the recent openings of rounds, if there are two."""
+        if len(self._openings) < 2:
+            return None
+        oldest = self._openings[0]
+        newest = self._openings[-1]
+        # Use the round numbers, because on a cluster, the view misses the opening of some rounds.
+        rounds_between = max(newest.round - oldest.round, 1)
+        return (newest.time - oldest.time).total_seconds() / rounds_between
+
+    def _seconds_left_in_round(self, now: datetime) -> float | None:
+        """Return the coordinator's estimate for the open round, less the time since it was made."""
+        report = self._progressed
+        if self.opened is None or report is None or report.left_s is None:
+            return None
+        age = (now - report.time).total_seconds()
+        return max(report.left_s - age, 0.0)
+
+    def _store_progress(self, event: RoundProgressed | None) -> None:
+        """Replace the report on the current round, and each worker's part of it."""
+        self._progressed = event
+        awaited = {} if event is None else {worker.worker: worker for worker in event.workers}
+        for name, worker in self.workers.items():
+            worker.progress = awaited.get(name)
 
     def _open_round(self, event: RoundOpened) -> None:
         """Start showing a round, and reset everything that is counted per round."""
@@ -395,7 +433,7 @@ class LiveState:
         self.required = event.required
         self.accepted = 0
         self.deadlines_missed = 0
-        self._trained_fraction = 0.0
+        self._store_progress(None)
         self._participants = set()
         self._counted = set()
         self.status = ""
@@ -439,6 +477,7 @@ class LiveState:
             self.accepted += 1
             self._counted.add(worker.name)
             worker.state = WorkerState.IN
+            worker.progress = None
             worker.round_trip_s = event.round_trip_s
             worker.epochs = event.epochs or worker.epochs
         elif event.result is Result.STALE:
@@ -519,6 +558,11 @@ def _describe_cause(event: ProcessExited) -> str:
     if event.exit_code in SIGNAL_EXITS:
         return f"{SIGNAL_EXITS[event.exit_code]} ({how})"
     return how
+
+
+def _done(worker: WorkerStatus) -> float:
+    """Return a sort key that puts the workers that are furthest behind first."""
+    return 1.0 if worker.progress is None else worker.progress.done
 
 
 def _index(worker: WorkerStatus) -> tuple[int, str]:

@@ -19,12 +19,15 @@ from rich.text import Text
 
 from fedcore._util.text import metric_value, printable
 from fedcore.protocol.events import Event, FaultInjected
+from fedcore.reporting.views.durations import span
+from fedcore.reporting.views.round_outlook import percent
 from fedcore.reporting.views.worker_status import SIGNS, WorkerStatus
 from fedcore.spec.main_metric import TRAIN_PREFIX, main_first
 
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from fedcore.protocol.progress_response import WorkerProgress
     from fedcore.reporting.views.live_state import LiveState
 
 _SHOWN_WORKERS = 20
@@ -33,6 +36,7 @@ _TWO_COLUMNS_WIDTH = 96
 _BARS = "▂▃▄▅▆▇█"
 _SPARKS = 24
 _MIN_NAME_WIDTH = 11
+_WORKER_BAR_WIDTH = 10
 _WORK_WIDTHS = (8, 12, 13)
 """Of an order's duration, its epochs, and the privacy budget spent."""
 
@@ -109,6 +113,9 @@ def render(state: LiveState, header: str, now: datetime, width: int) -> Renderab
     others = _other_metrics(state)
     if others:
         lines.append(Text(others, style="dim", overflow="ellipsis", no_wrap=True))
+    outlook = state.outlook()
+    if outlook:
+        lines.append(Text(f"  {outlook}"))
     warning = state.warning(now)
     if warning:
         lines.append(Text(warning, style="yellow"))
@@ -168,7 +175,7 @@ def _workers(state: LiveState, now: datetime, width: int) -> RenderableType:
         cells: list[Text] = []
         # The columns are filled from top to bottom, so neighbors in a row are `height` apart.
         for worker in shown[row::height]:
-            cells += _worker(worker, now, name_width)
+            cells += _worker(worker, now, name_width, is_round_open=state.opened is not None)
         table.add_row(*cells)
     hidden = len(state.workers) - len(shown)
     if hidden:
@@ -176,19 +183,37 @@ def _workers(state: LiveState, now: datetime, width: int) -> RenderableType:
     return table
 
 
-def _worker(worker: WorkerStatus, now: datetime, name_width: int) -> tuple[Text, Text]:
+def _worker(
+    worker: WorkerStatus, now: datetime, name_width: int, *, is_round_open: bool
+) -> tuple[Text, Text]:
     """Return a worker's name, state and note. The note wraps in its own column."""
     sign, label, color = SIGNS[worker.state]
     name = Text(f"  {worker.label:<{name_width}} ").append(f"{sign} {label:<8}", style=color)
+    progress = worker.progress if is_round_open else None
     if worker.is_missing:
-        return name, Text(worker.note)
-    work = [part.rjust(width) for part, width in zip(worker.work(now), _WORK_WIDTHS, strict=False)]
-    text = Text(" ".join(work))
+        if progress is None:
+            return name, Text(worker.note)
+        return name, _worker_bar(progress, color).append(f"  {worker.note}")
+    if progress is None:
+        work = zip(worker.work(now), _WORK_WIDTHS, strict=False)
+        text = Text(" ".join(part.rjust(width) for part, width in work))
+    else:
+        text = _worker_bar(progress, color)
+        if progress.left_s:
+            text.append(f"  {span(progress.left_s)} left")
     if worker.last_late_round is not None:
         text.append(f"   late in round {worker.last_late_round}", style="yellow")
     if worker.note:
         text.append(f"   {worker.note}", style="dim")
     return name, text
+
+
+def _worker_bar(progress: WorkerProgress, color: str) -> Text:
+    """Draw how much of its work a worker has done, as a bar and in percent."""
+    filled = int(progress.done * _WORKER_BAR_WIDTH)
+    bar = Text().append("█" * filled, style=color)
+    bar.append("░" * (_WORKER_BAR_WIDTH - filled), style="dim")
+    return bar.append(f" {percent(progress.done):>5}")
 
 
 def sparkline(values: list[float]) -> str:

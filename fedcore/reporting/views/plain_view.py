@@ -56,6 +56,7 @@ _IMPORTANT = {
 _KEYS_BY_EVENT = {
     "run_started": ("job", "workers", "required", "rounds"),
     "job_status": ("phase", "reason", "message"),
+    "round_progressed": ("round", "done", "left_s", "awaited"),
     "round_closed": (
         "round",
         "outcome",

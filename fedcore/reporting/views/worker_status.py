@@ -7,9 +7,12 @@ from enum import IntEnum
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.site_labels import site_of_label
+from fedcore.reporting.views.durations import stopwatch
 
 if TYPE_CHECKING:
     from datetime import datetime
+
+    from fedcore.protocol.progress_response import WorkerProgress
 
 
 class WorkerState(IntEnum):
@@ -59,6 +62,8 @@ class WorkerStatus:
     """Whether it has not registered yet, or has left or was lost since."""
     site: str = ""
     """Its name as a site's worker (`fedcore.spec.Workers.display_name`), or empty."""
+    progress: WorkerProgress | None = None
+    """How far it is, if the open round is known to wait for it."""
 
     @property
     def label(self) -> str:
@@ -103,7 +108,7 @@ class WorkerStatus:
             seconds = (now - self.since).total_seconds()
         parts = []
         if seconds is not None:
-            parts.append(f"{seconds:.2f} s")
+            parts.append(stopwatch(seconds, decimals=2))
         if self.epochs is not None:
             epochs_text = f"{self.epochs:.2f}"
             parts.append(f"{epochs_text} epochs")  # always the plural, even after "1.00"

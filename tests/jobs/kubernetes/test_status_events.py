@@ -311,3 +311,37 @@ def test_sites_are_shown_by_name_with_their_reports():
         'bank says: "next week"',
     ]
     assert 'bank says: "next week"' in why(now, NOW)
+
+
+OPEN_ROUND = {
+    "seconds": 7200,
+    "percent": 70,
+    "secondsLeft": 3600,
+    "awaited": 5,
+    "workers": [
+        {"worker": "worker-1", "percent": 40, "lost": True},
+        {"worker": "worker-2", "percent": 70, "secondsLeft": 3600},
+    ],
+}
+OUTLOOK = (
+    "Round 5 is 70 % done, with about 1 h left; it waits for worker-1 (lost at 40 %), "
+    "worker-2 (70 %, 1 h left) and 3 more"
+)
+
+
+def test_a_view_that_begins_within_a_long_round_shows_its_age_and_its_outlook():
+    raw = running(progress=progress(5, 2, at=0, openRound=OPEN_ROUND))
+    state = LiveState.begin(20, 4, Quorum(), WorkerState.READY)
+    for event in events_between(None, snapshot(raw), NOW):
+        state.feed(event)
+    assert state.opened == NOW - timedelta(hours=2)
+    assert state.outlook() == OUTLOOK
+    assert state.workers["worker-2"].progress.done == 0.7
+
+
+@pytest.mark.parametrize(("age", "is_told"), [(1, True), (600, False)])
+def test_why_has_the_outlook_unless_it_is_out_of_date(age, is_told):
+    report = progress(5, 2, at=age, openRound=OPEN_ROUND, secondsLeft=90_000)
+    told = " ".join(why(snapshot(running(progress=report)), NOW).split())
+    assert (OUTLOOK in told) is is_told
+    assert ("ends in about 1 d 1 h" in told) is is_told

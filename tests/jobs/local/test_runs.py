@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from support.runs import hold, release
+
 pytestmark = pytest.mark.slow
 
 
@@ -31,6 +33,17 @@ def test_a_run_is_listed_explained_watched_and_stopped(runs):
     assert runs.command("list", ".").stdout.splitlines()[1].split()[1] == "Interrupted"
     assert "Continue the job: `fedcore resume run`" in runs.command("why", "run").stdout
     assert runs.command("stop", "run").stdout == "run is not running.\n"
+
+
+def test_why_says_for_whom_a_round_waits(runs):
+    process = runs.start("-v", *hold(runs.folder, "steps_task:task", 2))
+    runs.wait_for(process, "round_opened round=2")
+    told = " ".join(runs.command("why", "run").stdout.split())
+    release(runs.folder)
+    assert runs.finish(process).exit_code == 0
+    assert "Round 2 is 0 % done" in told
+    assert "it waits for worker-0 (0 %" in told
+    assert "the last round ends in about" in told
 
 
 def test_a_missing_run_is_a_clear_error(runs):
