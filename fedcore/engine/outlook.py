@@ -40,7 +40,7 @@ def round_outlook(state: SharedState, now: float) -> RoundOutlook | None:
 
 def worker_progress(state: SharedState, now: float) -> list[WorkerProgress]:
     """Return the progress of each participant of the open round, or else of the last one."""
-    current = state.round
+    current = state.round or state.closed
     if current is None:
         return []
     workers = []

@@ -278,7 +278,7 @@ def _outlook(
         yield m.ROUND_AWAITED, (), outlook.awaited
         if outlook.left_s is not None:
             yield m.ROUND_REMAINING, (), outlook.left_s
-    elif engine.round is not None:  # the last round has its updates
+    elif engine.current_round > 0:  # the last round has its updates
         yield m.ROUND_PROGRESS, (), 1
         yield m.ROUND_AWAITED, (), 0
         yield m.ROUND_REMAINING, (), 0

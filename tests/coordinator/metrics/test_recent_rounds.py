@@ -58,3 +58,13 @@ def test_a_large_job_shows_the_last_worker_that_its_round_waits_for():
     for index in range(200):
         job.submit(index, 1)
     assert [name for name, is_awaited in shown().items() if is_awaited] == ["worker-200"]
+
+
+def test_the_progress_of_the_last_round_stays_while_the_final_model_is_evaluated():
+    job = Bottle(make_spec(1, rounds=1))
+    job.begin()
+    job.submit(0, 1)
+    series = timed_series(job.engine, MetricsState(), WorkerSelection(), job.now, job.now)
+    seen = {metric: value for metric, _, value in series}
+    expected = {m.WORKER_PROGRESS: 1, m.WORKER_AWAITED: 0, m.ROUND_REMAINING: 0, m.RUN_REMAINING: 0}
+    assert expected.items() <= seen.items()
