@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import re
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -36,13 +37,21 @@ def render(board: Json) -> str:
     return json.dumps(board, indent=2, ensure_ascii=False) + "\n"
 
 
+def all_panels(board: Json) -> list[Json]:
+    """Return a dashboard's panels from top to bottom, including those in collapsed rows."""
+    panels = []
+    for entry in board["panels"]:
+        panels += entry["panels"] if entry["type"] == "row" else [entry]
+    return panels
+
+
 def explained(page: str, board: Json) -> str:
     """Return docs/reference/dashboards.md with a dashboard's panel table regenerated."""
     return fill(
         page,
         f"panels of {board['uid']}",
         ("panel", "shows"),
-        ((panel["title"], panel["description"]) for panel in board["panels"]),
+        ((panel["title"], panel["description"]) for panel in all_panels(board)),
     )
 
 
@@ -74,9 +83,7 @@ def _board(uid: str, given: Json) -> Json:
             ]
         },
         "annotations": {"list": marks},
-        "panels": [
-            panel | {"id": number} for number, panel in enumerate(_panels(given["rows"]), 1)
-        ],
+        "panels": _layout(given),
     }
 
 
@@ -103,12 +110,31 @@ def _variable(name: str, given: Json) -> Json:
     return menu | {"multi": several, "includeAll": several} | everything
 
 
-def _panels(rows: list[Json]) -> Iterator[Json]:
-    """Place the panels of each row side by side.
+def _layout(given: Json) -> list[Json]:
+    """Return the panels that a dashboard opens with, and then its collapsed rows."""
+    ids = count(1)
+    entries = list(_panels(given["rows"], ids, y=0))
+    top = sum(row["height"] for row in given["rows"])
+    # A collapsed row is one unit high. Its panels lie where they would be if only it were open.
+    for y, (title, rows) in enumerate(given.get("collapsed", {}).items(), top):
+        entries.append(
+            {
+                "type": "row",
+                "title": title,
+                "collapsed": True,
+                "gridPos": {"h": 1, "w": _WIDTH, "x": 0, "y": y},
+                "id": next(ids),
+                "panels": list(_panels(rows, ids, y=y + 1)),
+            }
+        )
+    return entries
+
+
+def _panels(rows: list[Json], ids: Iterator[int], y: int) -> Iterator[Json]:
+    """Place the panels of each row side by side, from the height ``y`` down.
 
     A list of panels is a column; those without a width share the page equally.
     """
-    y = 0
     for row in rows:
         x = 0
         for cell in row["panels"]:
@@ -119,7 +145,8 @@ def _panels(rows: list[Json]) -> Iterator[Json]:
             )
             for place, panel in enumerate(column):
                 yield _panel(panel) | {
-                    "gridPos": {"h": height, "w": width, "x": x, "y": y + place * height}
+                    "gridPos": {"h": height, "w": width, "x": x, "y": y + place * height},
+                    "id": next(ids),
                 }
             x += width
         assert x == _WIDTH, f"the row at {y} is {x} wide"

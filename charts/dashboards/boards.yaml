@@ -1,6 +1,7 @@
 # The Grafana dashboards. `make dashboards` generates their JSON for the chart, and the tables of docs/reference/dashboards.md. The names are Grafana's own.
 # In queries, <name> stands for one of these parts. $window is a variable, because Grafana's $__rate_interval covers only four scrapes: if a
 # round takes longer, that range often contains no update, and quantiles have gaps.
+# A dashboard opens with its `rows`. Each entry of `collapsed` is a heading with further rows, which open on a click.
 parts:
   job: namespace=~"$namespace", federatedjob=~"$federatedjob"
   each: <job>, worker=~"$worker"
@@ -8,6 +9,10 @@ parts:
   newest: and on (instance) topk(1, last_over_time(process_start_time_seconds{<job>}[$__range]))
   # Only times at which the job was running, because its workers leave at the end.
   running: and on () fedcore_phase{<job>, phase=~"Running|Degraded"} == 1
+  # The same, but only once no coordinator answers. While one does, a series that it lacks is not to be taken from the past.
+  ended: <newest> unless on () fedcore_phase{<job>}
+  # -1 if the job exists, which a panel shows as a word.
+  unknown: max(last_over_time(fedcore_declared_workers{<job>}[$__range])) * 0 - 1
   # When each worker's series last existed while the job was running.
   seen: max by (worker) (max_over_time((timestamp(fedcore_worker_up{<each>}) <running>)[$__range:$__interval]))
 
@@ -27,9 +32,17 @@ menus:
     name: window
     label: Window
     description: Time range for rates and quantiles; choose more than the duration of a round
-    query: 30s,1m,5m,10m,30m,1h
+    query: 30s,1m,5m,10m,30m,1h,6h,1d
     current: &window {text: 10m, value: 10m, selected: true}
-    options: [{text: 30s, value: 30s}, {text: 1m, value: 1m}, {text: 5m, value: 5m}, *window, {text: 30m, value: 30m}, {text: 1h, value: 1h}]
+    options:
+      - {text: 30s, value: 30s}
+      - {text: 1m, value: 1m}
+      - {text: 5m, value: 5m}
+      - *window
+      - {text: 30m, value: 30m}
+      - {text: 1h, value: 1h}
+      - {text: 6h, value: 6h}
+      - {text: 1d, value: 1d}
     auto: false
 
 # Colors are reserved for values that need attention.
@@ -54,7 +67,7 @@ styles:
       noValue: "-"
   numbers:
     <<: *number
-    options: {<<: *number-options, textMode: value_and_name, text: {titleSize: 16, valueSize: 32}}
+    options: {<<: *number-options, textMode: value_and_name, wideLayout: false, text: {titleSize: 16, valueSize: 32}}
   lines: &lines
     type: timeseries
     options: &lines-options
@@ -315,6 +328,7 @@ boards:
         panels:
           - title: Phase
             style: number
+            width: 4
             description: >-
               State of the job. Good: Running or Succeeded. Degraded: too few live workers for a quorum. Failed: `kubectl fedjob why` and
               the summary of the run explain the reason.
@@ -324,32 +338,29 @@ boards:
               "{{phase}}": (last_over_time(fedcore_phase{<job>}[$__range]) == 1) <newest>
           - title: Round
             style: numbers
+            width: 4
             description: >-
               Current or last round, and the number of rounds to train. Good: the first number grows until it reaches the second.
             defaults: {decimals: 0}
             queries:
               now: max(last_over_time(fedcore_current_round{<job>}[$__range]) <newest>)
               of: max(last_over_time(fedcore_target_rounds{<job>}[$__range]) <newest>)
-          - title: Main metric
+          - title: Time left
             style: numbers
-            width: 4
+            width: 6
             description: >-
-              The main metric (evaluation.metric) of the last evaluated global model, and its best value so far. What is good depends on the
-              task.
-            defaults: {decimals: 3}
+              Estimates for the open round and for all rounds, from the workers' progress and the usual duration of a round. A wait for
+              lost workers is not included. Good: both fall. Unknown: the round waits only for lost workers, or for one that is slower than
+              last time and reports no progress.
+            defaults:
+              unit: s
+              mappings: [{type: value, options: {"-1": {text: unknown}}}]
             queries:
-              "{{metric}}": max by (metric) (last_over_time(fedcore_eval_main_metric{<job>}[$__range]) <newest>)
-              best: max(last_over_time(fedcore_eval_best_metric{<job>}[$__range]) <newest>)
-          - title: Quorum now
-            style: number
-            description: >-
-              Whether there are enough live workers for a round. Good: met. If it is lost for longer than the loss grace period, the job
-              fails. A finished job shows its last value.
-            defaults: {mappings: [{type: value, options: {"0": {text: lost, color: red}, "1": {text: met, color: green}}}]}
-            queries:
-              "": last_over_time((max(fedcore_quorum_met{<job>}) <running>)[$__range:$__interval])
+              round: max(fedcore_round_remaining_seconds{<job>} or last_over_time(fedcore_round_remaining_seconds{<job>}[$__range]) <ended>) or <unknown>
+              job: max(fedcore_run_remaining_seconds{<job>} or last_over_time(fedcore_run_remaining_seconds{<job>}[$__range]) <ended>) or <unknown>
           - title: Live above required
             style: number
+            width: 4
             description: >-
               Number of live workers above the required number. Good: 1 or more. At 0, the loss of another worker breaks the quorum. A
               finished job shows its last value.
@@ -360,77 +371,51 @@ boards:
               "": >-
                 last_over_time((sum(fedcore_workers{<job>, state=~"training|idle"}) - max(fedcore_quorum_required_updates{<job>})
                 <running>)[$__range:$__interval])
-          - title: Round trip, p95
-            style: number
+          - title: Main metric
+            style: numbers
+            width: 6
             description: >-
-              Time from sending a task to receiving its update, for 95 % of all updates, including late ones. Good: well below the round
-              timeout.
-            defaults: {unit: s}
-            queries:
-              "": histogram_quantile(0.95, sum by (le) (rate(fedcore_worker_round_trip_seconds_bucket{<job>}[$__range])))
-          - title: Goodput
-            style: number
-            width: 2
-            description: >-
-              Share of the workers' time that has gone into training that counted. Good: above 80 %. Otherwise the dashboard Workers shows
-              whether they wait, transfer or miss rounds.
-            defaults: {unit: percentunit, decimals: 0}
-            queries:
-              "": max(last_over_time(fedcore_goodput_ratio{<job>}[$__range]) <newest>)
-          - title: Late updates
-            style: number
-            description: >-
-              Fraction of updates that arrived after the end of their round and were not counted. Good: below 10 %. Above 30 %, the quorum is
-              too low or the workload too large for these workers.
-            defaults:
-              unit: percentunit
-              decimals: 1
-              thresholds: {mode: absolute, steps: [{value: null, color: green}, {value: 0.1, color: orange}, {value: 0.3, color: red}]}
-            queries:
-              "": >-
-                sum(rate(fedcore_updates_total{<job>, result="stale"}[$__range])) / (sum(rate(fedcore_updates_total{<job>}[$__range])) > 0)
-      - height: 8
-        panels:
-          - title: Metrics
-            style: lines
-            width: 7
-            description: >-
-              The task's metrics of the global model, and with the prefix train_ those from training. Good: they improve and level off. A
-              lasting decline can mean that the data has changed or that the learning rate is too high.
-            defaults: {custom: {lineInterpolation: stepAfter}}
+              The main metric (evaluation.metric) of the last evaluated global model, and its best value so far. Without an evaluation,
+              the training loss. What is good depends on the task.
+            defaults: {decimals: 3}
             queries:
               "{{metric}}": >-
-                max by (metric) (fedcore_eval_metric{<job>}
-                or label_replace(fedcore_eval_accuracy_ratio{<job>}, "metric", "accuracy", "", "")
-                or label_join(label_replace(fedcore_train_metric{<job>}, "prefix", "train", "", ""), "metric", "_", "prefix", "metric"))
-          - title: Loss
-            style: lines
-            width: 7
+                max by (metric) (last_over_time(fedcore_eval_main_metric{<job>}[$__range]) <newest>)
+                or on () label_replace(max(last_over_time(fedcore_train_loss{<job>}[$__range]) <newest>), "metric", "training loss", "", "")
+              best: max(last_over_time(fedcore_eval_best_metric{<job>}[$__range]) <newest>)
+      - height: 8
+        panels:
+          - title: Progress in the round
+            style: table
             description: >-
-              Evaluation: loss of the global model on validation data. Training: loss that the workers report for their own data. Good: both
-              decrease. If only the training loss decreases, the model overfits.
-            defaults: {custom: {lineInterpolation: stepAfter}}
-            colors: {evaluation: blue, training: purple}
+              How much of its work each worker has done in the open or last round, and whether the round waits for it. Those that are
+              furthest behind come first. Good: all advance together. A lost worker keeps its last progress.
+            options: {sortBy: [{displayName: Progress, desc: false}]}
+            overrides:
+              Progress:
+                unit: percentunit
+                decimals: 0
+                min: 0
+                max: 1
+                color: blue
+                custom.cellOptions: {type: gauge, mode: basic, valueDisplayMode: text}
+              Awaited:
+                mappings: [{type: value, options: {"0": {text: "no"}, "1": {text: "yes"}, "2": {text: "yes, lost", color: red}}}]
+                custom.cellOptions: {type: color-text}
+                custom.width: 110
+              Worker: {custom.width: 150}
+              Time left: {unit: s, custom.width: 120}
+            labels: {worker: Worker}
             queries:
-              evaluation: max(fedcore_eval_loss{<job>})
-              training: max(fedcore_train_loss{<job>})
-          - title: Epsilon spent
-            style: number
-            width: 3
-            description: >-
-              Maximum privacy budget spent by any worker; "off" without spec.privacy. Good: it reaches spec.privacy.epsilon in the
-              last round. If it does so earlier, training was repeated, and the job may end before its last round.
-            options: {text: {valueSize: 44}}
-            defaults:
-              decimals: 2
-              mappings: [{type: value, options: {"-1": {text: "off"}}}]
-            queries:
-              "": >-
-                max(last_over_time(fedcore_privacy_spent_epsilon{<job>}[$__range]) <newest>)
-                or max(last_over_time(fedcore_declared_workers{<job>}[$__range])) * 0 - 1
+              Progress: max by (worker) (fedcore_worker_progress_ratio{<job>} or last_over_time(fedcore_worker_progress_ratio{<job>}[$__range]) <ended>)
+              Awaited: >-
+                2 * max by (worker) (fedcore_worker_awaited{<job>} == 1 unless on (worker) fedcore_worker_up{<job>} == 1)
+                or max by (worker) (fedcore_worker_awaited{<job>} or 0 * last_over_time(fedcore_worker_awaited{<job>}[$__range]) <ended>)
+              Time left: >-
+                max by (worker) (fedcore_worker_remaining_seconds{<job>} or 0 * last_over_time(fedcore_worker_remaining_seconds{<job>}[$__range])
+                <ended>)
           - title: Quorum
             style: lines
-            width: 7
             description: >-
               Participants and accepted updates at the end of each round. Good: accepted updates stay above the dashed line and close to the
               participants. The gap between them is the number of stragglers. Restarted: workers whose new process has joined within the
@@ -447,133 +432,205 @@ boards:
               restarted: round(sum(increase(fedcore_worker_registrations_total{<job>, kind="restart"}[$window])))
       - height: 8
         panels:
-          - title: Worker round trip
-            style: lines
-            description: >-
-              Time from sending a task to receiving its update: download, training and upload. All: including late updates. Good: p95 is
-              close to p50. If p99 is much higher, there are stragglers.
-            defaults: {unit: s}
-            colors: {p50: green, p95: orange, p99: red}
-            overrides:
-              p95 accepted: {custom.lineStyle: {fill: dash, dash: [8, 6]}, custom.fillOpacity: 0, custom.lineWidth: 2, color: blue}
-            queries:
-              p50: histogram_quantile(0.5, sum by (le) (rate(fedcore_worker_round_trip_seconds_bucket{<job>}[$window])))
-              p95: histogram_quantile(0.95, sum by (le) (rate(fedcore_worker_round_trip_seconds_bucket{<job>}[$window])))
-              p99: histogram_quantile(0.99, sum by (le) (rate(fedcore_worker_round_trip_seconds_bucket{<job>}[$window])))
-              p95 accepted: >-
-                histogram_quantile(0.95, sum by (le) (rate(fedcore_worker_round_trip_seconds_bucket{<job>, result="accepted"}[$window])))
           - title: Round duration
             style: lines
             description: >-
-              Time from the start to the end of a round. Good: steady, and close to the median round trip. If it is close to the round
-              timeout, the quorum is only reached at the deadline.
-            defaults: {unit: s}
-            colors: {p50: green, p95: orange}
-            queries:
-              p50: histogram_quantile(0.5, sum by (le) (rate(fedcore_round_duration_seconds_bucket{<job>}[$window])))
-              p95: histogram_quantile(0.95, sum by (le) (rate(fedcore_round_duration_seconds_bucket{<job>}[$window])))
-          - title: Round time breakdown
-            style: lines
-            description: >-
-              Mean durations per round, on a logarithmic scale. Quorum wait: from the first update to the last required one. Overhead:
-              everything except the work of the slowest accepted worker; it includes aggregation and checkpoint. Good: the overhead is
-              small.
-            defaults: {unit: s, min: null, custom: {scaleDistribution: {type: log, log: 10}}}
-            colors: {quorum wait: orange, overhead: blue, aggregation: green, checkpoint: purple}
-            queries:
-              quorum wait: >-
-                sum(rate(fedcore_quorum_wait_seconds_sum{<job>}[$window])) / (sum(rate(fedcore_quorum_wait_seconds_count{<job>}[$window])) >
-                0)
-              overhead: >-
-                sum(rate(fedcore_round_overhead_seconds_sum{<job>}[$window])) /
-                (sum(rate(fedcore_round_overhead_seconds_count{<job>}[$window])) > 0)
-              aggregation: >-
-                sum(rate(fedcore_aggregation_seconds_sum{<job>}[$window])) / (sum(rate(fedcore_aggregation_seconds_count{<job>}[$window])) >
-                0)
-              checkpoint: >-
-                sum(rate(fedcore_checkpoint_seconds_sum{<job>}[$window])) / (sum(rate(fedcore_checkpoint_seconds_count{<job>}[$window])) >
-                0)
-      - height: 8
-        panels:
-          - title: Updates by result, per minute
-            style: lines
-            description: >-
-              Good: almost all are accepted. Late: the round had ended. Duplicate: sent again after a broken connection and counted once.
-              Rejected: failed a check; another panel shows the reasons.
-            colors: {accepted: green, duplicate: blue, rejected: red}
+              Exact duration of the last closed round, the median of the last five, and the age of the open round. Good: steady. If the
+              open round rises far above the others, it is held up.
+            defaults: {unit: s, custom: {lineInterpolation: stepAfter}}
+            colors: {last: green, usual: blue}
             overrides:
-              stale: {displayName: late, color: orange}
+              open: {color: "#8e8e8e", custom.lineWidth: 1, custom.lineInterpolation: linear}
             queries:
-              "{{result}}": 60 * sum by (result) (rate(fedcore_updates_total{<job>}[$window]))
-          - title: Rounds by outcome, per minute
-            style: stacked
-            description: >-
-              Full: all updates were accepted. Quorum: ended with the required number. Aborted: the job ended during the round. Good: a
-              steady rate, mostly full.
-            colors: {full: green, quorum: orange, aborted: red}
-            queries:
-              "{{outcome}}": 60 * sum by (outcome) (rate(fedcore_rounds_total{<job>}[$window]))
-          - title: Workers by state
-            style: stacked
-            description: >-
-              Number of registered workers, averaged over the window. Good: the total equals the declared number, and none is lost. If many
-              are idle, fast workers wait for slow ones.
-            colors: {training: green, idle: blue, lost: red}
-            queries:
-              "{{state}}": sum by (state) (avg_over_time(fedcore_workers{<job>}[$window]))
-          - title: Least work
+              last: max(fedcore_last_round_duration_seconds{<job>})
+              usual: max(fedcore_usual_round_duration_seconds{<job>})
+              open: max(timestamp(fedcore_round_start_timestamp_seconds{<job>}) - (fedcore_round_start_timestamp_seconds{<job>} > 0))
+          - title: Worker round trip
             style: lines
             description: >-
-              Epochs per round of the five workers that get the fewest in the time range; 0 or a gap while a worker is gone. Good: level
-              lines. With the policy balanced, slow workers lie below the others.
-            defaults: {custom: {lineInterpolation: stepAfter}}
+              Exact time from sending a task to receiving its update, by each worker's last one: download, training and upload. Good: the
+              slowest is close to the median. If it is much higher, there are stragglers.
+            defaults: {unit: s, custom: {lineInterpolation: stepAfter}}
+            colors: {fastest: blue, median: green, slowest: orange}
             queries:
-              "{{worker}}": >-
-                max by (worker) (fedcore_worker_assigned_epochs{<job>} * fedcore_worker_up{<job>}) and on (worker) bottomk(5, min by (worker)
-                (avg_over_time(fedcore_worker_assigned_epochs{<job>}[$__range] @ end()))) <running>
-      - height: 8
-        panels:
-          - title: Payload
-            style: lines
-            description: >-
-              Size of sent weights and received updates, without headers. Good: about the model's size times the number of participants per
-              round, in each direction.
-            defaults: {unit: Bps}
-            colors: {sent: blue, received: green}
-            queries:
-              "{{direction}}": sum by (direction) (rate(fedcore_payload_bytes_total{<job>}[$window]))
-          - title: Requests, p95 by method
-            style: lines
-            description: >-
-              Processing time of requests, without the waiting time of long polls. Good: milliseconds, except for transfers of weights. If
-              all increase together, the coordinator lacks CPU or its disk is slow.
-            defaults: {unit: s}
-            queries:
-              "{{method}}": histogram_quantile(0.95, sum by (le, method) (rate(fedcore_rpc_duration_seconds_bucket{<job>}[$window]))) >= 0
-          - title: Refused and rejected
-            style: lines
-            description: >-
-              Number of refused requests and rejected updates within the window, by reason. Good: none. Unauthorized: a worker has an old
-              token, or an unknown client is trying to connect.
-            defaults: {decimals: 0}
-            queries:
-              "requests {{reason}}": >-
-                round(sum by (reason) (increase(fedcore_requests_refused_total{<job>}[$window]))) > 0 or on ()
-                round(sum(increase(fedcore_requests_refused_total{<job>}[$window])))
-              "updates {{reason}}": >-
-                round(sum by (reason) (increase(fedcore_updates_rejected_total{<job>}[$window]))) > 0 or on ()
-                round(sum(increase(fedcore_updates_rejected_total{<job>}[$window])))
-          - title: Coordinator memory
-            style: lines
-            description: >-
-              Resident memory of the coordinator. Good: constant after the first rounds, and below the pod's limit.
-            defaults: {unit: bytes, custom: {fillOpacity: 10}}
-            queries:
-              resident: max(process_resident_memory_bytes{<job>})
+              "{{rank}}": max by (rank) (fedcore_last_round_trip_seconds{<job>})
+    collapsed:
+      Model:
+        - height: 8
+          panels:
+            - title: Metrics
+              style: lines
+              width: 10
+              description: >-
+                The task's metrics of the global model, and with the prefix train_ those from training. Good: they improve and level off. A
+                lasting decline can mean that the data has changed or that the learning rate is too high.
+              defaults: {custom: {lineInterpolation: stepAfter}}
+              queries:
+                "{{metric}}": >-
+                  max by (metric) (fedcore_eval_metric{<job>}
+                  or label_replace(fedcore_eval_accuracy_ratio{<job>}, "metric", "accuracy", "", "")
+                  or label_join(label_replace(fedcore_train_metric{<job>}, "prefix", "train", "", ""), "metric", "_", "prefix", "metric"))
+            - title: Loss
+              style: lines
+              width: 10
+              description: >-
+                Evaluation: loss of the global model on validation data. Training: loss that the workers report for their own data. Good: both
+                decrease. If only the training loss decreases, the model overfits.
+              defaults: {custom: {lineInterpolation: stepAfter}}
+              colors: {evaluation: blue, training: purple}
+              queries:
+                evaluation: max(fedcore_eval_loss{<job>})
+                training: max(fedcore_train_loss{<job>})
+            - title: Epsilon spent
+              style: number
+              width: 4
+              description: >-
+                Maximum privacy budget spent by any worker; "off" without spec.privacy. Good: it reaches spec.privacy.epsilon in the
+                last round. If it does so earlier, training was repeated, and the job may end before its last round.
+              options: {text: {valueSize: 44}}
+              defaults:
+                decimals: 2
+                mappings: [{type: value, options: {"-1": {text: "off"}}}]
+              queries:
+                "": >-
+                  max(last_over_time(fedcore_privacy_spent_epsilon{<job>}[$__range]) <newest>)
+                  or <unknown>
+      Rounds and workers:
+        - height: 4
+          panels:
+            - title: Quorum now
+              style: number
+              description: >-
+                Whether there are enough live workers for a round. Good: met. If it is lost for longer than the loss grace period, the job
+                fails. A finished job shows its last value.
+              defaults: {mappings: [{type: value, options: {"0": {text: lost, color: red}, "1": {text: met, color: green}}}]}
+              queries:
+                "": last_over_time((max(fedcore_quorum_met{<job>}) <running>)[$__range:$__interval])
+            - title: Goodput
+              style: number
+              description: >-
+                Share of the workers' time that has gone into training that counted. Good: above 80 %. Otherwise the dashboard Workers shows
+                whether they wait, transfer or miss rounds.
+              defaults: {unit: percentunit, decimals: 0}
+              queries:
+                "": max(last_over_time(fedcore_goodput_ratio{<job>}[$__range]) <newest>)
+            - title: Late updates
+              style: number
+              description: >-
+                Fraction of updates that arrived after the end of their round and were not counted. Good: below 10 %. Above 30 %, the quorum is
+                too low or the workload too large for these workers.
+              defaults:
+                unit: percentunit
+                decimals: 1
+                thresholds: {mode: absolute, steps: [{value: null, color: green}, {value: 0.1, color: orange}, {value: 0.3, color: red}]}
+              queries:
+                "": >-
+                  sum(rate(fedcore_updates_total{<job>, result="stale"}[$__range])) / (sum(rate(fedcore_updates_total{<job>}[$__range])) > 0)
+        - height: 8
+          panels:
+            - title: Round time breakdown
+              style: lines
+              description: >-
+                Mean durations per round, on a logarithmic scale. Quorum wait: from the first update to the last required one. Overhead:
+                everything except the work of the slowest accepted worker; it includes aggregation and checkpoint. Good: the overhead is
+                small.
+              defaults: {unit: s, min: null, custom: {scaleDistribution: {type: log, log: 10}}}
+              colors: {quorum wait: orange, overhead: blue, aggregation: green, checkpoint: purple}
+              queries:
+                quorum wait: >-
+                  sum(rate(fedcore_quorum_wait_seconds_sum{<job>}[$window])) / (sum(rate(fedcore_quorum_wait_seconds_count{<job>}[$window])) >
+                  0)
+                overhead: >-
+                  sum(rate(fedcore_round_overhead_seconds_sum{<job>}[$window])) /
+                  (sum(rate(fedcore_round_overhead_seconds_count{<job>}[$window])) > 0)
+                aggregation: >-
+                  sum(rate(fedcore_aggregation_seconds_sum{<job>}[$window])) / (sum(rate(fedcore_aggregation_seconds_count{<job>}[$window])) >
+                  0)
+                checkpoint: >-
+                  sum(rate(fedcore_checkpoint_seconds_sum{<job>}[$window])) / (sum(rate(fedcore_checkpoint_seconds_count{<job>}[$window])) >
+                  0)
+            - title: Workers by state
+              style: stacked
+              description: >-
+                Number of registered workers, averaged over the window. Good: the total equals the declared number, and none is lost. If many
+                are idle, fast workers wait for slow ones.
+              colors: {training: green, idle: blue, lost: red}
+              queries:
+                "{{state}}": sum by (state) (avg_over_time(fedcore_workers{<job>}[$window]))
+            - title: Least work
+              style: lines
+              description: >-
+                Epochs per round of the five workers that get the fewest in the time range; 0 or a gap while a worker is gone. Good: level
+                lines. With the policy balanced, slow workers lie below the others.
+              defaults: {custom: {lineInterpolation: stepAfter}}
+              queries:
+                "{{worker}}": >-
+                  max by (worker) (fedcore_worker_assigned_epochs{<job>} * fedcore_worker_up{<job>}) and on (worker) bottomk(5, min by (worker)
+                  (avg_over_time(fedcore_worker_assigned_epochs{<job>}[$__range] @ end()))) <running>
+        - height: 8
+          panels:
+            - title: Updates by result, per minute
+              style: lines
+              description: >-
+                Good: almost all are accepted. Late: the round had ended. Duplicate: sent again after a broken connection and counted once.
+                Rejected: failed a check; another panel shows the reasons.
+              colors: {accepted: green, duplicate: blue, rejected: red}
+              overrides:
+                stale: {displayName: late, color: orange}
+              queries:
+                "{{result}}": 60 * sum by (result) (rate(fedcore_updates_total{<job>}[$window]))
+            - title: Rounds by outcome, per minute
+              style: stacked
+              description: >-
+                Full: all updates were accepted. Quorum: ended with the required number. Aborted: the job ended during the round. Good: a
+                steady rate, mostly full.
+              colors: {full: green, quorum: orange, aborted: red}
+              queries:
+                "{{outcome}}": 60 * sum by (outcome) (rate(fedcore_rounds_total{<job>}[$window]))
+      Coordinator:
+        - height: 8
+          panels:
+            - title: Payload
+              style: lines
+              description: >-
+                Size of sent weights and received updates, without headers. Good: about the model's size times the number of participants per
+                round, in each direction.
+              defaults: {unit: Bps}
+              colors: {sent: blue, received: green}
+              queries:
+                "{{direction}}": sum by (direction) (rate(fedcore_payload_bytes_total{<job>}[$window]))
+            - title: Requests, p95 by method
+              style: lines
+              description: >-
+                Processing time of requests, without the waiting time of long polls. Good: milliseconds, except for transfers of weights. If
+                all increase together, the coordinator lacks CPU or its disk is slow.
+              defaults: {unit: s}
+              queries:
+                "{{method}}": histogram_quantile(0.95, sum by (le, method) (rate(fedcore_rpc_duration_seconds_bucket{<job>}[$window]))) >= 0
+            - title: Refused and rejected
+              style: lines
+              description: >-
+                Number of refused requests and rejected updates within the window, by reason. Good: none. Unauthorized: a worker has an old
+                token, or an unknown client is trying to connect.
+              defaults: {decimals: 0}
+              queries:
+                "requests {{reason}}": >-
+                  round(sum by (reason) (increase(fedcore_requests_refused_total{<job>}[$window]))) > 0 or on ()
+                  round(sum(increase(fedcore_requests_refused_total{<job>}[$window])))
+                "updates {{reason}}": >-
+                  round(sum by (reason) (increase(fedcore_updates_rejected_total{<job>}[$window]))) > 0 or on ()
+                  round(sum(increase(fedcore_updates_rejected_total{<job>}[$window])))
+            - title: Coordinator memory
+              style: lines
+              description: >-
+                Resident memory of the coordinator. Good: constant after the first rounds, and below the pod's limit.
+              defaults: {unit: bytes, custom: {fillOpacity: 10}}
+              queries:
+                resident: max(process_resident_memory_bytes{<job>})
 
   fedcore-workers:
     title: FedCore / Workers
-    description: The workers of one federated job. In a job of more than 200 workers, only 50 have their own series; ranges are over all.
+    description: The workers of one federated job. In a job of more than 200 workers, only 50 to 60 have their own series; ranges are over all.
     variables:
       <<: *of-job
       worker: {label: Worker, query: "label_values(fedcore_worker_up{<job>}, worker)", several: true}
@@ -585,7 +642,7 @@ boards:
               style: number
               width: 4
               description: >-
-                Number of workers with their own series. Good: all workers, or 50 in a job of more than 200. A finished job shows its last
+                Number of workers with their own series. Good: all workers, or 50 to 60 in a job of more than 200. A finished job shows its last
                 value.
               defaults: {decimals: 0}
               queries:
@@ -626,17 +683,15 @@ boards:
           - title: Round trip, spread
             style: lines
             description: >-
-              Median and range from p10 to p90 of all workers' round trips. Good: a narrow range. If it is wide, the workload policy
-              balanced may shorten the rounds.
-            defaults: {unit: s}
+              Median and range of all workers' last round trips. Good: a narrow range. If it is wide, the workload policy balanced may
+              shorten the rounds.
+            defaults: {unit: s, custom: {lineInterpolation: stepAfter}}
             overrides:
-              p90: {custom.fillBelowTo: p10, custom.fillOpacity: 15, color: blue}
-              p10: {custom.fillOpacity: 0, color: blue}
-              p50: {custom.fillOpacity: 0, color: green}
+              slowest: {custom.fillBelowTo: fastest, custom.fillOpacity: 15, color: blue}
+              fastest: {custom.fillOpacity: 0, color: blue}
+              median: {custom.fillOpacity: 0, color: green}
             queries:
-              p10: histogram_quantile(0.1, sum by (le) (rate(fedcore_worker_round_trip_seconds_bucket{<job>}[$window])))
-              p50: histogram_quantile(0.5, sum by (le) (rate(fedcore_worker_round_trip_seconds_bucket{<job>}[$window])))
-              p90: histogram_quantile(0.9, sum by (le) (rate(fedcore_worker_round_trip_seconds_bucket{<job>}[$window])))
+              "{{rank}}": max by (rank) (fedcore_last_round_trip_seconds{<job>})
           - title: Stragglers per round
             style: lines
             description: >-

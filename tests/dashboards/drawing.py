@@ -1,5 +1,6 @@
 """Draws a board as Grafana would, against a Prometheus, in a Chromium without a screen."""
 
+import copy
 import functools
 import html
 import http.server
@@ -51,6 +52,25 @@ def page():
         leave_out(str(missing))
 
 
+def opened(board):
+    """Return a board as it looks after a click on each of its collapsed rows."""
+    entries = []
+    shift = 0
+    for entry in copy.deepcopy(board["panels"]):
+        inner = entry.pop("panels", [])
+        for moved in (entry, *inner):
+            moved["gridPos"]["y"] += shift
+        if inner:
+            entry["collapsed"] = False
+            shift += _bottom(inner) - _bottom([entry])
+        entries += [entry, *inner]
+    return board | {"panels": entries}
+
+
+def _bottom(panels):
+    return max(panel["gridPos"]["y"] + panel["gridPos"]["h"] for panel in panels)
+
+
 def draw(
     uid, prometheus, picture, *, theme="dark", span_seconds=600, end=None, board=None, **variables
 ):
@@ -77,9 +97,7 @@ def draw(
     Drawn
     """
     board = board or load(uid)
-    height = _HEADER + _ROW * max(
-        panel["gridPos"]["y"] + panel["gridPos"]["h"] for panel in board["panels"]
-    )
+    height = _HEADER + _ROW * _bottom(board["panels"])
     with (
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as work,
         _served(page(), json.dumps(board)) as address,

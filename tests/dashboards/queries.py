@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from enum import StrEnum
 
-from charts.dashboards.boards import FOLDER, boards
+from charts.dashboards.boards import FOLDER, all_panels, boards
 
 _VARIABLE = re.compile(r"\$(?:\{(?P<braced>\w+)(?::\w+)?\}|(?P<plain>\w+))")
 _LABEL_VALUES = re.compile(r"label_values\((?P<selector>.+), (?P<label>\w+)\)")
@@ -99,7 +99,7 @@ def queries(board, filled=None):
     return [
         *(
             _of_target(uid, panel["title"], target, filled)
-            for panel in board["panels"]
+            for panel in all_panels(board)
             for target in panel["targets"]
         ),
         *(_of_menu(uid, menu, filled) for menu in menus if menu["type"] == "query"),

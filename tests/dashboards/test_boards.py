@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from charts.dashboards.boards import FOLDER, PAGE, boards, explained, render
+from charts.dashboards.boards import FOLDER, PAGE, all_panels, boards, explained, render
 from tests.dashboards.queries import Source, queries, shipped
 
 UNITS = {"s", "percentunit", "bytes", "Bps", "none", "dateTimeFromNow"}
@@ -19,7 +19,7 @@ def board(request):
 
 
 @pytest.fixture(
-    params=[panel for board in shipped().values() for panel in board["panels"]],
+    params=[panel for board in shipped().values() for panel in all_panels(board)],
     ids=lambda panel: panel["title"],
 )
 def panel(request):
@@ -63,7 +63,7 @@ def test_thresholds_mean_that_somebody_has_to_act(panel):
 
 
 def test_rates_look_back_over_the_window(board):
-    for panel in board["panels"]:
+    for panel in all_panels(board):
         for target in panel["targets"]:
             ranges = re.findall(r"(?:rate|increase)\([^\[]*\[([^\]]*)\]", target["expr"])
             assert set(ranges) <= ({"$__range"} if target["instant"] else {"$window"}), panel[
@@ -84,7 +84,7 @@ def test_no_panel_is_misleading(board):
 def test_every_selector_of_a_job_is_narrowed_by_the_menus(board):
     if board["uid"] == "fedcore-overview":
         return
-    for panel in board["panels"]:
+    for panel in all_panels(board):
         for target in panel["targets"]:
             for selector in re.findall(r"\{([^}]*)\}", target["expr"]):
                 assert 'namespace=~"$namespace", federatedjob=~"$federatedjob"' in selector, panel[

@@ -7,7 +7,8 @@ import struct
 
 import pytest
 
-from tests.dashboards.drawing import draw, page
+from charts.dashboards.boards import all_panels
+from tests.dashboards.drawing import draw, opened, page
 from tests.dashboards.queries import load
 
 pytestmark = pytest.mark.long
@@ -34,7 +35,7 @@ def drawn(watched, tmp_path):
             picture,
             span_seconds=watched.span_seconds,
             end=watched.end,
-            board=board,
+            board=opened(board or load(uid)),
             **menus,
         )
         return found, picture
@@ -46,7 +47,7 @@ def drawn(watched, tmp_path):
 def test_every_panel_is_drawn_with_data(drawn, uid):
     found, picture = drawn(uid)
     assert found.complete, found
-    assert found.total == len(load(uid)["panels"])
+    assert found.total == len(all_panels(load(uid)))
     head = picture.read_bytes()[:24]
     assert head.startswith(PNG)
     width, height = struct.unpack(">II", head[16:])
@@ -56,19 +57,16 @@ def test_every_panel_is_drawn_with_data(drawn, uid):
 def test_planted_faults_are_seen(drawn):
     board = load("fedcore-run")
     faults = {
-        "Round duration": (
-            "fedcore_round_duration_seconds_bucket",
-            "fedcore_round_durations_bucket",
-        ),
+        "Round duration": ("_seconds{", "_second{"),
         "Loss": ("federatedjob=~", "federated_job=~"),
         "Payload": ("direction)", "direction"),
     }
-    for panel in board["panels"]:
+    for panel in all_panels(board):
         for target in panel["targets"]:
             target["expr"] = target["expr"].replace(*faults.get(panel["title"], ("", "")))
     unknown = json.loads(json.dumps(board["panels"][0]["fieldConfig"]["overrides"][0]))
     unknown["properties"][0]["id"] = "colour"
-    board["panels"][2]["fieldConfig"]["overrides"].append(unknown)
+    board["panels"][4]["fieldConfig"]["overrides"].append(unknown)
     found, _ = drawn("fedcore-run", board)
     assert set(found.empty) == {"Round duration", "Loss"}
     assert sorted(error.partition(":")[0] for error in found.errors) == ["Main metric", "Payload"]

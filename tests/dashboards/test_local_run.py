@@ -22,6 +22,7 @@ BOARDS = {uid: board for uid, board in shipped().items() if uid != "fedcore-over
 MAY_BE_ZERO = {
     "fedcore-workers Workers not shown": "there are five",
     "fedcore-run Live above required": "the job has lost a worker for good",
+    "fedcore-run Time left": "the job has ended",
 }
 """All other panels have something other than zero to show."""
 WINDOW = "30s"

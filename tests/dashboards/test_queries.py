@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from charts.dashboards.boards import all_panels
 from fedcore._util.process.metrics import Kind
 from fedcore.coordinator.metrics import catalogue as coordinator
 from fedcore_operator.metrics import catalogue as operator
@@ -45,7 +46,7 @@ def test_rates_are_of_counters_and_of_counters_only_rates(query):
 
 def test_names_that_overrides_look_for_are_names_that_series_have():
     for board in BOARDS.values():
-        for panel in board["panels"]:
+        for panel in all_panels(board):
             asked = [query for query in queries(board) if query.title == panel["title"]]
             possible = {query.legend for query in asked}
             for query in asked:

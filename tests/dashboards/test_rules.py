@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from charts.dashboards.boards import all_panels
 from support.limits import HANG_SECONDS
 from support.programs import program
 from support.promql import check
@@ -107,7 +108,7 @@ def test_an_alert_has_a_runbook(alert):
 
 
 PANELS = {
-    board["title"]: {panel["title"] for panel in board["panels"]} for board in shipped().values()
+    board["title"]: {panel["title"] for panel in all_panels(board)} for board in shipped().values()
 }
 
 

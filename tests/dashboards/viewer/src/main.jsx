@@ -21,6 +21,8 @@ const asked = new URLSearchParams(location.search);
 const theme = createTheme({ colors: { mode: asked.get('theme') ?? 'dark' } });
 const errors = [];
 
+const isRow = ({ type }) => type === 'row';
+
 async function start() {
   register();
   const board = await (await fetch(asked.get('dash'))).json();
@@ -32,7 +34,7 @@ async function start() {
   const builtIn = { __range: `${span}s`, __range_s: span, __interval: `${step}s`, __rate_interval: `${4 * step}s` };
   const values = await choose(board.templating.list, builtIn, asked, prometheus);
   const range = { from: dateTime(1000 * from), to: dateTime(1000 * to) };
-  const panels = await Promise.all(board.panels.map((panel) => load(panel, values, prometheus)));
+  const panels = await Promise.all(board.panels.filter((panel) => !isRow(panel)).map((panel) => load(panel, values, prometheus)));
   createRoot(document.getElementById('board')).render(
     <ThemeContext.Provider value={theme}>
       <GlobalStyles />
@@ -77,8 +79,16 @@ function Board({ board, panels, values, timeRange }) {
       {panels.map((loaded) => (
         <Placed key={loaded.panel.id} {...loaded} panels={panels} values={values} timeRange={timeRange} />
       ))}
+      {board.panels.filter(isRow).map((row) => (
+        <Heading key={row.id} {...row} />
+      ))}
     </div>
   );
+}
+
+function Heading({ title, collapsed, gridPos }) {
+  const style = { position: 'absolute', left: 12, top: HEADER + gridPos.y * ROW, color: theme.colors.text.primary };
+  return <strong style={style}>{`${collapsed ? '▸' : '▾'} ${title}`}</strong>;
 }
 
 function Placed({ panel, panels, frames, error, empty, values, timeRange }) {
