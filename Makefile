@@ -202,7 +202,7 @@ docs: $(VENV)/.dev ## Build the documentation site in build/site
 docs-serve: $(VENV)/.dev ## Serve the documentation locally, and rebuild it after changes
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs serve --no-strict
 
-dashboards-pictures: $(VENV)/.dev optional ## Draw the dashboard pictures of the docs from the job that `make demo` has run
+dashboards-pictures: $(VENV)/.dev optional ## Draw the dashboard pictures of the docs from a local run of the demo's job
 	PYTHONPATH=tests:operator $(BIN)/python -m tests.dashboards.pictures
 
 report-pictures: $(VENV)/.dev $(EXAMPLES)/.done ## Draw the report of examples/trial/network

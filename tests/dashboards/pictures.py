@@ -1,19 +1,27 @@
-"""Draw the dashboards of the job that ``make demo`` has run: ``make dashboards-pictures``.
+"""Draw the dashboards of the demo's job.
 
-The overview needs several jobs, so tests/e2e/test_metrics.py draws it.
+``make dashboards-pictures`` runs that job on this machine, and draws the pictures of the docs. The
+overview needs several jobs, so tests/e2e/test_metrics.py draws it.
 """
 
 import json
 import os
+import subprocess
 import sys
+import tempfile
 from datetime import datetime
 from pathlib import Path
 
-from demo.shell import KUBECONFIG, DemoError, Shell
+from demo.shell import DemoError, Shell
+from support.ports import free_port
+from support.prometheus import serve
+from support.watched import target as scrape_target
 from tests.cluster.build import target
 from tests.dashboards.drawing import draw
 
 _PICTURES = (("fedcore-run", "dark"), ("fedcore-run", "light"), ("fedcore-workers", "dark"))
+_LAST_SCRAPE_SECONDS = 4
+"""The time range goes on for so long after the job, to include its final values."""
 
 
 def open_shell():
@@ -30,30 +38,55 @@ def read_time_range(shell):
     return [datetime.fromisoformat(status[name]).timestamp() for name in fields]
 
 
-def draw_demo(folder):
+def draw_pictures(folder, prometheus_url, start, end):
     """Draw the pictures into a folder, and return a `Drawn` for each file name."""
-    shell = open_shell()
-    start, end = read_time_range(shell)
     pictures = {}
-    with shell.forwarding("prometheus", 9090) as port:
-        for uid, theme in _PICTURES:
-            name = f"{uid}-{theme}.png"
-            pictures[name] = draw(
-                uid,
-                f"http://127.0.0.1:{port}",
-                folder / name,
-                theme=theme,
-                span_seconds=int(end - start),
-                end=end,
-                federatedjob="demo",
-                window="30s",
-            )
+    for uid, theme in _PICTURES:
+        name = f"{uid}-{theme}.png"
+        pictures[name] = draw(
+            uid,
+            prometheus_url,
+            folder / name,
+            theme=theme,
+            span_seconds=int(end - start),
+            end=end,
+            federatedjob="demo",
+            window="30s",
+        )
     return pictures
 
 
+def draw_demo(folder):
+    """Draw the job that ``make demo`` has run on its cluster."""
+    shell = open_shell()
+    start, end = read_time_range(shell)
+    with shell.forwarding("prometheus", 9090) as port:
+        return draw_pictures(folder, f"http://127.0.0.1:{port}", start, end)
+
+
+def draw_local_run(folder, scratch):
+    """Run the demo's job on this machine, kill a worker as the demo does, and draw that."""
+    port = free_port()
+    scrape = {"job_name": "demo", "static_configs": [scrape_target(port)]}
+    command = [
+        Path(sys.executable).with_name("fedcore"),
+        "run",
+        "demo/job.yaml",
+        "--kill",
+        "worker-1@20",
+    ]
+    command += ["--run-dir", str(scratch / "run"), "--metrics-port", str(port), "--no-report"]
+    with serve(scratch, [scrape]) as prometheus:
+        subprocess.run(command, check=True)
+        start = prometheus.value("last_over_time(fedcore_run_start_timestamp_seconds[1h])")
+        ended = "last_over_time(fedcore_run_end_timestamp_seconds[1h]) > 0"
+        end = prometheus.wait_for("the last scrape", lambda server: server.value(ended))
+        return draw_pictures(folder, prometheus.url, start, end + _LAST_SCRAPE_SECONDS)
+
+
 if __name__ == "__main__":
-    if not KUBECONFIG.exists():
-        sys.exit("error: run `make demo` first")
-    for name, drawn in draw_demo(Path("docs/dashboards")).items():
+    with tempfile.TemporaryDirectory() as scratch:
+        pictures = draw_local_run(Path("docs/dashboards"), Path(scratch))
+    for name, drawn in pictures.items():
         print(f"{name}: {drawn.ok} of {drawn.total} panels have data", *drawn.empty, sep="; not ")
         assert not drawn.errors, drawn.errors
