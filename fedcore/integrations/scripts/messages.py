@@ -37,7 +37,7 @@ class ScriptJob:
     proximal_mu: float = 0.0
     steps: int | None = None
     """See `fedcore.tasks.Context.planned_steps`."""
-    passes_length: bool = False
+    is_told_length: bool = False
     """Whether the script gets `length` among its arguments."""
     uses_torchrun: bool = False
     """Whether ``torchrun`` starts the processes, even if there is only one."""

@@ -114,7 +114,7 @@ def epochs(
     passed = unwrap_loaders(objects)
     values = _EpochValues(iterable)
     # A script may size its schedule with {epochs} or {steps}, and yet loop over something longer.
-    length = job.length if job.passes_length else values.end
+    length = job.length if job.is_told_length else values.end
     stateful = with_schedules(passed, length)
     loop = Loop(
         model, values, *stateful, samples=samples, evaluate=evaluate, share=share, agree=agree
@@ -122,7 +122,7 @@ def epochs(
     check_loads_in_place(loop)
 
     # The epochs say nothing about a schedule that is sized with {steps}.
-    epochs_limit_schedule = job.steps is None or not job.passes_length
+    epochs_limit_schedule = job.steps is None or not job.is_told_length
     has_schedule = epochs_limit_schedule and any(map(has_length, passed))
     for position in loop:
         values.check_length(job, position, has_schedule=has_schedule)

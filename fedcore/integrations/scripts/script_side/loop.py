@@ -352,10 +352,11 @@ class Loop:
         self.report.begin_round()
 
     def _check_script_has_steps_left(self) -> None:
-        """Raise `TaskSetupError` if the job has become longer than the script was told."""
+        """Before another round, raise `TaskSetupError` if the script thinks that it is done."""
         job = self.job
         has_taken_all_steps = job.steps is not None and self.position.step >= job.steps
-        if self.batches.has_broken_out or (job.passes_length and has_taken_all_steps):
+        has_reached_told_length = job.is_told_length and has_taken_all_steps
+        if has_reached_told_length or self.batches.has_broken_out:
             # Not a `TaskRefusedError`, because a restart gives the script the new length.
             raise TaskSetupError("the job was extended past the steps that the script was given")
 

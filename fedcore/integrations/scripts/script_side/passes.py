@@ -155,6 +155,7 @@ class _SkippingSampler:
         self.to_skip = count
         self.skipped = 0
         self.is_in_use = False
+        """Whether the loader has iterated over this sampler, and so has let it do the skipping."""
 
     def __iter__(self) -> Iterator[Any]:
         self.is_in_use = True

@@ -44,8 +44,11 @@ def listeners() -> weakref.WeakSet[StepListener]:
     return weakref.WeakSet()
 
 
-def report_skipped_steps(scaler: Any, on_step: Callable[[Optimizer], None]) -> None:
-    """Call ``on_step`` for each step of a ``GradScaler``, which runs no hook if it skips one."""
+def watch_scaler(scaler: Any, on_step: Callable[[Optimizer], None]) -> None:
+    """Call ``on_step`` for each step of a ``GradScaler``, which runs no hook if it skips one.
+
+    A step that is not skipped is thus seen twice, which does no harm: it is counted with its batch.
+    """
     step = scaler.step
 
     def reported_step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:

@@ -113,7 +113,7 @@ class TorchModel(ScriptModel):
         self._on_step = on_step
         # A script counts a step that its scaler has skipped, and so does its scheduler.
         for scaler in self._scalers:
-            step_hooks.report_skipped_steps(scaler, self._count_step)
+            step_hooks.watch_scaler(scaler, self._count_step)
         return bool(self._counted_optimizers)
 
     def before_step(self, optimizer: Optimizer) -> None:

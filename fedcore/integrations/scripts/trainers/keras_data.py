@@ -38,8 +38,9 @@ class JobAdapter(DataAdapter):  # type: ignore[misc]  # Keras is not installed f
         self.is_stream = adapter.num_batches is None
         self.batches_per_epoch: int | None = steps_per_epoch or adapter.num_batches
         self._slices = None
-        if steps_per_epoch not in {None, adapter.num_batches}:
-            self._slices = _EpochSlices(self, steps_per_epoch or 0, pass_length=adapter.num_batches)
+        """Cuts the data into epochs; None if an epoch is exactly one pass over it."""
+        if steps_per_epoch is not None and steps_per_epoch != adapter.num_batches:
+            self._slices = _EpochSlices(self, steps_per_epoch, pass_length=adapter.num_batches)
         self.can_position = keras.backend.backend() in _GETTERS and steps_per_execution == 1
         """Whether an epoch can begin at any batch."""
         self.needs_position = trainer_job().steps is not None or self._slices is not None

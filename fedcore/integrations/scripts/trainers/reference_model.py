@@ -37,7 +37,11 @@ class ReferenceCheck:
 
 def _uses_own_start(trainer: Any) -> bool:
     """Return whether a trainer has a reference, and it is the model as the script has loaded it."""
-    if not hasattr(trainer, "ref_model") or not getattr(trainer, "beta", True):
+    if not hasattr(trainer, "ref_model"):
+        return False
+    # `beta` is the weight of the distance from the reference in the loss.
+    ignores_reference = hasattr(trainer, "beta") and not trainer.beta
+    if ignores_reference:
         return False
     # Without a copy, it uses the model without its adapters, or has computed its outputs already.
     if trainer.ref_model is None:

@@ -42,7 +42,7 @@ def describe_job(path: str, context: Context, files: Path) -> ScriptJob:
         files=str(files),
         proximal_mu=context.proximal_mu,
         steps=context.planned_steps,
-        passes_length=any("{epochs}" in word or "{steps}" in word for word in arguments),
+        is_told_length=any("{epochs}" in word or "{steps}" in word for word in arguments),
         uses_torchrun=processes is not None,
     )
     secret = current_secret()

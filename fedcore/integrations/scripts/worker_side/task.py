@@ -243,7 +243,7 @@ class ScriptTask:
         # Buffers have a role, and parameters have none. A model may consist only of buffers.
         parameters = [name for name in trained if name not in self.roles()]
         names = parameters or list(trained)
-        return all(np.array_equal(trained[name], base.get(name, ())) for name in names)
+        return _find_unchanged(names, base, trained) == names
 
     def _recall_warnings(self) -> None:
         """Add the warnings that the client state has kept."""
@@ -378,7 +378,7 @@ def _check_training(snapshots: Sequence[ScriptSnapshot], base: Weights, trained:
 
 def _find_unchanged(names: Iterable[str], base: Weights, trained: Weights) -> list[str]:
     """Return those names whose tensors are equal. Both models have the same shapes and dtypes."""
-    return [name for name in names if np.array_equal(trained[name], base.get(name, ()))]
+    return [name for name in names if name in base and np.array_equal(trained[name], base[name])]
 
 
 def _mean_metrics(snapshots: Sequence[ScriptSnapshot]) -> dict[str, float]:
