@@ -12,6 +12,7 @@ import pytest
 from fedcore.reporting.caveats import describe_caveats
 from fedcore.runs.locks import COORDINATOR_LOCK
 from fedcore.runs.summary import RunSummary
+from support.limits import HANG_SECONDS
 from tests.reference.jobs import Faults, Scenario
 
 pytest.importorskip("torch")
@@ -390,7 +391,7 @@ def test_the_watch_sees_forward_passes_from_its_own_thread():
 
     class Waiting(torch.nn.Module):
         def forward(self):
-            return has_reported.wait(60)
+            return has_reported.wait(HANG_SECONDS)
 
     watch.start()
     assert Waiting()()

@@ -180,10 +180,12 @@ class Training(Loop):
     ) -> None:
         self.job = trainer_job()
         self.steps_per_epoch = steps_per_epoch
+        # A schedule without an end has a negative length.
         self._finite_schedules = [schedule for schedule in schedules if schedule.length >= 0]
         self._check_schedules(self.job.length or 0, error=TaskRefusedError)
         given_options = {name: value for name, value in options.items() if value is not None}
         loop_options = defaults | given_options
+        # This number is only compared with that of a saved state, to notice a changed schedule.
         length = sum(schedule.length for schedule in self._finite_schedules)
         super().__init__(model, *with_schedules(objects, length), **loop_options)
         self.batches.each_batch_is_step = False  # the trainer calls `note_step` instead
