@@ -202,10 +202,11 @@ class Api:
                 int(round_number),
                 int() | float() as done,
                 int() | float() as wait,
+                *saved,
             ]:
                 return await self._ask(
                     lambda ticket: msg.Heartbeat(
-                        session, ticket, round_number, float(done), float(wait)
+                        session, ticket, round_number, float(done), float(wait), *map(float, saved)
                     ),
                     waiting,
                 )

@@ -566,6 +566,7 @@ class Runtime:
             site_reports=self._site_statements(),
             quorum_met=engine.quorum.met,
             quorum_lost_seconds=round(engine.quorum.lost_seconds(self.now()), 3),
+            loss_grace_seconds=round(engine.state.loss_grace_seconds),
             late=self.late,
             workers_with_state=workers_with_state(engine),
             metrics=engine.metrics,

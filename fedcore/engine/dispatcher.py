@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, assert_never
 
 from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.absentees import awaited_absentees
 from fedcore.engine.evaluators import Evaluators
 from fedcore.engine.feature import features_for
 from fedcore.engine.final_orders import FinalOrders
@@ -12,6 +13,7 @@ from fedcore.engine.hopeless_jobs import check_given_up, note_departure, with_ro
 from fedcore.engine.initialization import Initialization
 from fedcore.engine.long_polls import HeldCall, PollKind
 from fedcore.engine.membership import silence_seconds
+from fedcore.engine.patience import MAX_SECONDS
 from fedcore.engine.sessions import RETIRE, SUPERSEDED, WAIT, Sessions
 from fedcore.engine.startup import Startup
 from fedcore.engine.state import FINAL_STAGES, EndRequest, GlobalModel, Stage, rounded
@@ -28,6 +30,9 @@ if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.state import SharedState
+
+_BUSY_SECONDS = 3600.0
+"""By default, a task gets at least this long to create the first model, or to use the last one."""
 
 
 class Dispatcher:
@@ -184,6 +189,7 @@ class Dispatcher:
 
         waits = [state.rejoin.until, self.evaluators.awaited_until]
         waits += self.final.return_deadlines()
+        waits += awaited_absentees(state, self._now).values()
         if state.open_round is not None and state.open_round.grace_ends_at is not None:
             waits.append(state.open_round.grace_ends_at)
         # The times in `waits` stay set after they have passed, so only future ones may cause a
@@ -338,10 +344,12 @@ class Dispatcher:
                 return None
 
     def _extend_order(self, worker: Worker, order: Order) -> Order:
-        """Add the job's limit for stalls, and whatever the features have to say."""
-        stall_seconds = self._state.spec.task.stall_seconds
-        if order.work is not None and stall_seconds is not None:
-            order = order.model_copy(update={"stall_seconds": stall_seconds})
+        """Add the job's settings for stalls and checkpoints, and what the features have to say."""
+        task = self._state.spec.task
+        if order.work is not None and task.stall_seconds is not None:
+            order = order.model_copy(update={"stall_seconds": task.stall_seconds})
+        if order.kind is OrderKind.TRAIN and task.checkpoint_seconds is not None:
+            order = order.model_copy(update={"checkpoint_seconds": task.checkpoint_seconds})
         for feature in features_for(self.features, self._state, worker.index):
             order = feature.on_order(worker, order)
         return order
@@ -359,7 +367,8 @@ class Dispatcher:
         if not self._keep_or_supersede(worker, heartbeat.round):
             state.answer(heartbeat.ticket, SUPERSEDED)
             return
-        self.training.note_progress(worker, heartbeat.done, now)
+        self.training.note_progress(worker, heartbeat.done, heartbeat.saved, now)
+        self._extend_stage(worker, now, is_transfer=False)
         if self.training.has_new_limit(worker):
             state.answer(heartbeat.ticket, self._continue_reply(worker, now))
             return
@@ -399,6 +408,24 @@ class Dispatcher:
         worker = self.sessions.hear_from(sign.session, now)
         if worker is not None and sign.is_transfer:
             self.training.extend_deadline(worker, now)
+            self._extend_stage(worker, now, is_transfer=True)
+
+    def _extend_stage(self, worker: Worker, now: float, *, is_transfer: bool) -> None:
+        """Restart the default time limit of a stage outside the rounds, for a busy worker."""
+        state = self._state
+        has_own_limit = state.spec.quorum.round_timeout_seconds or state.time_limit
+        is_near = state.remaining_seconds(now) <= state.timeout_seconds / 2
+        if has_own_limit or not is_near or state.entered_at is None:
+            return
+        owes_final_answer = state.stage in FINAL_STAGES and self.final.expects(worker)
+        if not owes_final_answer and not self.initialization.expects(worker, 0):
+            return
+        # A transfer makes progress. The task's own code may have hung.
+        longest_seconds = MAX_SECONDS
+        if not is_transfer:
+            longest_seconds = max(_BUSY_SECONDS, state.patience.usual_round_seconds(state.spec))
+        if now - state.entered_at < longest_seconds:
+            state.timer_started_at = now
 
     # -- uploads and reports -----------------------------------------------------------------------
 

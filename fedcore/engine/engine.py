@@ -28,6 +28,7 @@ from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.spec.immutability import DEFINING_PARTS
 from fedcore.spec.quorum import required
+from fedcore.spec.sections.task import CHANGEABLE_TASK_FIELDS
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -390,9 +391,9 @@ class Engine:
     @property
     def _loss_deadline(self) -> float | None:
         """When the job fails for lack of a quorum; None if it is in no danger of that."""
-        if self.stage in FINAL_STAGES:
+        if self.stage in FINAL_STAGES or self.quorum.met:
             return None
-        lost_at = self.quorum.lost_at(self.spec.quorum.loss_grace_period_seconds)
+        lost_at = self.quorum.lost_at(self.state.loss_grace_seconds)
         if lost_at is None:
             return None
         # After a restart, workers always get time to register again first.
@@ -454,7 +455,7 @@ class Engine:
         # A limit on waiting that was off, as it is behind scheduling gates, counts from now.
         if spec.startup_deadline_seconds and not old_spec.startup_deadline_seconds:
             self.dispatcher.startup.restart_clock(now)
-        if spec.quorum.loss_grace_period_seconds and not old_spec.quorum.loss_grace_period_seconds:
+        if spec.quorum.least_loss_grace_seconds and not old_spec.quorum.least_loss_grace_seconds:
             self.state.quorum = self.quorum.with_clock_restarted(now)
 
         if self.size != old_size:
@@ -483,6 +484,7 @@ class Engine:
             metrics=self.state.metrics,
             metrics_version=self.state.metrics_version,
             counted=self.state.counted,
+            patience=self.state.patience.save(),
             retained=sorted(retained),
         )
         return saved.to_json() | feature_entries
@@ -524,6 +526,7 @@ class Engine:
             displaced=saved.displaced,
         )
         self.dispatcher.sessions.lost_at = dict.fromkeys(saved.attempts, now)
+        state.patience.restore(saved.patience, saved.attempts, now)
         state.expect_rejoin(now)
         if lost_seconds > 0:
             # The quorum stays lost for want of workers, and the time without it keeps adding up.
@@ -542,8 +545,8 @@ class Engine:
 def _pin_fixed_fields(old: Spec, edited: Spec) -> Spec:
     """Return an edited spec with the old values of the fields that no running job may change."""
     pinned = {name: getattr(old, name) for name in (*DEFINING_PARTS, "coordinator", "security")}
-    # Of the task, only the limit for stalls may change.
-    pinned["task"] = old.task.model_copy(update={"stall_seconds": edited.task.stall_seconds})
+    task_changes = {name: getattr(edited.task, name) for name in CHANGEABLE_TASK_FIELDS}
+    pinned["task"] = old.task.model_copy(update=task_changes)
     # Rounds can be added, but not taken away.
     pinned["rounds"] = max(edited.rounds, old.rounds)
     spec = edited.model_copy(update=pinned)

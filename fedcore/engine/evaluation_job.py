@@ -27,7 +27,7 @@ class EvaluationJob(Engine):
         # Wait as long as a round would before its job fails, and for all declared workers, even
         # those that have never registered.
         quorum = self.spec.quorum
-        loss_grace_seconds = quorum.loss_grace_period_seconds or _NO_LIMIT_SECONDS
+        loss_grace_seconds = quorum.least_loss_grace_seconds or _NO_LIMIT_SECONDS
         self.state.time_limit = quorum.timeout_seconds + loss_grace_seconds
         indexes = () if self._is_evaluated else range(self.spec.workers.replicas)
         self.dispatcher.final.begin(kind, indexes, now)

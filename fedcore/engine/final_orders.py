@@ -267,7 +267,7 @@ class FinalOrders:
         members = state.members
         # A missing answer is a failure only if the task has a `finish` method.
         if self._sessions.can_finish:
-            stage_began_at = state.timer_started_at or now
+            stage_began_at = state.entered_at or now
             waited = now - stage_began_at
             ever_registered = members.names.keys()
             for index in ever_registered & self._awaited_workers:

@@ -69,6 +69,8 @@ class Heartbeat:
     round: int
     done: float
     wait_seconds: float
+    saved: float = 0.0
+    """The fraction that is in the worker's latest checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +184,8 @@ class ReportSite:
     site: str
     reason: str
     note: str = ""
+    has_withdrawn: bool = False
+    """Whether a person there has declined or paused the job, so that no round waits for it."""
 
 
 @dataclass(frozen=True, slots=True)

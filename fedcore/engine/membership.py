@@ -86,6 +86,8 @@ class Registration:
     worker: Worker
     previous_session: str = ""
     """Earlier session of this index, if there was one."""
+    is_new_process: bool = False
+    """Whether this is the first registration of its process."""
 
 
 @dataclass(slots=True)
@@ -221,7 +223,7 @@ class Members:
             if predecessor.instance != hello.instance:
                 self._replaced.add(previous_session)
         self._add(worker)
-        return Registration(worker, previous_session)
+        return Registration(worker, previous_session, _is_new_process(worker, predecessor))
 
     def _make_worker(self, hello: Hello, index: int, session: str, now: float) -> Worker:
         """Create the record of a worker from its registration. It does not count as live yet."""
@@ -391,3 +393,14 @@ class Members:
             identity = f'"{holder.name}" (index {index}, attempt {holder.attempt})'
             return Fault(FaultCode.NAME_IN_USE, f"another live process is {identity}")
         return None
+
+
+def _is_new_process(worker: Worker, predecessor: Worker | None) -> bool:
+    """Return whether a registration is the first of its process."""
+    if predecessor is None:
+        # A process that has outlived a coordinator has its data, and the same attempt.
+        return worker.preparing or worker.registration_kind != "reconnect"
+    if predecessor.instance != worker.instance:
+        return True
+    # A restart after a stall keeps the instance, but has to load the data again.
+    return worker.preparing and not predecessor.preparing

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore.engine.absentees import awaited_absentees
 from fedcore.engine.round import Answered
 from fedcore.engine.state import Stage, rounded, rounded_or_none
 from fedcore.protocol.progress_response import MAX_AWAITED, RoundOutlook, WorkerProgress
@@ -43,10 +44,14 @@ def worker_progress(state: SharedState, now: float) -> list[WorkerProgress]:
     current = state.round or state.closed
     if current is None:
         return []
+    absentees = awaited_absentees(state, now)
     workers = []
     for index, participant in current.participants.items():
         is_lost = state.members.live_at(index) is None
         is_awaited = _is_awaited(state, current, index)
+        # With its quorum, the round waits for a lost worker only as long as the patience lasts.
+        if is_lost and current.quorum_at is not None:
+            is_awaited = index in absentees
         seconds_left = None
         if participant.answered is Answered.ACCEPTED:
             seconds_left = 0.0

@@ -50,13 +50,21 @@ class ProgressRate:
         if not self._marks or done - self._marks[-1].done >= _MARK_DISTANCE:
             self._marks = [*self._marks, self._latest][-_MARKS:]
 
-    def seconds_until(self, goal: float, now: float) -> float | None:
-        """Return the time until this fraction is done; None before the second advance."""
+    @property
+    def seconds_for_all(self) -> float | None:
+        """The time of all the work at this rate; None before the second advance."""
         latest = self._latest
         if latest is None or latest == self._marks[0]:
             return None
         oldest = self._marks[0]
-        seconds_for_all = (latest.at - oldest.at) / (latest.done - oldest.done)
+        return (latest.at - oldest.at) / (latest.done - oldest.done)
+
+    def seconds_until(self, goal: float, now: float) -> float | None:
+        """Return the time until this fraction is done; None before the second advance."""
+        latest = self._latest
+        seconds_for_all = self.seconds_for_all
+        if latest is None or seconds_for_all is None:
+            return None
         left_at_report = (goal - latest.done) * seconds_for_all
         # A task may report only after each epoch, so it is assumed to work on between reports.
         # That holds for one step only, or a worker that hangs would seem to be finishing.

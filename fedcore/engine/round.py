@@ -32,7 +32,7 @@ class Participant:
 
     waited_for: bool
     """Whether the round waits for this worker after reaching its quorum. False for one that joined
-    late or restarted."""
+    late, or that was restarted too late (`fedcore.engine.patience`)."""
     has_long_grace: bool = False
     """Whether that wait lasts until the round's deadline. False for a worker that may be hung."""
     plan: PlannedWork = field(default_factory=PlannedWork)
@@ -106,7 +106,11 @@ class Round:
     """Number of workers that were lost during the round."""
     deadlines_missed: int = 0
     extension_seconds: float = 0.0
-    """How far the deadline has been moved for workers that were still training."""
+    """How far the deadline has been moved for workers that were still training, or were lost."""
+    idle_extension_seconds: float = 0.0
+    """The part of that since a worker has last come further."""
+    furthest: dict[int, float] = field(default_factory=dict)
+    """By index: the fraction of its order with which a worker has last come further."""
     stalled: set[int] = field(default_factory=set)
     """Indexes of the workers that were restarted in this round because their task hung."""
     evaluate_base: bool = False
@@ -162,6 +166,11 @@ class Round:
         self.results[index] = training
         if self.first_accepted_at is None:
             self.first_accepted_at = now
+
+    def withdraw(self, index: int) -> None:
+        """Forget a worker's accepted answer, so that it is asked again."""
+        self.participants[index].answered = None
+        self.counted.remove(index)
 
     def note_exchange(self, now: float) -> None:
         """Note how long each worker has waited for the exchange that begins now."""

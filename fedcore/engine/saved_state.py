@@ -7,6 +7,16 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict
 
 
+class SavedPatience(BaseModel):
+    """See `fedcore.engine.patience`."""
+
+    round_seconds: list[float] = []
+    samples: dict[int, int] = {}
+    """The registered samples of each worker, by index."""
+    absent: list[int] = []
+    """The workers without which the round has closed. They are not waited for again."""
+
+
 class EngineState(BaseModel):
     """The engine's state after a closed round.
 
@@ -30,6 +40,7 @@ class EngineState(BaseModel):
     counted: dict[int, int] = {}
     """For each worker index, the last round that included the worker's update. See
     `Order.counted`."""
+    patience: SavedPatience = SavedPatience()
     retained: list[int] = []
     """Earlier versions that stay on disk, see `Feature.save`."""
 

@@ -13,7 +13,8 @@ from fedcore.engine.feature import features_for
 from fedcore.engine.long_polls import PollKind, Polls
 from fedcore.engine.membership import Worker
 from fedcore.engine.round import Answered
-from fedcore.engine.state import EndRequest, rounded
+from fedcore.engine.slots import sites_by_slot
+from fedcore.engine.state import EndRequest, Stage, rounded
 from fedcore.engine.welcome import make_welcome
 from fedcore.protocol.causes import Departure, DepartureCause
 from fedcore.protocol.events import SiteReported, WorkerLeft, WorkerLost, WorkerRegistered
@@ -72,10 +73,12 @@ class Sessions:
         if fault is not None:
             return fault
         hello = _redact_hello(features, hello)
+        known_indexes = set(state.members.attempts)
         registration = state.members.register(hello, request.session, now)
         if isinstance(registration, msg.Fault):
             return registration
         worker = registration.worker
+        was_known = worker.index in known_indexes
 
         # 2. End the session that this worker replaces, and remove the workers whose model
         #    fingerprint has now lost the vote. Labels that differ end the job. If the worker was
@@ -91,18 +94,25 @@ class Sessions:
 
         # 3. The worker takes part once it has loaded its data.
         state.rejoin.hear_from(worker)
-        if not worker.preparing:
+        if was_known and (registration.is_new_process or hello.stalled):
+            self._replace_process(worker, now, has_stalled=bool(hello.stalled))
+        if worker.preparing:
+            state.patience.note_loading(state.spec, worker, now)
+        else:
             self._activate(worker)
-            self._rejoin_round(worker, has_stalled=bool(hello.stalled))
+            self._rejoin_round(worker, now)
 
         # 4. The features extend the reply, and may find that another worker has to go.
         welcome = make_welcome(state.spec, state.run_id, worker)
         for feature in features:
             welcome = feature.on_register(hello, welcome)
-        for evicted, reason in state.evictions:
-            self.remove(evicted, Departure(reason), now)
-        state.evictions.clear()
+        self._carry_out_evictions(now)
         return welcome
+
+    def _carry_out_evictions(self, now: float) -> None:
+        for evicted, reason in self._state.evictions:
+            self.remove(evicted, Departure(reason), now)
+        self._state.evictions.clear()
 
     def _remove_outvoted(self, fingerprint: str, now: float) -> None:
         """Remove the workers with another fingerprint. They will register again, and be refused."""
@@ -135,14 +145,32 @@ class Sessions:
             self.can_finish = True
         self._note_live(worker, worker.registration_kind)
 
-    def _rejoin_round(self, worker: Worker, *, has_stalled: bool) -> None:
+    def _replace_process(self, worker: Worker, now: float, *, has_stalled: bool) -> None:
+        """Note that a new process has taken the place of a worker's previous one."""
+        state = self._state
+        if not worker.trains:
+            return
+        state.patience.note_new_process(worker.index, now)
+        current = state.round
+        if current is None or worker.index not in current.participants:
+            return
+        participant = current.participants[worker.index]
+        participant.waited_for = False  # until `_rejoin_round` has seen it back in time
+
+        # Without a checkpoint, the task begins again, and may well hang at the same place.
+        if has_stalled and not state.patience.has_checkpoint(worker.index, current.number):
+            current.stalled.add(worker.index)
+        # The keys that the previous process has offered for a masked sum have died with it.
+        has_offered = state.spec.masking is not None and worker.index in current.counted
+        if has_offered and state.stage is Stage.OPEN:
+            current.withdraw(worker.index)
+
+    def _rejoin_round(self, worker: Worker, now: float) -> None:
         """Update the latest round for a participant that has registered again."""
         state = self._state
         if state.round is None or worker.index not in state.round.participants:
             return
         participant = state.round.participants[worker.index]
-        if has_stalled:
-            state.round.stalled.add(worker.index)
 
         # Give a site that has used up its tries another one if the round cannot do without it: the
         # site may have been repaired, and the round's deadline may be days away.
@@ -152,15 +180,15 @@ class Sessions:
         if participant.answered is Answered.EXHAUSTED and is_site and is_needed:
             participant.ask_again()
 
-        # The round does not wait for a new process, which begins the order from the start and would
-        # hold up the others.
-        is_new_process = has_stalled or worker.registration_kind != "reconnect"
-        if is_new_process:
-            participant.waited_for = False
+        is_in_time = state.patience.is_in_time(state.spec, worker.index, now)
+        if is_in_time and worker.index not in state.round.stalled:
+            participant.waited_for = True
 
     def _note_live(self, worker: Worker, kind: str) -> None:
         """Watch a worker for silence, and record that it is there."""
         heapq.heappush(self._timeouts, (worker.silence_deadline, worker.session))
+        if worker.trains:
+            self._state.patience.note_live(worker)
         self._state.record(
             WorkerRegistered(
                 worker=worker.name, attempt=worker.attempt, kind=kind, samples=worker.samples
@@ -182,6 +210,8 @@ class Sessions:
         was_lost = state.members.hear(worker, now)
         if was_lost:
             self._note_live(worker, "reconnect")
+        if worker.preparing:
+            state.patience.note_loading(state.spec, worker, now)
         state.rejoin.hear_from(worker)
         return worker
 
@@ -193,9 +223,14 @@ class Sessions:
 
     def _note_left(self, worker: Worker, departure: Departure, now: float) -> None:
         self._state.rejoin.expected.discard(worker.index)
-        self.lost_at[worker.index] = now
+        self._note_lost(worker, now)
         self.departures[worker.index] = departure
         self._state.record(WorkerLeft(worker=worker.name, reason=departure.to_wire()))
+
+    def _note_lost(self, worker: Worker, now: float) -> None:
+        self.lost_at[worker.index] = now
+        if worker.trains:
+            self._state.patience.note_lost(worker.index, now)
 
     def note_site(self, report: msg.ReportSite) -> None:
         """Record what a site says, if that has changed."""
@@ -205,6 +240,11 @@ class Sessions:
                 SiteReported(site=report.site, reason=report.reason, note=report.note)
             )
         self.site_reports[report.site] = report
+        self._state.patience.withdrawn = {
+            index
+            for index, site in sites_by_slot(self._state.spec).items()
+            if site.name in self.site_reports and self.site_reports[site.name].has_withdrawn
+        }
 
     def apply_spec(self, old: Spec, now: float) -> None:
         """Remove the workers for which the changed spec no longer has a slot."""
@@ -254,7 +294,7 @@ class Sessions:
             assert isinstance(worker, Worker)
             state.members.lose(worker)
             self._release_polls(session)
-            self.lost_at[worker.index] = now
+            self._note_lost(worker, now)
             if state.open_round is not None:
                 state.open_round.lost += 1
             state.record(

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.membership import Members, silence_seconds
+from fedcore.engine.patience import Patience
 from fedcore.engine.quorum import QuorumState
 from fedcore.engine.rejoin import Rejoin
 from fedcore.engine.repeated_failures import Failures
@@ -101,8 +102,10 @@ class SharedState:
 
     requested_clients: Sequence[int] | None = None
     """The simulated clients that a strategy has named for the next round, if it has."""
+    entered_at: float | None = None
+    """When the time limit of the current stage started, before any extension."""
 
-    def __init__(self, spec: Spec, run_id: str, now: float) -> None:
+    def __init__(self, spec: Spec, run_id: str, now: float) -> None:  # noqa: PLR0915 - a list of fields
         """Create the state of a job that is starting, without workers or a global model."""
         self.spec = spec
         self.run_id = run_id
@@ -147,6 +150,7 @@ class SharedState:
         self.failures = Failures()
         self.trips = RoundTripTimer()
         self.quorum = QuorumState()
+        self.patience = Patience()
         self.rejoin = Rejoin(until=now, latest=now)
         self.timer_started_at: float | None = None
         """When the time limit of the current stage started; None if it has none."""
@@ -243,7 +247,7 @@ class SharedState:
         Its time limit starts at ``timer_started_at``; by default it has none.
         """
         self.stage = stage
-        self.timer_started_at = timer_started_at
+        self.timer_started_at = self.entered_at = timer_started_at
         self.changed = True
 
     def stop(self, ending: EndRequest) -> None:
@@ -284,6 +288,18 @@ class SharedState:
         self.set_quorum(self.quorum.with_deadline_missed(now), now)
 
     # -- the quorum --------------------------------------------------------------------------------
+
+    def patience_deadlines(self, now: float) -> dict[int, float]:
+        """Return until when the job waits for each worker that it has lost, by index."""
+        return self.patience.deadlines(self.spec, now, self.given_up)
+
+    @property
+    def loss_grace_seconds(self) -> float:
+        """For how long the job may lack its quorum; 0 for no limit."""
+        quorum = self.spec.quorum
+        if quorum.loss_grace_period_seconds is not None:
+            return quorum.loss_grace_period_seconds
+        return max(quorum.least_loss_grace_seconds, self.patience.seconds(self.spec))
 
     def expect_rejoin(self, now: float) -> None:
         """Give workers time to register again after a restart."""

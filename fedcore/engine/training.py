@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.absentees import awaited_absentees, patience_for_round
 from fedcore.engine.evaluation import evaluation_of, summarize_evaluation
 from fedcore.engine.exchange import WorkerExchange
+from fedcore.engine.patience import Mark
 from fedcore.engine.quorum import closing_outcome, grace_seconds
 from fedcore.engine.round import Answered, Participant, Round
 from fedcore.engine.sampling import available, expects_return
@@ -39,7 +41,9 @@ if TYPE_CHECKING:
 _RECENT_ROUNDS = 5
 """Number of closed rounds that the progress lists."""
 _MAX_EXTENSION_SECONDS = 86_400
-"""Limit to the extensions of one round's deadline, since a worker may only claim to be training."""
+"""Limit to the extensions of a deadline without progress: a worker may only claim to train."""
+_MIN_PROGRESS = 0.01
+"""The least fraction of an order that counts as progress for that limit."""
 _SHOWN_DIGITS = 12
 """How much of a model's checksum a message shows."""
 
@@ -124,15 +128,17 @@ class TrainingRounds:
         self._state.rejoin.expected.discard(worker.index)
         return participant
 
-    def _participant(self, worker: Worker) -> Participant:
+    def _participant(self, worker: Worker, now: float | None = None) -> Participant:
         """Return a worker's `Participant`, adding the worker to the round if necessary.
 
-        The round does not wait for a worker that joins this way.
+        The round waits for a worker that joins this way only if it was lost, and is back in time.
         """
         participants = self._round.participants
         if worker.index in participants:
             return participants[worker.index]
-        return self._join(worker, waited_for=False)
+        state = self._state
+        is_in_time = now is not None and state.patience.is_in_time(state.spec, worker.index, now)
+        return self._join(worker, waited_for=is_in_time)
 
     def send_order(self, worker: Worker, now: float) -> Order | None:
         """Return the training order for a worker that asks for one, and record it as sent.
@@ -147,7 +153,7 @@ class TrainingRounds:
         # `_participant` adds a worker that is not a participant yet.
         if state.samples_workers and worker.index not in current.participants:
             return None
-        participant = self._participant(worker)
+        participant = self._participant(worker, now)
         if participant.answered is not None:
             return None
 
@@ -189,17 +195,37 @@ class TrainingRounds:
             return False
         return state.exchange is None or worker.index in state.exchange.members
 
-    def note_progress(self, worker: Worker, done: float, now: float) -> None:
-        """Store the fraction of its order that a worker has done, and give it time if need be."""
+    def note_progress(self, worker: Worker, done: float, saved: float, now: float) -> None:
+        """Store the fractions of its order that a worker has done and saved, and give it time."""
         state = self._state
         if state.stage is not Stage.OPEN:
             return
         current = self._round
-        self.extend_deadline(worker, now)
-        if worker.index in current.participants:
-            current.participants[worker.index].note_progress(done, now)
+        # A worker that has trained on while it was lost asks for no order, so it joins here.
+        if worker.trains and state.patience.is_in_time(state.spec, worker.index, now):
+            self._participant(worker, now)
+        participant = current.participants.get(worker.index)
+        if participant is not None:
+            participant.note_progress(done, now)
+            self._tell_patience(worker, participant, saved, now)
+            if participant.done >= current.furthest.get(worker.index, 0.0) + _MIN_PROGRESS:
+                current.furthest[worker.index] = participant.done
+                current.idle_extension_seconds = 0.0
             for feature in self._features:
                 feature.on_progress(current, now)
+        self.extend_deadline(worker, now)
+
+    def _tell_patience(
+        self, worker: Worker, participant: Participant, saved: float, now: float
+    ) -> None:
+        """Pass on a heartbeat, which may renew the patience and shows how long a round takes."""
+        patience = self._state.patience
+        number = self._round.number
+        checkpoint = Mark(number, min(max(0.0, saved), participant.done))
+        patience.note_progress(worker.index, Mark(number, participant.done), checkpoint)
+        began_at = self._round.opened_at if participant.sent_at is None else participant.sent_at
+        expected_seconds = participant.rate.seconds_for_all
+        patience.round_length.note_progress(worker.index, now - began_at, expected_seconds)
 
     def has_new_limit(self, worker: Worker) -> bool:
         """Return whether there is a limit to a worker's training time that it has not been told."""
@@ -221,25 +247,36 @@ class TrainingRounds:
     def extend_deadline(self, worker: Worker, now: float) -> None:
         """Restart the round's time limit, if it is about to cut off this busy worker."""
         state = self._state
-        if state.round_open and self._needs_extension(worker, now):
-            self._round.extension_seconds += state.timeout_seconds - state.remaining_seconds(now)
-            state.timer_started_at = now
+        if state.round_open and self._may_extend(now) and self._needs_extension(worker):
+            self._restart_timer(now)
 
-    def _needs_extension(self, worker: Worker, now: float) -> bool:
+    def _may_extend(self, now: float) -> bool:
+        """Return whether the round's time limit is near, and is only the default."""
+        state = self._state
+        # A limit that the job has set is kept.
+        if state.spec.quorum.round_timeout_seconds is not None:
+            return False
+        # Half of the limit is left for what follows without a report, such as adding the masks.
+        return state.remaining_seconds(now) <= state.timeout_seconds / 2
+
+    def _restart_timer(self, now: float) -> None:
+        state = self._state
+        added_seconds = state.timeout_seconds - state.remaining_seconds(now)
+        self._round.extension_seconds += added_seconds
+        self._round.idle_extension_seconds += added_seconds
+        state.timer_started_at = now
+
+    def _needs_extension(self, worker: Worker) -> bool:
         """Return whether the round's time limit starts again for a worker that is busy.
 
         No default suits every epoch. If the training hangs, the worker's watchdog restarts it.
         """
         state = self._state
         current = self._round
-        # A limit that the job has set is kept.
-        if state.spec.quorum.round_timeout_seconds is not None:
-            return False
-        # Half of the limit is left for what follows without a report, such as adding the masks.
-        if state.remaining_seconds(now) > state.timeout_seconds / 2:
-            return False
         # A task that has hung may well hang again.
-        if worker.index in current.stalled or current.extension_seconds > _MAX_EXTENSION_SECONDS:
+        if worker.index in current.stalled:
+            return False
+        if current.idle_extension_seconds > _MAX_EXTENSION_SECONDS:
             return False
         # Without a quorum, the round needs every worker that trains.
         if current.quorum_at is None:
@@ -321,6 +358,7 @@ class TrainingRounds:
         participant.fraction = state.spec.weighting.fraction(content)
         if participant.sent_at is not None:  # else the order was sent before a restart
             participant.trip_seconds = max(arrived - participant.sent_at, 0.0)
+        state.patience.note_update(worker.index, content.seconds)
         for feature in self._features:
             feature.on_accept(worker, OrderKind.TRAIN, content)
         self._protocol.accept(worker, submission, arrived)
@@ -358,6 +396,8 @@ class TrainingRounds:
 
     def advance(self, now: float) -> None:
         """Continue the open round, and close it when it is complete."""
+        if self._may_extend(now) and patience_for_round(self._state, now):
+            self._restart_timer(now)
         exchange = self._state.exchange
         if exchange is None:
             conclusion = self._advance_collection(now)
@@ -440,8 +480,14 @@ class TrainingRounds:
             has_quorum = self._round.quorum_at is not None
             return [] if has_quorum else self._protocol.sample(self._round, now)
         # A process that has outlived the last coordinator has trained on, however late it returns.
-        returned = available(state, self._round, sorted(state.rejoin.expected))
-        return [worker for worker in returned if worker.registration_kind == "reconnect"]
+        # Any other worker that was lost has to be back in time.
+        in_time = state.patience_deadlines(now).keys()
+        returned = available(state, self._round, sorted(state.rejoin.expected | in_time))
+        return [
+            worker
+            for worker in returned
+            if worker.registration_kind == "reconnect" or worker.index in in_time
+        ]
 
     def _count_usable(self) -> int:
         """Return how many of the accepted updates count towards the quorum."""
@@ -473,6 +519,9 @@ class TrainingRounds:
             return None
         has_grace_left = allows_long_grace or now < current.grace_ends_at
         if has_grace_left and expects_return(state, current, now):
+            return None
+        if not is_overdue and awaited_absentees(state, now):
+            state.patience.round_length.is_disturbed = True
             return None
         is_waiting_for_evaluators = now < self._evaluators.awaited_until
         if is_waiting_for_evaluators:
@@ -509,6 +558,7 @@ class TrainingRounds:
 
         # 3. Update the state that is saved with the new model.
         self._update_last_counted_rounds()
+        state.patience.round_length.close_round(now - current.opened_at)
         state.enter(Stage.CLOSING)
         state.rejoin.expected.clear()
         state.set_quorum(state.quorum.with_round_closed(now), now)

@@ -43,6 +43,7 @@ _REASONS = {
     "declined": "it has declined the job",
     "paused": "it has paused the job",
 }
+_WITHDRAWN = {"declined", "paused"}
 _SETTLED = {"done", "declined", "refused"}
 _AWAY_SECONDS = 15.0
 """Three missed polls."""
@@ -246,7 +247,7 @@ class SiteApi(SiteEndpoint):
         log_event("site", name=site, version=report.version, refuses=reason or None)
         # A hub keeps the notes itself, because all users of its machine can read our progress.
         note = self._entry(report.notes) if self._promises_results else ""
-        self._runtime.handle(msg.ReportSite(site, reason, note))
+        self._runtime.handle(msg.ReportSite(site, reason, note, has_withdrawn=state in _WITHDRAWN))
         if state == "ready":
             ready = SiteReady(
                 site=site, fedcore=one_line(report.version), data=self._entry(report.data)

@@ -751,6 +751,13 @@ class EpochCutShort(Event):
     """Round whose last epoch it was."""
 
 
+class CheckpointsRare(Event):
+    """A worker saves its training less often than the job asks, because saving takes too long."""
+
+    event: Literal["checkpoints_rare"] = "checkpoints_rare"
+    worker: str
+
+
 class EpsilonClaimed(Event):
     """A script that trains with Opacus reported a higher epsilon. FedCore cannot verify it."""
 
@@ -874,6 +881,7 @@ LogEvent: TypeAlias = (
     | CheckpointWritten
     | ClientStateLost
     | EpochCutShort
+    | CheckpointsRare
     | EpsilonClaimed
     | FinishFailed
     | WorkerWarned

@@ -593,6 +593,8 @@ class Order(Message):
     that the worker has used, or an old copy of it."""
     stall_seconds: int | None = Field(None, ge=1, lt=2**31)
     """For train, evaluate and finish: ``task.stallSeconds``, if the job sets it."""
+    checkpoint_seconds: float | None = Field(None, gt=0, lt=2**31)
+    """For train: ``task.checkpointSeconds``, if the job sets it."""
     layout_only: bool = False
     """For init: the values come from ``task.initialWeights``. Only names, order and roles are
     needed, so the tensors may be empty."""
@@ -723,6 +725,9 @@ class ReportContent(Message):
     lost_state: bool = False
     """Whether the worker had lost the client state that the order refers to, and used its initial
     state instead."""
+    rare_checkpoints: bool = False
+    """Whether the worker has saved its training less often than the job asks, because that takes
+    too long."""
     skipped_rest: bool = False
     """Whether a restart made the worker's script skip the code after `fedcore.sync`, in the last
     epoch of the round `Order.counted`."""

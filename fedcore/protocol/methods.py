@@ -16,6 +16,7 @@ class Method:
     result: str
     params: Mapping[str, str]
     text: str
+    last_is_optional: bool = False
 
     @property
     def signature(self) -> list[str]:
@@ -47,11 +48,19 @@ METHODS: dict[str, Method] = {
     ),
     "fedcore.heartbeat": Method(
         "struct",
-        {"session": "string", "round": "int", "done": "double", "wait_seconds": "double"},
+        {
+            "session": "string",
+            "round": "int",
+            "done": "double",
+            "wait_seconds": "double",
+            "saved": "double",
+        },
         (
-            "Report the fraction (0 to 1) of this round's work that is done; waits up to "
-            "wait_seconds, and returns at once when the round is over."
+            "Report the fraction (0 to 1) of this round's work that is done, and optionally the "
+            "one that a restart would keep; waits up to wait_seconds, and returns at once when the "
+            "round is over."
         ),
+        last_is_optional=True,
     ),
     "fedcore.submit": Method(
         "struct",
@@ -95,7 +104,8 @@ def check_params(name: str, params: Sequence[Any]) -> str:
     for (parameter, type_name), value in zip(expected.items(), params, strict=False):
         if not _has_type(value, type_name):
             return f"{name}: parameter {parameter} must be of type {type_name}"
-    if len(params) < len(expected):
+    required = len(expected) - 1 if METHODS[name].last_is_optional else len(expected)
+    if len(params) < required:
         first_missing = list(expected)[len(params)]
         return f"{name}: parameter {first_missing} is missing"
     if len(params) > len(expected):

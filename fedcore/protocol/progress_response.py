@@ -110,6 +110,8 @@ class Progress(BaseModel):
     site_reports: list[SiteStatement] = Field([], max_length=MAX_SITE_REPORTS)
     quorum_met: bool
     quorum_lost_seconds: float
+    loss_grace_seconds: float = Field(0.0, ge=0, le=2**30)
+    """For how long the job may lack its quorum; 0 for no limit."""
     late: int
     """Late updates since the coordinator started."""
     workers_with_state: int = 0

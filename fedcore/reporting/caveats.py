@@ -186,6 +186,12 @@ def _about_workers(summary: RunSummary) -> Iterator[str]:
             f"{first_names(labels, _MAX_NAMES)} lost the client state and continued from the "
             "initial state, so the result differs from an undisturbed run"
         )
+    if summary.workers_saving_rarely:
+        savers = first_names(summary.workers_saving_rarely, _MAX_NAMES)
+        yield (
+            f"{savers} saved checkpoints less often than task.checkpointSeconds, because saving "
+            "was slow; with a faster disk for the state, a failure costs less"
+        )
     for name, numbers in summary.epochs_cut_short.items():
         yield (
             f"{name} was restarted, and skipped the code after fedcore.sync in the last epoch of "

@@ -20,7 +20,7 @@ _MAX_NAMES = 5
 
 
 def describe_absences(summary: RunSummary) -> Iterator[str]:
-    """Yield a sentence on the workers that never took part, and one on those that often missed."""
+    """Yield a sentence each on the workers that have missed all rounds, many, or the last one."""
     if summary.workers_left_out and summary.rounds_completed:
         workers = first_names(summary.workers_left_out, _MAX_NAMES)
         rounds = count(summary.rounds_completed, "round")
@@ -37,6 +37,13 @@ def describe_absences(summary: RunSummary) -> Iterator[str]:
             )
     if labels:
         yield f"the model underrepresents the data of {first_names(labels, _MAX_NAMES)}"
+
+    lacked = summary.last_round_lacked
+    if lacked.keys() - set(summary.workers_left_out):
+        yield (
+            f"the last round lacked {first_names(list(lacked), _MAX_NAMES)}, with "
+            f"{sum(lacked.values()):.0%} of the samples; to make up for that, add a round"
+        )
 
 
 def for_status(summary: RunSummary, resumption: Resumption | None = None) -> SummaryStatus:

@@ -30,6 +30,7 @@ from fedcore.runs.event_reader import count_continuations, read_end, read_event,
 from fedcore.runs.model_files import read_checkpoint_state
 from fedcore.spec.immutability import DEFINING_PARTS, FIXED_EVALUATION
 from fedcore.spec.loading import InvalidJobError, load_job
+from fedcore.spec.sections.task import CHANGEABLE_TASK_FIELDS
 from fedcore.spec.status import Resumption
 from fedcore.version import build_version
 
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from fedcore.spec import FederatedJob, Spec
 
 
-_TIME_LIMITS = {"strategy": {"timeout_seconds"}, "task": {"stall_seconds"}}
+_TIME_LIMITS = {"strategy": {"timeout_seconds"}, "task": set(CHANGEABLE_TASK_FIELDS)}
 """Fields of the spec's defining parts that may change, because they do not affect the result."""
 _MORE_ROUNDS = "resume it with more rounds"
 

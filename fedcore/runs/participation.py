@@ -142,6 +142,8 @@ class Participation:
         self._asked: set[str] = set()
         self._accepted: dict[str, UpdateReceived] = {}
         self._last_counted: list[WorkerShare] = []
+        self.last_missed: set[str] = set()
+        """The workers without which the last round has closed."""
 
     @property
     def goodput(self) -> float | None:
@@ -208,6 +210,9 @@ class Participation:
             selected |= self._members
         for worker in sorted(selected):
             self._share(worker).add_round(self._accepted.get(worker), seconds)
+
+        # A round that samples its workers replaces those that it misses.
+        self.last_missed = set() if self._is_sampled else selected - self._accepted.keys()
 
         weights = {name: update.weight for name, update in self._accepted.items() if update.weight}
         total_weight = sum(weights.values())

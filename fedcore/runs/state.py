@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.events import (
+    CheckpointsRare,
     CheckpointWritten,
     ClientStateLost,
     ClockJumped,
@@ -161,6 +162,7 @@ class RunState:
     """Number of workers that have saved a client state."""
     state_lost: dict[str, int] = field(default_factory=dict)
     """Workers that have lost their client state, with its round."""
+    rare_savers: set[str] = field(default_factory=set)
     epochs_cut_short: dict[str, set[int]] = field(default_factory=dict)
     """For each worker, the rounds in which its script skipped the rest of the last epoch."""
     damaged: dict[int | None, str] = field(default_factory=dict)
@@ -348,6 +350,8 @@ class RunState:
                 self.state_lost[event.worker] = event.round
             case EpochCutShort():
                 self.epochs_cut_short.setdefault(event.worker, set()).add(event.round)
+            case CheckpointsRare():
+                self.rare_savers.add(event.worker)
             case FileDamaged():
                 self.damaged[event.version] = event.problem
             case PrecisionLost():

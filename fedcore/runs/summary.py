@@ -56,6 +56,9 @@ _INTERRUPTED = End(
     Phase.INTERRUPTED, EndReason.INTERRUPTED, "the run has not ended; it can be resumed"
 )
 
+_NOTABLE_LACK = 0.1 - 1e-9
+"""The summary says so if the last round has lacked this share of the samples, or more."""
+
 
 class _SummaryModel(BaseModel):
     model_config = ConfigDict(defer_build=True)
@@ -193,6 +196,8 @@ class RunSummary(_SummaryModel):
     workers_with_state: int = 0
     workers_lost_state: dict[str, int] = {}
     epochs_cut_short: dict[str, list[int]] = {}
+    workers_saving_rarely: list[str] = []
+    last_round_lacked: dict[str, float] = {}
     rollbacks: list[Rollback] = []
 
     worker_restarts: int = 0
@@ -460,6 +465,8 @@ def _add_workers(summary: RunSummary, state: RunState) -> None:
         }
     if state.workers_with_state:
         summary.workers_with_state = state.workers_with_state
+    if state.rare_savers:
+        summary.workers_saving_rarely = sorted(map(state.display_name, state.rare_savers))
     if state.epochs_cut_short:
         summary.epochs_cut_short = {
             state.display_name(worker): sorted(rounds)
@@ -481,6 +488,11 @@ def _add_participation(summary: RunSummary, state: RunState) -> None:
         return
     summary.goodput = round(participation.goodput, 4)
     data_shares = participation.data_shares()
+    lacking_shares = {worker: data_shares[worker] for worker in sorted(participation.last_missed)}
+    if sum(lacking_shares.values()) >= _NOTABLE_LACK:
+        summary.last_round_lacked = {
+            state.display_name(worker): round(share, 4) for worker, share in lacking_shares.items()
+        }
     summary.participation = {}
     for worker in sorted(participation.workers, key=lambda name: (len(name), name)):
         share = participation.workers[worker]

@@ -8,7 +8,7 @@ from pydantic.alias_generators import to_camel
 
 from fedcore.spec.compatibility import SECURE_CEL
 from fedcore.spec.rules import root_rule
-from fedcore.spec.sections.task import TaskSpec
+from fedcore.spec.sections.task import CHANGEABLE_TASK_FIELDS, TaskSpec
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -36,7 +36,11 @@ FIXED_EVALUATION = (
 depend on them."""
 _IMMUTABLE = (
     *(f"spec.{part}" for part in DEFINING_PARTS if part != "task"),
-    *(f"spec.task.{to_camel(name)}" for name in TaskSpec.model_fields if name != "stall_seconds"),
+    *(
+        f"spec.task.{to_camel(name)}"
+        for name in TaskSpec.model_fields
+        if name not in CHANGEABLE_TASK_FIELDS
+    ),
     "spec.coordinator.checkpoint",
     "spec.workers.stateClaimTemplate",
     "spec.workers.stateClaimName",

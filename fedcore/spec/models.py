@@ -684,7 +684,7 @@ class Spec(Model):
         defaults: dict[str, Any] = {}
         if "startup_deadline_seconds" not in self.model_fields_set:
             defaults["startup_deadline_seconds"] = 0  # no limit
-        if "loss_grace_period_seconds" not in self.quorum.model_fields_set:
+        if self.quorum.loss_grace_period_seconds is None:
             defaults["quorum"] = _replace(self.quorum, loss_grace_period_seconds=WEEK_SECONDS)
         return _replace(self, **defaults)
 

@@ -202,7 +202,7 @@ class SummaryStatus(StatusModel):
 
     rounds: Annotated[int, Field(ge=0, le=10**9)] = 0
     """Number of completed rounds."""
-    absences: tuple[Annotated[str, Field(max_length=MISSING_CHARS)], ...] = Field((), max_length=2)
+    absences: tuple[Annotated[str, Field(max_length=MISSING_CHARS)], ...] = Field((), max_length=3)
     """Sentences about the workers whose data is missing from the model, or underrepresented."""
     degradation: DegradationStatus | None = None
     """Set if the model has ended far worse than it began."""
@@ -411,6 +411,8 @@ class ProgressStatus(StatusModel):
     """Number of live workers."""
     sites: Ranges = ""
     """Indexes of the live workers that belong to sites."""
+    loss_grace_seconds: Count = 0
+    """For how long the coordinator would wait for a lost quorum, rounded up to five minutes."""
     late: Count = 0
     """Number of late updates since the coordinator's last start."""
     workers_with_state: Count = 0

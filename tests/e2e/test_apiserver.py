@@ -111,10 +111,7 @@ def test_defaults_are_those_of_the_models(fresh):
     fresh.done("create", "-f", "-", given=job())
     stored = json.loads(fresh.done("get", "fj", "mnist", "-o", "json"))
     expected = parse_job(stored).spec.model_dump(mode="json", by_alias=True, exclude_none=True)
-    assert (
-        expected.pop("startupDeadlineSeconds"),
-        expected["quorum"].pop("lossGracePeriodSeconds"),
-    ) == (1800, 900), "not for sites"
+    assert expected.pop("startupDeadlineSeconds") == 1800, "not for sites"
     assert expected["quorum"].pop("percent") == 75, "not with secure aggregation"
     assert stored["spec"] == expected
 

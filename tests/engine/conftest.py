@@ -145,9 +145,10 @@ class Bottle:
     def task(self, index, attempt=1):
         return self.answers.get(self.ask(index, attempt))
 
-    def beat(self, index, round_number, attempt=1, wait=5.0, done=0.0):
+    def beat(self, index, round_number, attempt=1, wait=5.0, done=0.0, saved=0.0):
+        session = f"s{index}.{attempt}"
         return self.call(
-            lambda ticket: msg.Heartbeat(f"s{index}.{attempt}", ticket, round_number, done, wait)
+            lambda ticket: msg.Heartbeat(session, ticket, round_number, done, wait, saved)
         )
 
     def submit(
@@ -200,13 +201,20 @@ class Bottle:
             self.submit(min(workers), 0, base="")
             self.ask(min(workers))
 
-    def restarted(self, spec=None):
+    def restarted(self, spec=None, now=100.0):
         """Return the job as a new coordinator resumes it from the last checkpoint."""
         version = max(self.versions)
         saved = EngineState.model_validate_json(
-            json.dumps({**self.versions[version], "base": f"base{version}", "size_bytes": 1000})
+            json.dumps(
+                {
+                    **self.versions[version],
+                    "base": f"base{version}",
+                    "size_bytes": 1000,
+                    "sha256": f"{version:064x}",
+                }
+            )
         )
-        return Bottle(spec or self.spec, saved=saved)
+        return Bottle(spec or self.spec, now, saved=saved, versions=dict(self.versions))
 
     def events(self, name):
         return [record.fields() for record in self.records if record.event == name]

@@ -316,6 +316,7 @@ def test_round_is_not_full_if_a_worker_that_was_asked_is_lost(bottle):
     job.submit(0, 1)
     job.call(lambda ticket: msg.LeaveJob("s2.1", ticket, Departure.from_wire("left")))
     job.submit(1, 1)
+    job.wait(1)  # as long as the round has taken
     assert job.events("round_closed")[0]["outcome"] == "quorum"
 
 

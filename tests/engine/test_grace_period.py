@@ -78,11 +78,13 @@ def test_a_worker_that_is_still_busy_with_the_previous_round_is_awaited(bottle):
     assert outcomes(job) == ["quorum", "full"]
 
 
-def test_the_wait_ends_when_the_worker_is_lost(bottle):
+def test_the_wait_ends_a_round_after_the_worker_is_lost(bottle):
     job = begin(bottle, {"policy": "fixed"})
     job.task(SLOW)
     reach_quorum(job)
     wait(job, 15, live=range(SLOW))
+    assert outcomes(job) == []
+    wait(job, 1, live=range(SLOW))
     assert outcomes(job) == ["quorum"]
 
 

@@ -59,6 +59,8 @@ class Masked:
         """Members that sign encrypted shares that nobody can decrypt."""
         self.opening_early = ()
         """Members that reveal their shares along with their signatures if they may."""
+        self.seconds = 0.0
+        """The training time that the next answer reports."""
         self.sums = {}
         """Masked updates by the step of the coordinator that has them."""
 
@@ -69,7 +71,10 @@ class Masked:
     def answer(self, index, answer, attempt=1):
         engine = self.bottle.engine
         report = UpdateReport(
-            base="" if engine.version is None else f"base{engine.version}", samples=100, sum=answer
+            base="" if engine.version is None else f"base{engine.version}",
+            samples=100,
+            sum=answer,
+            seconds=self.seconds,
         )
         return self.bottle.reply(
             lambda ticket: msg.SubmitUpdate.from_report(

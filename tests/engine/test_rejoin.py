@@ -52,7 +52,7 @@ def test_a_new_process_that_comes_late_does_not_hold_up_the_round(bottle):
     job = restart(bottle)
     for index in range(4):
         job.register(index)
-    wait_while_alive(job, range(4), 60)
+    wait_while_alive(job, range(4), 121)
     job.register(4, attempt=2)
     for index in range(4):
         job.submit(index, job.task(index).round)

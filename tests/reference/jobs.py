@@ -103,6 +103,7 @@ NOT_DRAWN = {
     "task.parameters": "they carry the traits of the task",
     "strategy.methods": "it only forbids requests; tests/strategy has jobs with other methods",
     "strategy.timeoutSeconds": _LIMIT,
+    "task.checkpointSeconds": "tests/reference/long_rounds compares the bytes after restarts",
     "task.stallSeconds": "it restarts a process; tests/faults/test_stalls.py compares the bytes",
     "privacy.delta": "it changes only the noise, which is secret",
     "task.disclosure": (

@@ -133,7 +133,9 @@ def test_workers_without_an_update_are_named():
     assert describe_caveats(RunSummary.from_json(summary)) == [
         "worker-1, worker-2 took part in 0 of 1 round: their data is not in this model"
     ]
-    assert not describe_caveats(RunSummary.from_json({**summary, "workers_left_out": []}))
+    assert not describe_caveats(
+        RunSummary.from_json({**summary, "workers_left_out": [], "last_round_lacked": {}})
+    )
 
 
 def test_workers_that_could_not_finish_are_named_with_the_reason(two_rounds):

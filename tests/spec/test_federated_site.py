@@ -65,7 +65,7 @@ def test_a_job_with_sites_waits_for_them_unless_it_says_otherwise():
     def limits(spec):
         return spec.startup_deadline_seconds, spec.quorum.loss_grace_period_seconds
 
-    assert limits(spec()) == (1800, 900)
+    assert limits(spec()) == (1800, None)
     assert limits(spec(*SITES)) == limits(spec(*SITES, quorum={"percent": 50})) == (0, 604_800)
     assert limits(
         spec(*SITES, startupDeadlineSeconds=60, quorum={"lossGracePeriodSeconds": 5})

@@ -826,7 +826,7 @@ def test_a_written_job_means_the_same_to_other_readers_of_yaml(write):
 def test_a_written_job_has_every_default_but_no_tls_that_nobody_asked_for(write):
     text = dump_job(job_of(write, MINIMAL))
     assert "  seed: 0\n" in text
-    assert "    lossGracePeriodSeconds: 900\n" in text
+    assert "    percent: 75\n" in text
     assert "security" not in text
     assert "tls: true" in dump_job(job_of(write, f"{MINIMAL}  security: {{tls: true}}\n"))
 

@@ -72,6 +72,7 @@ def test_every_default_is_the_documented_one():
             "dataset": None,
             "disclosure": None,
             "stallSeconds": None,
+            "checkpointSeconds": None,
         },
         "workload": {
             "policy": "fixed",
@@ -90,7 +91,7 @@ def test_every_default_is_the_documented_one():
             "minWorkers": 1,
             "graceSeconds": None,
             "roundTimeoutSeconds": None,
-            "lossGracePeriodSeconds": 900,
+            "lossGracePeriodSeconds": None,
             "workersPerRound": None,
         },
         "aggregation": {

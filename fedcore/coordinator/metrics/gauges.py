@@ -172,7 +172,7 @@ def _quorum(engine: Engine, history: MetricsState) -> Iterator[Series]:
     yield m.ACCEPTED_UPDATES, (), accepted
     yield m.QUORUM_MET, (), engine.quorum.met
     yield m.QUORUM_LOST_TIME, (), lost_at
-    yield m.LOSS_GRACE, (), engine.spec.quorum.loss_grace_period_seconds
+    yield m.LOSS_GRACE, (), engine.state.loss_grace_seconds
 
 
 def _last_round(history: MetricsState) -> Iterator[Series]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine.feature import Feature
-from fedcore.protocol.events import ClientStateLost, EpochCutShort
+from fedcore.protocol.events import CheckpointsRare, ClientStateLost, EpochCutShort
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -23,11 +23,16 @@ class ClientStates(Feature):
         self._first_rounds: dict[int, int] = {}
         self._recorded_losses: set[tuple[int, int]] = set()
         """The worker's index and the round of each lost or partial state that has an event."""
+        self._rare_savers: set[int] = set()
+        """The workers for which `CheckpointsRare` has been recorded."""
 
     def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:
         """Note a worker's first update with a client state, and record a lost state once."""
         if content.has_state and round_number > 0:
             self._first_rounds.setdefault(worker.index, round_number)
+        if content.rare_checkpoints and worker.index not in self._rare_savers:
+            self._rare_savers.add(worker.index)
+            self.state.record(CheckpointsRare(worker=worker.name))
         last_counted = self.state.counted.get(worker.index, 0)
         loss = (worker.index, last_counted)
         if loss in self._recorded_losses:

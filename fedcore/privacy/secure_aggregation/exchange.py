@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from pydantic import BaseModel
 
 from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.absentees import patience_for_round
 from fedcore.engine.exchange import Conclusion, WorkerExchange
 from fedcore.engine.report_kinds import ExchangeStep, UploadedUpdate
 from fedcore.engine.round import Round  # noqa: TC001 - pydantic reads the annotations
@@ -189,7 +190,15 @@ class MaskedExchange(WorkerExchange):
         is_overdue = state.is_overdue(now)
         is_grace_over = current.grace_ends_at is not None and now >= current.grace_ends_at
         in_time = not is_overdue and not is_grace_over
-        progress = masked.progress(state.members.live_indexes(), state.required, in_time=in_time)
+        expected = state.members.live_indexes()
+        # Do not add up the others without a member that was lost, and may still return in time.
+        if is_uploading and in_time:
+            returning = patience_for_round(state, now).keys()
+            has_restarted_member = not returning.isdisjoint(masked.unable)
+            if has_restarted_member:
+                return SumProgress.NEEDS_NEW_KEYS
+            expected |= returning
+        progress = masked.progress(expected, state.required, in_time=in_time)
         if progress is not SumProgress.WAITS or not is_overdue:
             return progress
 

@@ -223,6 +223,10 @@ JOB_PROBLEMS = {
         "its workers keep their client state in their pods",
         "to keep the state, start a new job with workers.stateClaimTemplate",
     ),
+    "TrainingAtRisk": Explanation(
+        "its rounds are long, and its workers keep their checkpoints in their pods",
+        "to keep them, start a new job with workers.stateClaimTemplate",
+    ),
     "ChangeRefused": Explanation(
         "its latest change is not accepted, so it keeps the previous settings",
         "undo or correct the change, and apply the job again",

@@ -128,7 +128,7 @@ class LiveState:
             )
             for index, name in enumerate(map(worker_name, range(replicas)))
         }
-        grace = quorum.loss_grace_period_seconds
+        grace = quorum.least_loss_grace_seconds
         return cls(
             rounds,
             required(quorum, trainers),

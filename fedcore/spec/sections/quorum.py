@@ -10,6 +10,7 @@ from fedcore._util.files.strict_model import Model
 from fedcore.spec.field_types import WEEK_SECONDS
 from fedcore.spec.rules import DEPENDENT_DEFAULT, broken_rule, rule, rules
 
+_LOSS_GRACE_SECONDS = 900
 _TIMEOUT_SECONDS = 600
 
 
@@ -40,20 +41,19 @@ class Quorum(Model):
     """Time that a round waits for the remaining workers after reaching its quorum.
 
     If unset, it waits for all live workers until ``roundTimeoutSeconds``. A worker that has missed
-    that limit and is still busy gets a quarter of the time to quorum, at least 1 s.
+    that limit and is still busy gets a quarter of the time to quorum, at least 1 s. A lost worker
+    is waited for once, for as long as a round usually takes.
     """
     round_timeout_seconds: int | None = Field(None, ge=1, le=WEEK_SECONDS)
     """Time limit for a round. If there is no quorum by then, the round continues and
     ``lossGracePeriodSeconds`` starts counting.
 
-    If unset, 600, which is extended for up to a day while a worker is still training or
-    transferring weights.
+    If unset, 600, which is extended while a worker is still training or transferring weights, or
+    the round waits for a lost one; but for at most a day without any progress.
     """
-    loss_grace_period_seconds: int = Field(
-        900, ge=0, le=WEEK_SECONDS, json_schema_extra=DEPENDENT_DEFAULT
-    )
+    loss_grace_period_seconds: int | None = Field(None, ge=0, le=WEEK_SECONDS)
     """Time without a quorum after which the job fails with QuorumLost. 0 means no limit. If unset,
-    900, or a week in a job with sites."""
+    900 or the usual length of a round, whichever is longer; or a week in a job with sites."""
     workers_per_round: int | None = Field(None, ge=1, le=1000)
     """Number of workers that each round samples at random. A worker that drops out is replaced. If
     unset, all workers are selected."""
@@ -62,6 +62,13 @@ class Quorum(Model):
     def timeout_seconds(self) -> int:
         """``roundTimeoutSeconds``, or its default."""
         return self.round_timeout_seconds or _TIMEOUT_SECONDS
+
+    @property
+    def least_loss_grace_seconds(self) -> int:
+        """``lossGracePeriodSeconds``, or its default for short rounds."""
+        if self.loss_grace_period_seconds is None:
+            return _LOSS_GRACE_SECONDS
+        return self.loss_grace_period_seconds
 
     @model_validator(mode="after")
     def _check_grace(self) -> Self:

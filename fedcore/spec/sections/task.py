@@ -72,7 +72,8 @@ class ScriptSpec(Model):
     )
     """Its arguments. ``{index}``, ``{replicas}``, ``{data}`` and ``{seed}`` are replaced by the
     worker's index, the number of workers, the worker's data path, and ``spec.seed``. ``{epochs}``,
-    or with ``workload.steps``, ``{steps}`` is replaced by the length of the whole job."""
+    or with ``workload.steps``, ``{steps}`` is replaced by the length of the whole job. ``{state}``
+    is replaced by a folder that survives restarts, for caches and predictions."""
     processes: int | None = Field(None, ge=1, le=64)
     """Processes that ``torchrun`` starts for each worker, such as one per GPU. If unset, the script
     runs as one process without ``torchrun``."""
@@ -84,6 +85,10 @@ class ScriptSpec(Model):
                 "args", f"they are too long; allowed: {MAX_PARAMETER_CHARS} characters in total"
             )
         return self
+
+
+CHANGEABLE_TASK_FIELDS = ("stall_seconds", "checkpoint_seconds")
+"""The fields of `TaskSpec` that do not affect the result, and may be edited while a job runs."""
 
 
 class TaskSpec(Model):
@@ -144,6 +149,11 @@ class TaskSpec(Model):
     and restarted. It doubles after each kill. If unset, ten times the worker's longest earlier call
     and at least 60 s; but its first call, and one that keeps the CPU busy, get at least an hour or
     the round's time limit. It may be changed at any time.
+    """
+    checkpoint_seconds: float | None = Field(None, gt=0, le=WEEK_SECONDS)
+    """Time between the checkpoints that a worker writes during its training, from which it goes on
+    after a restart. If unset, 300. Where saving would take over 3% of the time, a worker saves less
+    often. It may be changed at any time, and applies from the next round on.
     """
 
     @property

@@ -58,6 +58,7 @@ class Reason(StrEnum):
     WAITING_FOR_KUEUE = "WaitingForKueue"
     INADMISSIBLE = "Inadmissible"
     CLIENT_STATE_AT_RISK = "ClientStateAtRisk"
+    TRAINING_AT_RISK = "TrainingAtRisk"
     SCHEDULING_GATED = "SchedulingGated"
     ADMITTED = "Admitted"
     READY = "Ready"

@@ -29,6 +29,9 @@ if TYPE_CHECKING:
 START_OVER = "to start over, delete the job and apply it again"
 _NEEDS_MORE_ROUNDS = "it has completed its rounds; increase spec.rounds to train further"
 
+_LONG_ROUND_SECONDS = 300
+"""From this length on, a round has a checkpoint by default."""
+
 
 def asks_to_continue(job: StoredJob) -> bool:
     """Return whether the job has ended, and has a valid spec that asks for more."""
@@ -134,6 +137,17 @@ def would_lose_client_state(job: Job) -> bool:
     reports = (job.status.result, job.status.progress)
     has_state = any(report is not None and report.workers_with_state for report in reports)
     return has_state and not keeps_client_state(job)
+
+
+def would_lose_long_training(job: Job) -> bool:
+    """Return whether the rounds have turned out long, and checkpoints go with their pods."""
+    progress = job.status.progress
+    if progress is None or keeps_client_state(job):
+        return False
+    seconds = [float(closed.seconds) for closed in progress.recent_rounds]
+    if progress.open_round is not None:
+        seconds.append(progress.open_round.seconds)
+    return max(seconds, default=0) >= _LONG_ROUND_SECONDS
 
 
 def keeps_client_state(job: Job) -> bool:

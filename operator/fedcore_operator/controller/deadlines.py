@@ -71,7 +71,7 @@ def fail_overdue_job(status: Status, job: Job, observed: Observation, now: datet
     else:
         required = count(status.quorum.required, "required worker is", "required workers are")
         message = f"only {status.quorum.present} of {required} ready,"
-    message += f" for more than {job.spec.quorum.loss_grace_period_seconds} s"
+    message += f" for more than {_loss_grace_seconds(status, job)} s"
     return fail(status, job, loss.reason, message, now)
 
 
@@ -179,7 +179,16 @@ def _quorum_loss_deadline(status: Status, job: Job) -> Deadline | None:
     # No worker can be ready without a coordinator, so then the workers are not to blame.
     if reason_of(status, ConditionType.QUORUM_MET) == Reason.COORDINATOR_UNREACHABLE:
         reason = EndReason.COORDINATOR_FAILED
-    return _deadline(reason, status.quorum.lost_since, job.spec.quorum.loss_grace_period_seconds)
+    return _deadline(reason, status.quorum.lost_since, _loss_grace_seconds(status, job))
+
+
+def _loss_grace_seconds(status: Status, job: Job) -> int:
+    """Return for how long the job may lack its quorum. By default, long rounds extend that."""
+    quorum = job.spec.quorum
+    if quorum.loss_grace_period_seconds is not None:
+        return quorum.loss_grace_period_seconds
+    reported = 0 if status.progress is None else status.progress.loss_grace_seconds
+    return max(quorum.least_loss_grace_seconds, reported)
 
 
 def _deadline(reason: EndReason, since: datetime | None, seconds: int | None) -> Deadline | None:

@@ -29,7 +29,11 @@ from fedcore_operator.api.conditions import (
 from fedcore_operator.api.job import Job
 from fedcore_operator.controller.admission import pod_refusal
 from fedcore_operator.controller.bad_nodes import suspect_node
-from fedcore_operator.controller.continuation import resumption, would_lose_client_state
+from fedcore_operator.controller.continuation import (
+    resumption,
+    would_lose_client_state,
+    would_lose_long_training,
+)
 from fedcore_operator.controller.deadlines import next_deadline
 from fedcore_operator.controller.pending_pods import (
     coordinator_problem,
@@ -252,6 +256,10 @@ def _past_problems(job: Job, settings: OperatorSettings) -> Iterator[JobProblem]
     if job.queue is not None and would_lose_client_state(job) and not is_finished(status):
         message = "each return to the queue resets the client state, which changes the result"
         yield JobProblem(reason=Reason.CLIENT_STATE_AT_RISK, message=message)
+
+    if would_lose_long_training(job) and not is_finished(status):
+        message = "a worker that loses its pod repeats its whole round"
+        yield JobProblem(reason=Reason.TRAINING_AT_RISK, message=message)
 
     was_restarted = status.coordinator.restarts or status.coordinator.disruptions
     if was_restarted and not keeps_checkpoints(job) and not is_finished(status):

@@ -27,7 +27,11 @@ from fedcore_operator.api.conditions import (
     reason_of,
 )
 from fedcore_operator.api.job import Job
-from fedcore_operator.controller.continuation import keeps_client_state, would_lose_client_state
+from fedcore_operator.controller.continuation import (
+    keeps_client_state,
+    would_lose_client_state,
+    would_lose_long_training,
+)
 from fedcore_operator.controller.restarts import describe_exit
 from fedcore_operator.resources.checkpoint_volume import keeps_checkpoints
 
@@ -63,6 +67,7 @@ def job_events(job: Job, before: Status, after: Status) -> tuple[KubeEvent, ...]
         *_start(before, after),
         *_switch(before, after, ConditionType.QUEUED),
         *_client_state(job, before, after),
+        *_long_rounds(job, before, after),
         *_restarts(job, before, after),
         *_quorum(before, after),
         *_round(before, after),
@@ -178,6 +183,15 @@ def _client_state(job: Job, before: Status, after: Status) -> Iterator[KubeEvent
     if not was_known and would_lose_client_state(replace(job, status=after)):
         message = "a preemption would reset the client state; use workers.stateClaimTemplate"
         yield KubeEvent("Warning", str(Reason.CLIENT_STATE_AT_RISK), message)
+
+
+def _long_rounds(job: Job, before: Status, after: Status) -> Iterator[KubeEvent]:
+    """Warn as soon as a job without volumes turns out to have long rounds."""
+    was_known = would_lose_long_training(replace(job, status=before))
+    is_known = would_lose_long_training(replace(job, status=after))
+    if is_known and not was_known and not is_finished(after):
+        message = "a worker that loses its pod repeats its round; use workers.stateClaimTemplate"
+        yield KubeEvent("Warning", str(Reason.TRAINING_AT_RISK), message, _key(after))
 
 
 def _restarts(job: Job, before: Status, after: Status) -> Iterator[KubeEvent]:

@@ -185,6 +185,8 @@ def _progress_status(poll: ProgressPoll) -> ProgressStatus:
         accepted=_limit_count(progress.accepted),
         registered=_limit_count(progress.registered),
         sites=format_indexes(progress.sites),
+        # Rounded, because the estimate of a first round changes with each report.
+        loss_grace_seconds=math.ceil(progress.loss_grace_seconds / 300) * 300,
         late=_limit_count(progress.late),
         workers_with_state=_limit_count(progress.workers_with_state),
         **metric_fields(format_metrics(progress.metrics, progress.main_metric)),

@@ -195,6 +195,20 @@ def lost(seconds):
             None,
             id="no limit for a lost quorum",
         ),
+        pytest.param(
+            [],
+            lost(3600) | {"progress": {"lossGraceSeconds": 3600}},
+            {},
+            None,
+            id="long rounds extend the default",
+        ),
+        pytest.param(
+            [],
+            lost(3660) | {"progress": {"lossGraceSeconds": 3600}},
+            {},
+            "QuorumLost",
+            id="but only by a round",
+        ),
     ],
 )
 def test_fail_overdue_job(pods, fields, changes, reason):

@@ -31,6 +31,7 @@ def test_all_fields():
         "accepted": 2,
         "registered": 4,
         "sites": "2",
+        "lossGraceSeconds": 0,
         "late": 3,
         "workersWithState": 0,
         "accuracy": "0.9623",

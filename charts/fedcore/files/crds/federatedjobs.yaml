@@ -97,7 +97,7 @@ spec:
                         pattern: ^([A-Za-z0-9_][-A-Za-z0-9_.]*/)*[A-Za-z0-9_][-A-Za-z0-9_.]*\.py$
                         maxLength: 256
                       args:
-                        description: Its arguments. ``{index}``, ``{replicas}``, ``{data}`` and ``{seed}`` are replaced by the worker's index, the number of workers, the worker's data path, and ``spec.seed``. ``{epochs}``, or with ``workload.steps``, ``{steps}`` is replaced by the length of the whole job.
+                        description: Its arguments. ``{index}``, ``{replicas}``, ``{data}`` and ``{seed}`` are replaced by the worker's index, the number of workers, the worker's data path, and ``spec.seed``. ``{epochs}``, or with ``workload.steps``, ``{steps}`` is replaced by the length of the whole job. ``{state}`` is replaced by a folder that survives restarts, for caches and predictions.
                         type: array
                         maxItems: 64
                         default: []
@@ -147,6 +147,12 @@ spec:
                     type: integer
                     minimum: 1
                     maximum: 31536000
+                  checkpointSeconds:
+                    description: Time between the checkpoints that a worker writes during its training, from which it goes on after a restart. If unset, 300. Where saving would take over 3% of the time, a worker saves less often. It may be changed at any time, and applies from the next round on.
+                    type: number
+                    maximum: 604800
+                    minimum: 0
+                    exclusiveMinimum: true
                 x-kubernetes-validations:
                 - message: set exactly one of entrypoint, script and analysis
                   rule: '[has(self.entrypoint), has(self.script), has(self.analysis)].exists_one(given, given)'
@@ -755,7 +761,7 @@ spec:
                     description: 'Time that a round waits for the remaining workers after reaching its quorum.
 
 
-                      If unset, it waits for all live workers until ``roundTimeoutSeconds``. A worker that has missed that limit and is still busy gets a quarter of the time to quorum, at least 1 s.'
+                      If unset, it waits for all live workers until ``roundTimeoutSeconds``. A worker that has missed that limit and is still busy gets a quarter of the time to quorum, at least 1 s. A lost worker is waited for once, for as long as a round usually takes.'
                     type: integer
                     minimum: 0
                     maximum: 3600
@@ -763,12 +769,12 @@ spec:
                     description: 'Time limit for a round. If there is no quorum by then, the round continues and ``lossGracePeriodSeconds`` starts counting.
 
 
-                      If unset, 600, which is extended for up to a day while a worker is still training or transferring weights.'
+                      If unset, 600, which is extended while a worker is still training or transferring weights, or the round waits for a lost one; but for at most a day without any progress.'
                     type: integer
                     minimum: 1
                     maximum: 604800
                   lossGracePeriodSeconds:
-                    description: Time without a quorum after which the job fails with QuorumLost. 0 means no limit. If unset, 900, or a week in a job with sites.
+                    description: Time without a quorum after which the job fails with QuorumLost. 0 means no limit. If unset, 900 or the usual length of a round, whichever is longer; or a week in a job with sites.
                     type: integer
                     minimum: 0
                     maximum: 604800
@@ -1784,6 +1790,10 @@ spec:
                     description: Indexes of the live workers that belong to sites.
                     type: string
                     maxLength: 4096
+                  lossGraceSeconds:
+                    description: For how long the coordinator would wait for a lost quorum, rounded up to five minutes.
+                    type: integer
+                    minimum: 0
                   late:
                     description: Number of late updates since the coordinator's last start.
                     type: integer
@@ -2021,7 +2031,7 @@ spec:
                   absences:
                     description: Sentences about the workers whose data is missing from the model, or underrepresented.
                     type: array
-                    maxItems: 2
+                    maxItems: 3
                     items:
                       type: string
                       maxLength: 512

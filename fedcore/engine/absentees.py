@@ -1,0 +1,53 @@
+"""The lost workers for which the open round waits. `fedcore.engine.patience` says for how long."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from fedcore.engine.round import Answered
+from fedcore.engine.workload import PlannedWork, training_limit
+
+if TYPE_CHECKING:
+    from fedcore.engine.round import Round
+    from fedcore.engine.state import SharedState
+
+
+def patience_for_round(state: SharedState, now: float) -> dict[int, float]:
+    """Return until when the open round waits for each worker that was lost, whether back or not."""
+    current = state.open_round
+    if current is None:
+        return {}
+    deadlines = {}
+    for index, deadline in state.patience_deadlines(now).items():
+        end = min(deadline, _end_of_training_time(current, index))
+        if now < end and _is_needed(state, current, index):
+            deadlines[index] = end
+    return deadlines
+
+
+def awaited_absentees(state: SharedState, now: float) -> dict[int, float]:
+    """Return until when the open round waits for each worker that is not back yet."""
+    deadlines = patience_for_round(state, now)
+    return {index: end for index, end in deadlines.items() if state.members.live_at(index) is None}
+
+
+def _is_needed(state: SharedState, current: Round, index: int) -> bool:
+    """Return whether a worker still has something to contribute to the round."""
+    participant = current.participants.get(index)
+    if participant is None:
+        return True  # it was lost before the round opened
+    if index in current.stalled:
+        return False
+    # With secure aggregation, an accepted answer only offers keys, and the update is still to come.
+    if participant.answered is Answered.ACCEPTED:
+        return state.spec.masking is not None
+    return participant.answered is None
+
+
+def _end_of_training_time(current: Round, index: int) -> float:
+    """Return when the policy ``balanced`` would stop a worker; infinite if it would not."""
+    limit = current.train_limit(index)
+    if limit is None and current.median_train_seconds is not None:
+        limit = training_limit(PlannedWork(), current.median_train_seconds)  # it has no plan yet
+    return math.inf if limit is None else current.opened_at + limit
