@@ -52,6 +52,7 @@ nav:
           - Write your own algorithm: guides/strategies.md
           - Add differential privacy: guides/differential-privacy.md
           - Speed up a job with slow workers: guides/slow-workers.md
+          - See what a failure costs: guides/failures.md
           - Handle outliers and hung workers: guides/unreliable-workers.md
           - Train over a slow link: guides/compression.md
       - For study organizers:

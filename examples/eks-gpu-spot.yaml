@@ -7,5 +7,9 @@ spec:
   profile: gpu-spot
   rounds: 20
   task: {entrypoint: "fedcore.tasks.mnist:task"}
-  workers: {replicas: 4}
+  workers:
+    replicas: 4
+    stateClaimTemplate:     # a worker that loses its node goes on from its checkpoint
+      spec:
+        resources: {requests: {storage: 10Gi}}
   quorum: {percent: 75, lossGracePeriodSeconds: 1800}     # spot capacity may be missing for a while

@@ -5,8 +5,18 @@ from __future__ import annotations
 import math
 import threading
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from fedcore.protocol.messages import HeartbeatReply, OrderKind
+from fedcore.tasks.checkpoints import Checkpoints
+
+
+class SavedProgress(NamedTuple):
+    """How far a training had come at a checkpoint."""
+
+    done: float = 0.0
+    seconds: float = 0.0
+    """The time of its training, in all processes."""
 
 
 @dataclass(slots=True)
@@ -26,6 +36,13 @@ class Activity:
     superseded: threading.Event = field(default_factory=threading.Event)
     """Set when the result is no longer needed."""
     ended: threading.Event = field(default_factory=threading.Event)
+    checkpoints: Checkpoints = field(default_factory=Checkpoints)
+    checkpoint_requests: int = 0
+    """How often a checkpoint has been asked for, because the worker is about to stop."""
+    resumed: SavedProgress = field(default_factory=SavedProgress)
+    """The checkpoint from which this process has gone on."""
+    saved: SavedProgress = field(default_factory=SavedProgress)
+    """The latest checkpoint."""
 
     def report(self, done: float) -> None:
         """Note the progress that the task reports."""

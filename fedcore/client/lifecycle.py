@@ -19,8 +19,9 @@ from fedcore.aggregation.codecs.codec import PLAIN, SealedUpdate
 from fedcore.aggregation.codecs.quantization import Quantization
 from fedcore.aggregation.tensors.update import ModelBytes, Update
 from fedcore.aggregation.tensors.validation import Rejected
+from fedcore.client.array_file import read_array
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.state import StateStore, read_array
+from fedcore.client.state import StateStore
 from fedcore.client.task_profile import read_notes
 from fedcore.protocol.messages import MAX_REASON_CHARS, OrderKind
 from fedcore.protocol.reasons import Rejection

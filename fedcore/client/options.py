@@ -168,7 +168,8 @@ class WorkerOptions(_Safeguards):
     """Slow down training by this factor, to simulate a slow machine."""
     unreachable_seconds: float = Field(600.0, gt=0)
     """How long to retry when the coordinator does not respond. The default is longer than it takes
-    to move its pod to another node."""
+    to move its pod to another node. A worker always finishes its training, and then keeps trying
+    for at least as long as that has taken."""
     stop_seconds: float = Field(20.0, ge=0)
     """Maximum time for the task to return once it has been told to stop."""
     drain_seconds: float = Field(0.0, ge=0)

@@ -42,7 +42,7 @@ class Cutoff:
         self._min_fraction = work.min_fraction or 1.0
         self._activity = activity
         self._clock = clock
-        self._began = clock()
+        self._began = clock() - activity.resumed.seconds
         self._previous_done = 0.0
         self._was_reached = False
 
@@ -55,6 +55,9 @@ class Cutoff:
             If its reports are not fractions of the work, so that its weight would be wrong.
         """
         done = self._activity.done
+        # The first batch after a restart has begun at the checkpoint.
+        if self._previous_done < self._activity.resumed.done <= done:
+            self._previous_done = self._activity.resumed.done
         batch_fraction = done - self._previous_done
         self._previous_done = done
         if batch_fraction < 0 or self._activity.has_overshot:

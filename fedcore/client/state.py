@@ -8,30 +8,18 @@ coordinator knows whether that update made it into a global model, and says so i
 from __future__ import annotations
 
 import os
-from itertools import chain
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, NamedTuple
 
-import numpy as np
-import xxhash
-
-from fedcore._util.files.scratch import copy_into, in_pieces, view_file
-from fedcore._util.files.sync import write_atomically
 from fedcore.aggregation.tensors.errors import WeightsFormatError
-from fedcore.aggregation.tensors.weights_file import WeightsFile, encode_header
+from fedcore.client.array_file import read_arrays, write_arrays
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
     from pathlib import Path
 
-    from fedcore.aggregation.tensors.weights_file import Array
     from fedcore.tasks.task import Weights
 
 _PENDING_SUFFIX = "pending"
 _COMMITTED_SUFFIX = "safetensors"
-_CHECKSUM = "checksum"
-"""Name of the tensor that holds the file's XXH3 checksum. The checksum is computed with this tensor
-set to zero."""
-_CHECKSUM_BYTES = 8
 _MAX_COMMITTED = 2
 """Number of committed snapshots to keep. A restarted coordinator may go back one step, to an older
 checkpoint."""
@@ -62,21 +50,7 @@ class StateStore:
 
         The arrays may have any shape, and any dtype that can be averaged.
         """
-        checksum = np.zeros(_CHECKSUM_BYTES, np.uint8)
-        tensors = {name: np.asarray(array) for name, array in arrays.items()}
-        tensors[_CHECKSUM] = checksum
-        layout, header = encode_header(tensors)
-
-        def parts() -> Iterator[memoryview]:
-            yield memoryview(header)
-            for tensor in layout.tensors:
-                yield from in_pieces(_bytes_of(tensors[tensor.name]))
-
-        # The file contains its own checksum as a tensor. The first pass over `parts` hashes the
-        # file while that tensor is zero and fills it in; the second pass writes the file.
-        checksum.data[:] = _hash(parts())
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_atomically(self._path(round_number, pending=True), parts(), mode=0o600)
+        write_arrays(self._path(round_number, pending=True), arrays)
 
     def discard_after(self, counted: int, *, has_state: bool = False) -> list[ClientSnapshot]:
         """Delete the snapshots of rounds after ``counted``, and return the others, oldest first.
@@ -147,16 +121,12 @@ class StateStore:
         WeightsFormatError
             The file is damaged.
         """
-        path = self._path(round_number, pending=pending)
-        try:
-            file = WeightsFile(cast("bytearray", view_file(path)))
-            if _is_intact(file):
-                return {name: array for name, array in file.tensors().items() if name != _CHECKSUM}
-        except WeightsFormatError:
-            pass
-        raise WeightsFormatError(
-            f"the client state of round {round_number} is damaged; restore the state directory"
-        )
+        arrays = read_arrays(self._path(round_number, pending=pending))
+        if arrays is None:
+            raise WeightsFormatError(
+                f"the client state of round {round_number} is damaged; restore the state directory"
+            )
+        return arrays
 
     def commit(self, round_number: int) -> None:
         """Mark a pending snapshot as counted, and delete those that are no longer needed."""
@@ -170,34 +140,3 @@ class StateStore:
     def _path(self, round_number: int, *, pending: bool) -> Path:
         suffix = _PENDING_SUFFIX if pending else _COMMITTED_SUFFIX
         return self._folder / f"{round_number:06d}.{suffix}"
-
-
-def read_array(array: Array) -> Array:
-    """Return a writable copy of an array of a snapshot, with the same shape and dtype."""
-    copy = np.empty_like(array, order="C")
-    copy_into(_bytes_of(copy), _bytes_of(array))
-    return copy
-
-
-def _bytes_of(array: Array) -> memoryview:
-    return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
-
-
-def _hash(parts: Iterable[memoryview]) -> bytes:
-    digest = xxhash.xxh3_64()
-    for part in parts:
-        digest.update(part)
-    return digest.digest()
-
-
-def _is_intact(file: WeightsFile) -> bool:
-    """Return whether a snapshot matches its checksum."""
-    if _CHECKSUM not in file.layout.indices:
-        return False
-    tensor = file.layout.tensor(_CHECKSUM)
-    body = file.body
-    start = file.layout.header_bytes + tensor.offset
-    stop = start + tensor.nbytes
-    zeros = memoryview(bytes(tensor.nbytes))
-    hashed_parts = chain(in_pieces(body[:start]), [zeros], in_pieces(body[stop:]))
-    return body[start:stop] == _hash(hashed_parts)

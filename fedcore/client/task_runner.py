@@ -44,6 +44,7 @@ from fedcore.protocol.causes import Decline
 from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, Order, OrderKind, UpdateReport
 from fedcore.tasks.batches import scale_steps
+from fedcore.tasks.checkpoints import Checkpoints
 from fedcore.tasks.client_methods import call_method, find_methods, prefer_in_place
 from fedcore.tasks.context import Context, creating_task, planned_work
 from fedcore.tasks.errors import (
@@ -436,6 +437,8 @@ class TaskRunner:
             config=config,
             time_is_up=None if cutoff is None else cutoff.is_reached,
             steps=self._local_steps and scale_steps(self._local_steps, epochs),
+            # A private training is charged for each attempt, and begins again after a restart.
+            checkpoints=activity.checkpoints if private is None else Checkpoints(),
         )
 
         began = time.monotonic()
@@ -451,7 +454,7 @@ class TaskRunner:
                 declined = Decline.permanent(reason).text
                 return None, _report(order, evaluated=None, samples=0, declined=declined)
         slowdown.wait()  # pauses only if a slow machine is simulated
-        seconds = time.monotonic() - began
+        seconds = activity.resumed.seconds + time.monotonic() - began
 
         # Write the trained weights to the file, unless the task was superseded: it may then have
         # returned anything.

@@ -38,6 +38,7 @@ from fedcore.sandbox.messages import (
     TaskFailure,
     TaskProgress,
 )
+from fedcore.tasks.checkpoints import Checkpoints, StateGetter
 from fedcore.tasks.client_methods import call_method, find_methods
 from fedcore.tasks.context import Context, creating_task
 from fedcore.tasks.disclosure_thresholds import DatasetRules
@@ -69,9 +70,10 @@ class _ProgressRelay:
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
         self._process_id = os.getpid()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a task may report while it collects its state
         self._unsent = TaskProgress()
         self._due_at = math.inf
+        self._next_offer_at = -math.inf
         self.demand = TaskDemand(superseded=False)
 
     def __enter__(self) -> None:
@@ -97,7 +99,22 @@ class _ProgressRelay:
         # This is never put off, because a repeated training has to stop at the same batch.
         self._unsent.can_stop = True
         self.flush()
-        return self.demand.time_is_up
+        return self.demand.time_is_up or self.demand.superseded  # the latter may be news too
+
+    def offer_checkpoint(self, get_state: StateGetter) -> bool:
+        """Send the task's state if the worker wants it, and return whether it was saved."""
+        # A worker that is stopping wants it at once.
+        is_too_soon = time.monotonic() < self._next_offer_at and not self.demand.superseded
+        if is_too_soon or os.getpid() != self._process_id:
+            return False
+        with self._lock:
+            self._unsent.offers_checkpoint = True
+            self._send({})
+            if self.demand.wants_checkpoint:
+                self._due_at = math.inf  # the worker expects no report until it has the state
+                self._send({"checkpoint": get_state()})
+        self._next_offer_at = time.monotonic() + _PROGRESS_SECONDS
+        return self.demand.has_saved
 
     def flush(self) -> None:
         self._exchange(early_by=_PROGRESS_SECONDS)
@@ -108,11 +125,15 @@ class _ProgressRelay:
             return
         with self._lock:
             if time.monotonic() + early_by >= self._due_at:
-                channel.send(self._connection, self._unsent, {})
-                text, _ = channel.receive(self._connection, 0, {})
-                self.demand = TaskDemand.model_validate_json(text)
-                self._unsent = TaskProgress()
-                self._due_at = time.monotonic() + _PROGRESS_SECONDS
+                self._send({})
+
+    def _send(self, arrays: ArrayGroups) -> None:
+        """Send what the task has reported, and wait for the worker's demand."""
+        channel.send(self._connection, self._unsent, arrays)
+        text, _ = channel.receive(self._connection, 0, {})
+        self.demand = TaskDemand.model_validate_json(text)
+        self._unsent = TaskProgress()
+        self._due_at = time.monotonic() + _PROGRESS_SECONDS
 
 
 class TaskServer:
@@ -192,6 +213,7 @@ class TaskServer:
             private=steps,
             extra=arrays["extra"],
             time_is_up=self._progress.time_is_up if may_stop else None,
+            checkpoints=Checkpoints(arrays["checkpoint"], self._progress.offer_checkpoint),
         )
         samples = None if self._profile.samples_unknown else self._profile.samples
         try:

@@ -1,8 +1,9 @@
 """What a worker and its child say to each other.
 
 The worker sends a `TaskCall`. The child answers with any number of `TaskProgress`, each of which
-gets a `TaskDemand`, and then with a `TaskAnswer` or a `TaskFailure`. The child may be hostile, so
-each of its fields has a type and a bound.
+gets a `TaskDemand`, and then with a `TaskAnswer` or a `TaskFailure`. If a demand asks for a
+checkpoint, the child's next message is a `TaskProgress` with its arrays. The child may be hostile,
+so each of its fields has a type and a bound.
 """
 
 from typing import Annotated, Any, Literal, TypeAlias
@@ -42,6 +43,9 @@ class TaskDemand(_ChildMessage):
 
     superseded: bool
     time_is_up: bool = False
+    wants_checkpoint: bool = False
+    has_saved: bool = False
+    """Whether the checkpoint that the child has just sent is on disk."""
 
 
 class TaskProgress(_ChildMessage):
@@ -52,6 +56,7 @@ class TaskProgress(_ChildMessage):
     done: float | None = Field(None, ge=0)
     can_stop: bool = False
     """Whether the task has called `fedcore.tasks.Work.time_is_up`."""
+    offers_checkpoint: bool = False
 
 
 class TaskFailure(_ChildMessage):

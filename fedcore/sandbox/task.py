@@ -156,7 +156,7 @@ class IsolatedTask:
 
     def train(self, weights: Weights, work: Work, name: str = "train") -> Trained:
         """Call a method. Results of the same shape and dtype are written over ``weights``."""
-        groups = {"weights": weights, "extra": work.extra}
+        groups = {"weights": weights, "extra": work.extra, "checkpoint": work.checkpoints.restore()}
         steps = work.private
         private = None
         if steps is not None:
@@ -272,7 +272,21 @@ class IsolatedTask:
             demand = TaskDemand(superseded=is_superseded)
             if reply.can_stop and work.time_is_up is not None:
                 demand.time_is_up = work.time_is_up()
+            if reply.offers_checkpoint:
+                demand.has_saved = work.checkpoints.offer(self._fetch_checkpoint)
             channel.send(connection, demand, {})
+
+    def _fetch_checkpoint(self) -> Weights:
+        """Ask the child for the state that it has offered: arrays of any shape and dtype."""
+        connection = self._process.connection
+        channel.send(connection, TaskDemand(superseded=False, wants_checkpoint=True), {})
+        text, arrays = channel.receive(connection, self._process.limits.memory_bytes, {})
+        reply = REPLY.validate_json(text)
+        if isinstance(reply, TaskFailure):
+            _raise_failure(reply)
+        if not isinstance(reply, TaskProgress):
+            raise ValueError("it does not send the checkpoint that it has offered")  # noqa: TRY004 - a breach of the protocol
+        return arrays["checkpoint"]
 
     def _reject(self, problem: str) -> NoReturn:
         self._process.kill()

@@ -25,6 +25,7 @@ A task defines a worker's data and how it trains and evaluates a model.
   state
 - `DatasetRules`: part of the context: the columns and thresholds that a site has set for its data
 - `Work`: argument of ``train``: epochs, seed, round, progress
+- `Checkpoints`: part of it: lets a loop of your own survive a restart within a round
 - `Trained`: result of ``train``
 - `Evaluated`: result of ``evaluate``
 - `TorchTask`: a complete task from a PyTorch module, an optimizer, a loss and data
@@ -53,6 +54,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from fedcore.tasks.batches import Batches
+from fedcore.tasks.checkpoints import Checkpoints
 from fedcore.tasks.client_methods import client_method
 from fedcore.tasks.context import Context
 from fedcore.tasks.disclosure_thresholds import DatasetRules
@@ -92,6 +94,7 @@ from fedcore.tasks.task import (
 
 __all__ = [
     "Batches",
+    "Checkpoints",
     "Context",
     "DatasetRules",
     "DeclinedError",

@@ -43,6 +43,12 @@ class GradientRule:
         """Return the term of the loss that `correct` has added the gradient of."""
         return 0.0
 
+    def save(self) -> Any:
+        """Return what the rule has learned from the round's steps so far, as a JSON value."""
+
+    def restore(self, saved: Any) -> None:
+        """Go on from a result of `save`."""
+
     def finish(self) -> Weights:
         """End the round, and return any arrays, of any shape and dtype, to send with the model."""
         return {}
@@ -137,6 +143,15 @@ class LocalRound:
         # The last report of a round that was stopped gives its update's weight, so it must stand.
         if not self.counts_steps and not self.was_stopped:
             self._report()
+
+    def save_rules(self) -> list[Any]:
+        """Return the rules' part of a checkpoint, as JSON values."""
+        return [rule.save() for rule in self._rules]
+
+    def restore_rules(self, saved: Sequence[Any]) -> None:
+        """Go on from a result of `save_rules`."""
+        for rule, state in zip(self._rules, saved, strict=True):
+            rule.restore(state)
 
     def finish(self) -> Weights:
         """Return the arrays, of any shape and dtype, that the rules send with the model."""

@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeAlias
 from numpy.typing import ArrayLike, NDArray
 
 from fedcore.metrics.statistic import Statistic
+from fedcore.tasks.checkpoints import Checkpoints
 from fedcore.tasks.private_steps import PrivateSteps  # noqa: TC001 - as above
 
 Weights: TypeAlias = dict[str, NDArray[Any]]
@@ -125,9 +126,9 @@ class Finishes(Protocol):
         """Use the final model: save it in `Context.state_dir`, or write predictions, for example.
 
         This method is called on each live worker after the last round, and must return within
-        ``quorum.roundTimeoutSeconds``. If it raises, the job still succeeds, and its summary names
-        the worker. It is called again if the worker restarts before it returns or if ``rounds`` is
-        increased meanwhile, so replace files instead of appending to them.
+        ``quorum.roundTimeoutSeconds``, or by default within an hour. If it raises, the job still
+        succeeds, and its summary names the worker. It is called again if the worker restarts before
+        it returns or if ``rounds`` is increased meanwhile, so replace files instead of appending.
 
         Parameters
         ----------
@@ -282,6 +283,8 @@ class Work:
         With ``workload.steps``: the number of optimizer steps, which replaces ``epochs``. A task
         declares that it heeds this with the attribute ``counts_steps = True``. A site counts
         the rows in a step by the attribute ``batch_size``, or as 1 without it.
+    checkpoints : Checkpoints
+        Saves the state of a long training, so that a restarted worker goes on from there.
     """
 
     epochs: float
@@ -294,6 +297,7 @@ class Work:
     config: Mapping[str, Any] = field(default_factory=dict)
     time_is_up: Callable[[], bool] | None = None
     steps: int | None = None
+    checkpoints: Checkpoints = field(default_factory=Checkpoints)
 
     @property
     def may_stop_early(self) -> bool:

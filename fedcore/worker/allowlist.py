@@ -51,7 +51,7 @@ HELLO = frozenset(
 _FAILURES = {"declined", "rejection", "baseline_problem", "warnings", "replaced_buffers"}
 _CLIENT_STATE = {"has_state", "lost_state", "skipped_rest"}
 _EPSILONS = {"epsilon", "claimed_epsilon"}
-_WORK = {"seconds", "fraction", "whole_epochs"}
+_WORK = {"seconds", "fraction", "whole_epochs", "rare_checkpoints"}
 MASKED_REPORT = frozenset(
     {"base", *_COUNTS, *_FAILURES, *_CLIENT_STATE, *_EPSILONS, *_WORK, "scores", "sum"}
 )

@@ -16,6 +16,7 @@ from fedcore.simulation.baselines.trainer import BaselineTrainer
 from fedcore.simulation.runner import SimulatedClients
 from fedcore.tasks.project_lookup import is_script
 from fedcore.worker.contract import keep_contract
+from fedcore.worker.saved_work.store import SavedWork, WorkOnDisk
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -40,6 +41,7 @@ class WorkerAssembly:
     protection: Protection
     """The protocol that decides in what form the client's updates leave the worker."""
     baselines: BaselineTrainer | None
+    saved_work: SavedWork
     options_in_effect: list[Option]
     """The options of the job and of the worker. Each request of a strategy must be compatible with
     them."""
@@ -138,6 +140,15 @@ def assemble(
     runner = create_runner(create_task, welcome, options, state_dir, round_sample_count)
     client = Client(runner, upload, state_dir)
 
+    # 4. Saved work is used only by a process for which all of this is the same.
+    def identify() -> object:
+        abilities = client.abilities
+        code = [options.entrypoint, gate.identify_code()]
+        data = [options.data_dir, abilities.samples, abilities.eval_samples, abilities.fingerprint]
+        return [welcome.run_id, welcome.terms, upload.clip_norm, code, data]
+
+    saved_work = WorkOnDisk(state_dir, identify, keeps_updates=options.policy is None)
+
     def evaluate(order: Order, file: WeightsFile) -> dict[int, UpdateReport]:
         return {welcome.index: client.evaluate(order, file.copy())}
 
@@ -147,7 +158,7 @@ def assemble(
             create_task, welcome, options, evaluate, state_dir, write_comparison
         )
     return WorkerAssembly(
-        client, upload, protection, baselines, options_in_effect(welcome, options)
+        client, upload, protection, baselines, saved_work, options_in_effect(welcome, options)
     )
 
 
@@ -163,5 +174,5 @@ def _assemble_simulation(
     if welcome.baselines:
         baselines = BaselineTrainer(create_task, welcome, options, clients.evaluate_each)
     return WorkerAssembly(
-        clients, upload, Protection(), baselines, options_in_effect(welcome, options)
+        clients, upload, Protection(), baselines, SavedWork(), options_in_effect(welcome, options)
     )

@@ -13,6 +13,7 @@ from fedcore.client.exit_status import ExitReason
 from fedcore.client.protection import Protection
 from fedcore.metrics.pooling import without_histograms
 from fedcore.protocol.causes import Departure, DepartureCause
+from fedcore.tasks.code_digest import hash_code
 from fedcore.worker import allowlist
 
 if TYPE_CHECKING:
@@ -53,6 +54,13 @@ class Gate:
     def open(self, protection: Protection) -> None:
         """Prepare for requests. The worker holds the lock of its state directory by now."""
         self._protection = protection
+
+    def identify_code(self) -> object:
+        """Return a JSON value that changes if the task's code does."""
+        try:
+            return hash_code(self._options.entrypoint, self._options.job_dir)
+        except ValueError:
+            return None  # the task's own import reports a file that cannot be read
 
     def limit_abilities(self, abilities: Abilities) -> Abilities:
         """Return what the worker registers with."""

@@ -75,9 +75,10 @@ class HeartbeatThread:
             activity.ended.set()
 
     def hurry_work(self) -> None:
-        """Let the current activity end early, if it may do partial work."""
+        """Let the current activity save its state, and end early if it may do partial work."""
         with self._changed:
-            if self._activity is not None:
+            if self._activity is not None and not self._activity.is_hurried:
+                self._activity.checkpoint_requests += 1
                 self._activity.is_hurried = True
 
     def stop_work(self) -> None:
@@ -85,6 +86,7 @@ class HeartbeatThread:
         with self._changed:
             self._stopping = True
             if self._activity is not None:
+                self._activity.checkpoint_requests += 1  # first, so that it saves, then stops
                 self._activity.superseded.set()
 
     def close(self) -> None:
@@ -148,7 +150,9 @@ class HeartbeatThread:
             if activity.round is None or activity.superseded.is_set():
                 self._session.ping()
                 return interval
-            reply = self._session.heartbeat(activity.round, activity.done, wait=True)
+            reply = self._session.heartbeat(
+                activity.round, activity.done, wait=True, saved=activity.saved.done
+            )
         except SessionLostError as error:
             self._session.renew(error.session)
             return _MIN_INTERVAL_SECONDS

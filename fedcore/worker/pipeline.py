@@ -87,6 +87,7 @@ class OrderPipeline:
         self._upload = assembly.upload
         self._protection = assembly.protection
         self._baselines = assembly.baselines
+        self._saved_work = assembly.saved_work
         self._options_in_effect = assembly.options_in_effect
         self._gate = gate
         self._session = session
@@ -149,7 +150,9 @@ class OrderPipeline:
 
             # 3. Admit: the gate and then the protection may refuse the order, or change it.
             admitted, answer = self._gate.admit(order, _body_of(model), request)
-            # The gate returns an answer if it has stored one for the same order earlier.
+            # A site's gate returns an answer if it has stored one for the same order. Any other
+            # worker keeps its own.
+            answer = answer or self._saved_work.recall(admitted)
             if answer is not None:
                 answer = self._reuse_stored(admitted, answer, model, request)
                 has_run_task = False
@@ -248,7 +251,7 @@ class OrderPipeline:
         model: WeightsFile | None,
         request: RequestFile | None,
     ) -> Contribution:
-        """Return an answer that the gate has stored earlier, ready to be sent again."""
+        """Return an answer that was stored earlier, ready to be sent again."""
         log_event("resubmit", round=order.round)
         if model is None:
             return stored
@@ -257,7 +260,7 @@ class OrderPipeline:
         if stored.weights is None or self._protection.codec is None:
             return stored
 
-        # The gate stores plain weights, so they have to be encoded for the masks again. The update
+        # The weights were stored plain, so they have to be encoded for the masks again. The update
         # is their difference from the file that the task has started with.
         base = model if request is None else request.blank_reply()
         update = Update(
@@ -301,7 +304,11 @@ class OrderPipeline:
             return None
         action = describe_training(request)
         try:
-            with self._watching(action, order, activity):
+            with (
+                self._session.training(),
+                self._saved_work.checkpointing(order, activity),
+                self._watching(action, order, activity),
+            ):
                 # The task overwrites this file with its result.
                 file = model if request is None else request.blank_reply()
                 answer = self._client.train(order, file, activity, request)
@@ -312,14 +319,17 @@ class OrderPipeline:
                 return None
             self._observer.training_ended("failed")
             raise
-        if answer is not None and not answer.report.declined:
-            self._observer.training_ended(
-                "submitted",
-                epochs=answer.report.fraction * self._epochs(order),
-                seconds=answer.report.seconds,
-                loss=answer.report.train_loss,
-            )
-        return answer
+        if answer is None or answer.report.declined:
+            return answer
+        self._observer.training_ended(
+            "submitted",
+            epochs=answer.report.fraction * self._epochs(order),
+            seconds=answer.report.seconds,
+            loss=answer.report.train_loss,
+        )
+        if not self._saved_work.has_rare_checkpoints:
+            return answer
+        return replace(answer, report=answer.report.model_copy(update={"rare_checkpoints": True}))
 
     def _epochs(self, order: Order) -> float:
         """Return the epochs of an order; 0 if the job counts steps."""
@@ -362,7 +372,10 @@ class OrderPipeline:
         # recorded, because it counts as a failed request.
         if activity.superseded.is_set() and not answer.report.declined:
             return answer
-        return self._gate.settle(order, answer)
+        answer = self._gate.settle(order, answer)
+        if order.kind is OrderKind.TRAIN:
+            self._saved_work.keep(order, answer)
+        return answer
 
     def _abandon(self, order: Order, activity: Activity) -> None:
         """Report how far superseded work has got, unless the worker is stopping."""
@@ -393,6 +406,7 @@ class OrderPipeline:
         # would be rejected again.
         if reply.result == Result.REJECTED:
             self._last_update = None
+            self._saved_work.forget_update()
             self._protection.forget()
         log_event(
             "update",

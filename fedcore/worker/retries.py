@@ -1,12 +1,15 @@
 """Retry a worker's requests after a lost connection: the backoff, and when to give up.
 
 A request that fails temporarily is retried with jittered exponential backoff until the coordinator
-has not responded for `WorkerOptions.unreachable_seconds`.
+has not responded for `WorkerOptions.unreachable_seconds`. A worker does not give up while it
+trains, or soon afterwards.
 """
 
 from __future__ import annotations
 
+import math
 import time
+from contextlib import contextmanager
 from random import SystemRandom
 from typing import TYPE_CHECKING, TypeVar
 
@@ -19,7 +22,7 @@ from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus
 from fedcore.client.transport.errors import TransientError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from fedcore.client.options import WorkerOptions
     from fedcore.worker.readiness import ReadinessFile
@@ -48,6 +51,7 @@ class Retries:
         self._stopping = signals.stopping
         self._ready = ready
         self._answered_at = time.monotonic()
+        self._protected_until = -math.inf
         self._retrying = Retrying(
             retry=retry_if_exception_type(TransientError),
             wait=_pause_seconds,
@@ -78,8 +82,23 @@ class Retries:
         """Note that the coordinator has responded, so that the time to give up starts again."""
         self._answered_at = time.monotonic()
 
+    @contextmanager
+    def protect_work(self) -> Iterator[None]:
+        """Keep trying during this block, and then for as long again as it has taken."""
+        began = time.monotonic()
+        self._protected_until = math.inf
+        try:
+            yield
+        finally:
+            ended = time.monotonic()
+            self._protected_until = ended + (ended - began)
+
     def _should_give_up(self, _state: RetryCallState) -> bool:
-        return self._stopping.is_set() or self._silent_seconds() > self._options.unreachable_seconds
+        if self._stopping.is_set():
+            return True
+        if time.monotonic() < self._protected_until:
+            return False
+        return self._silent_seconds() > self._options.unreachable_seconds
 
     def _silent_seconds(self) -> float:
         return time.monotonic() - self._answered_at

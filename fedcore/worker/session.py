@@ -234,21 +234,22 @@ class Session:
             raise self._error_for_status(error, session) from error
         return into.buffer
 
-    def heartbeat(self, round_number: int, done: float, *, wait: bool) -> HeartbeatReply:
-        """Report progress in a round.
+    def heartbeat(
+        self, round_number: int, done: float, *, wait: bool, saved: float = 0.0
+    ) -> HeartbeatReply:
+        """Report progress in a round: the fractions that are done, and that are in a checkpoint.
 
         With ``wait``, return when the round is over or after a heartbeat interval.
         """
         wait_seconds = self._poll_seconds() if wait else 0.0
-        done = self._gate.clear_progress(done)
-        return self._call(
-            HeartbeatReply,
-            "fedcore.heartbeat",
-            round_number,
-            done,
-            wait_seconds,
-            wait_seconds=wait_seconds,
-        )
+        params = [round_number, self._gate.clear_progress(done), wait_seconds]
+        if saved:
+            params.append(self._gate.clear_progress(saved))
+        return self._call(HeartbeatReply, "fedcore.heartbeat", *params, wait_seconds=wait_seconds)
+
+    def training(self) -> AbstractContextManager[None]:
+        """Return a context for work that an outage must not cost; see `Retries.protect_work`."""
+        return self._retries.protect_work()
 
     def ping(self) -> None:
         """Show that the worker is alive, outside of any round."""

@@ -14,3 +14,13 @@ def test_a_job_equals_the_plain_loop_or_is_refused(tmp_path, monkeypatch, way, s
 
     monkeypatch.setenv("KERAS_BACKEND", "jax")
     check(*draw(way, seed), tmp_path)
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("way", ["transformers", "lightning", "keras"])
+def test_interruptions_within_a_round_leave_the_bytes_alone(tmp_path, monkeypatch, way, seed):
+    from tests.reference.local_round.interrupted import assert_same_bytes, draw_job
+
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    text, spec, fraction = draw_job(way, seed)
+    assert_same_bytes(tmp_path, text, spec, seed, fraction)

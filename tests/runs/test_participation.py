@@ -123,3 +123,24 @@ def test_goodput_counts_the_downtime_of_the_coordinator(attempt, seconds):
     ]:
         participation.feed(event)
     assert participation.goodput == 8 / seconds
+
+
+@pytest.mark.parametrize(("missed_round", "is_named"), [(4, True), (3, False)])
+def test_a_last_round_without_a_tenth_of_the_samples_is_named(
+    tmp_path, monkeypatch, missed_round, is_named
+):
+    monkeypatch.setattr("tests.reference.task.SAMPLES", [30, 30, 30, 10])
+    summary = run(tmp_path, {(3, missed_round): 30.0}, {"quorum.graceSeconds": 5})
+    sentence = "the last round lacked worker-3, with 10% of the samples"
+    assert (sentence in " ".join(describe_caveats(summary))) == is_named
+
+
+def test_a_worker_that_saves_too_slowly_is_named(tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        "fedcore.worker.saved_work.store.WorkOnDisk.has_rare_checkpoints",
+        property(lambda _self: True, lambda _self, _value: None),
+        raising=False,
+    )
+    summary = run(tmp_path, {})
+    assert summary.workers_saving_rarely == [f"worker-{index}" for index in range(4)]
+    assert "saved checkpoints less often" in " ".join(describe_caveats(summary))

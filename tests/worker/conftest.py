@@ -301,7 +301,7 @@ class ScriptedCoordinator:
                 return self.tasks.popleft()
         return {"kind": "wait", "round": 0, "seed": 0, "evaluate": False, "reason": ""}
 
-    def heartbeat(self, session, number, done, wait_seconds):
+    def heartbeat(self, session, number, done, wait_seconds, saved=0.0):
         with self.changed:
             self.changed.wait_for(
                 lambda: self.is_stopped or number in self.superseded, wait_seconds

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, BinaryIO
 import numpy as np
 from xxhash import xxh3_128
 
-from fedcore._util.files.sync import sync_directory, sync_file, write_atomically
+from fedcore._util.files.sync import sync_directory, write_and_close, write_atomically
 from fedcore.aggregation.tensors.dtypes import DTYPES
 from fedcore.aggregation.tensors.errors import WeightsMismatchError
 from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
@@ -72,12 +72,19 @@ class ScriptFiles:
         # The name is the checksum, so it is known only at the end.
         part = self.folder / f"{os.getpid()}{_SUFFIX}"
         checksum = xxh3_128()
-        with part.open("wb") as file:
+
+        def hashed_pieces() -> Iterator[bytes | memoryview]:
             for piece in _pieces(arrays):
                 checksum.update(piece)
-                file.write(piece)
-            file.flush()
-            sync_file(file.fileno())
+                yield piece
+
+        try:
+            write_and_close(
+                os.open(part, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), hashed_pieces()
+            )
+        except OSError:
+            part.unlink(missing_ok=True)  # it would keep a full disk full
+            raise
         path = part.replace(self.folder / f"{checksum.hexdigest()}{_SUFFIX}")
         sync_directory(self.folder)
         return path.name
@@ -95,14 +102,21 @@ class ScriptFiles:
             The file is missing or damaged.
         """
         path = self.folder / name
-        if path.exists():
-            with path.open("rb") as file:
-                if hashlib.file_digest(file, xxh3_128).hexdigest() == path.stem:
-                    return map_arrays(file)
-        raise TaskSetupError(
-            "the script's client state is missing or damaged; restore the state directory",
-            str(path),
-        )
+        if not self.is_intact(name):
+            raise TaskSetupError(
+                "the script's client state is missing or damaged; restore the state directory",
+                str(path),
+            )
+        with path.open("rb") as file:
+            return map_arrays(file)
+
+    def is_intact(self, name: str) -> bool:
+        """Return whether a file of `write_state` exists, and matches its checksum."""
+        path = self.folder / name
+        if not path.exists():
+            return False
+        with path.open("rb") as file:
+            return hashlib.file_digest(file, xxh3_128).hexdigest() == path.stem
 
     def keep_only(self, names: Collection[str]) -> None:
         """Delete all other files."""

@@ -77,8 +77,20 @@ class ScriptReply(Enum):
     DONE = auto()
     ALIVE = auto()  # None; it restarts the stall clock
     PROGRESS = auto()  # a `ScriptProgress`; the script then waits for a `ScriptVerdict`
+    CHECKPOINT = auto()  # a `ScriptCheckpoint`, or None after an error; then it waits again
     FAILED = auto()  # a `ScriptFailure`
     ENDED = auto()  # a `ScriptEnd`
+
+
+class ScriptCheckpoint(NamedTuple):
+    """One process of a script, within a round."""
+
+    state: bytes
+    """The client state; see `fedcore.integrations.scripts.pickling.dump_state`."""
+    round_state: bytes
+    """What the round has collected so far, such as its metrics, as a pickle."""
+    model_file: str
+    """The name of the file with the local model. Only the first process writes it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,14 +105,19 @@ class ScriptWork:
     has_extra: bool
     """Whether there are extra arrays. They are in the file of weights."""
     may_stop_early: bool
+    checkpoint: ScriptCheckpoint | None = None
+    """Where to go on, if an earlier process has begun this round."""
 
 
 class ScriptProgress(NamedTuple):
     """How much of its round a script has done."""
 
-    done: float
+    done: float | None
+    """None if the script only offers a checkpoint."""
     can_stop: bool
     """Whether it could leave out the rest."""
+    can_save: bool = False
+    """Whether a new process could go on from here."""
 
 
 class ScriptVerdict(NamedTuple):
@@ -109,6 +126,8 @@ class ScriptVerdict(NamedTuple):
     should_stop: bool = False
     reports_to_skip: int = 0
     """How many of the next reports not to send, because waiting for answers slows fast steps."""
+    wants_checkpoint: bool = False
+    """Whether to answer with a `ScriptCheckpoint`. The real verdict follows that."""
 
 
 class WaitingPlace(Enum):

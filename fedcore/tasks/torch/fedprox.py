@@ -55,6 +55,14 @@ class ProximalTerm(GradientRule):
         squares = sum(distance.square().sum() for _, distance in self._distances(optimizer))
         return self._mu / 2 * squares
 
+    def save(self) -> bool:
+        """Return whether the term has been applied."""
+        return self._has_applied
+
+    def restore(self, saved: bool) -> None:  # noqa: FBT001 - a saved value
+        """Go on from a result of `save`."""
+        self._has_applied = saved
+
     def finish(self) -> Weights:
         """Return no arrays of any shape or dtype. Refuse a round that went without the term."""
         # A round may end without a step, as when the loop accumulates gradients.

@@ -164,8 +164,9 @@ class PrivateTorchTask(TorchTask):
             return super()._train(module, weights, secret_work)
 
     def _steps(
-        self, module: nn.Module, work: Work
+        self, module: nn.Module, work: Work, steps_done: int
     ) -> tuple[int, Iterator[tuple[int, Tensor | float]]]:
+        assert not steps_done, "a private training has no checkpoints"
         if work.private is None:
             raise NotPrivateError(
                 "this task trains only with differential privacy; set spec.privacy"

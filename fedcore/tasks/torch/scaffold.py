@@ -107,6 +107,15 @@ class ControlVariates(GradientRule):
         is_trained = parameter.requires_grad or parameter.grad is not None
         return is_trained and parameter in self._corrected
 
+    def save(self) -> list[float]:
+        """Return the sum of the learning rates for each parameter."""
+        return [entry.rate_sum for entry in self._corrected.values()]
+
+    def restore(self, saved: list[float]) -> None:
+        """Go on from a result of `save`."""
+        for entry, rate_sum in zip(self._corrected.values(), saved, strict=True):
+            entry.rate_sum = rate_sum
+
     def finish(self) -> Weights:
         """Store the new control variates. Return their changes, with the same shapes and dtypes."""
         if self._is_outdated():

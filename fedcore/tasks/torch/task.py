@@ -11,6 +11,8 @@ import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -31,6 +33,7 @@ from fedcore.tasks.seeds import publicly_seeded, restore_secret_seed, seed_gener
 from fedcore.tasks.stall_clock_reset import report_progress
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 from fedcore.tasks.torch.batch_outputs import BatchOutput
+from fedcore.tasks.torch.checkpoint import TrainingState, count_saved_steps
 from fedcore.tasks.torch.data import Data, LazyData, TensorColumns
 from fedcore.tasks.torch.devices import to_device, worker_device
 from fedcore.tasks.torch.fedprox import ProximalTerm
@@ -355,13 +358,19 @@ class TorchTask:
         initial_rates = [group["lr"] for group in initial_groups]
         rules = self._gradient_rules(module, masters, work)
 
-        # 3. Take the steps. The iterator computes the gradients of each batch before it yields.
-        step_count, backward_passes = self._steps(module, work)
+        # 3. If an earlier process has begun this training, go on from its checkpoint.
+        saved = work.checkpoints.restore()
+        step_count, backward_passes = self._steps(module, work, count_saved_steps(saved))
         local_round = LocalRound(work, step_count, rules)
-        optimizer.zero_grad(set_to_none=True)
-        # The sum stays on the device: reading it would wait for the GPU after each batch.
+        read_tensors = partial(self._changing_tensors, module, masters)
         loss_sum = torch.zeros((), device=self._device)
-        samples = 0
+        state = TrainingState(read_tensors, optimizer, initial_groups, local_round, loss_sum)
+        if saved:
+            state.restore(saved)
+            masters.update_module()
+
+        # 4. Take the steps. The iterator computes the gradients of each batch before it yields.
+        optimizer.zero_grad(set_to_none=True)
         for batch_size, loss in backward_passes:
             if self._schedule is not None:
                 completed_rounds = work.round - 1 + local_round.steps_taken / step_count
@@ -373,15 +382,17 @@ class TorchTask:
             optimizer.zero_grad(set_to_none=True)
 
             loss_sum.add_(loss, alpha=batch_size)
-            samples += batch_size
+            state.samples += batch_size
             local_round.end_step()
+            if local_round.steps_taken < step_count:
+                work.checkpoints.offer(state.to_arrays)
             if local_round.was_stopped:
                 break
 
-        # 4. Collect the results.
+        # 5. Collect the results.
         if self._keeps_optimizer:
             self._state.update(save_optimizer(optimizer, initial_groups))
-        mean_loss = float(loss_sum) / samples
+        mean_loss = float(loss_sum) / state.samples
         reported_loss = mean_loss if math.isfinite(mean_loss) else None
         tensors = named_tensors(module)
         trained = {
@@ -389,6 +400,12 @@ class TorchTask:
             for name, original in weights.items()
         }
         return Trained(trained | local_round.finish(), self.samples(), reported_loss)
+
+    def _changing_tensors(self, module: nn.Module, masters: MasterWeights) -> dict[str, Tensor]:
+        """Return the tensors that training may change, as the optimizer sees them."""
+        tensors = named_tensors(module)
+        names = [*self._sharing.sent, *self._sharing.personal]
+        return {name: masters.of(tensors[name]) for name in names}
 
     def _gradient_rules(
         self, module: nn.Module, masters: MasterWeights, work: Work
@@ -411,25 +428,27 @@ class TorchTask:
         return rules
 
     def _steps(
-        self, module: nn.Module, work: Work
+        self, module: nn.Module, work: Work, steps_done: int
     ) -> tuple[int, Iterator[tuple[int, Tensor | float]]]:
         """Return the number of optimizer steps, and an iterator like that of `_backward`.
 
-        `PrivateTorchTask` overrides this.
+        The iterator leaves out the first ``steps_done``. `PrivateTorchTask` overrides this.
         """
         if work.private is not None:
             raise NotPrivateError("TorchTask adds no noise; use PrivateTorchTask")
         if work.steps is not None:
-            return work.steps, self._backward_steps(module, work.steps, work.seed)
+            return work.steps, self._backward_steps(module, work.steps, work.seed, steps_done)
         batches = Batches(self.samples(), self.batch_size, work.epochs, work.seed)
-        return len(batches), self._backward(module, batches, work.seed)
+        batches_left = islice(batches, steps_done, None)
+        return len(batches), self._backward(module, batches_left, work.seed)
 
     def _backward_steps(
-        self, module: nn.Module, steps: int, seed: int
+        self, module: nn.Module, steps: int, seed: int, steps_done: int
     ) -> Iterator[tuple[int, Tensor | float]]:
         """Call `_backward` with the batches that follow those of the last round."""
         batches = StepBatches(self.samples(), self.batch_size, steps, seed, self._state)
-        for steps_taken, backward_pass in enumerate(self._backward(module, batches, seed), 1):
+        backward_passes = self._backward(module, islice(batches, steps_done, None), seed)
+        for steps_taken, backward_pass in enumerate(backward_passes, start=steps_done + 1):
             batches.save_position(steps_taken)  # the training may stop after any step
             yield backward_pass
 

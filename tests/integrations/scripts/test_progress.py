@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fedcore.integrations.scripts.messages import ScriptProgress
-from fedcore.integrations.scripts.worker_side import processes
+from fedcore.integrations.scripts.worker_side import progress
 from fedcore.tasks import Work
 
 
@@ -16,8 +16,8 @@ def reported_steps(monkeypatch):
 
     def run(durations, **options):
         clock = SimpleNamespace(now=0.0)
-        monkeypatch.setattr(processes, "time", SimpleNamespace(monotonic=lambda: clock.now))
-        judge = processes._ProgressJudge(Work(1, 0, 1, **options))
+        monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: clock.now))
+        judge = progress.ProgressJudge(Work(1, 0, 1, **options))
         steps, next_report = [], 1
         for step, seconds in enumerate(durations, 1):
             clock.now += seconds

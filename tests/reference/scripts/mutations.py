@@ -33,7 +33,7 @@ MUTATIONS = {
         (f"{_SCRIPTS}/script_side/schedules.py", "if plan == self._plan:", "if True:")
     ],
     "the state at the end of a paused epoch is not saved": [
-        (f"{_SCRIPTS}/worker_side/task.py", "self._checkpoints.amend(script.states)", "pass")
+        (f"{_SCRIPTS}/worker_side/task.py", "self._states.amend(script.states)", "pass")
     ],
     "requires_grad is not restored": [
         (

@@ -154,6 +154,10 @@ class PolicyGate(Gate):
             "replicas", self._welcome.replicas, "the job's number of workers has changed"
         )
 
+    def identify_code(self) -> object:
+        """Return the checksum of the approved code, so that this process need not parse it."""
+        return self._policy.approved.code_sha256 or super().identify_code()
+
     def limit_abilities(self, abilities: Abilities) -> Abilities:
         """Round the sample counts, and refuse to take part with too few."""
         samples = abilities.samples

@@ -7,22 +7,21 @@ restarts.
 
 from __future__ import annotations
 
-from dataclasses import replace
-from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic import BaseModel
 
-from fedcore._util.files.checksums import checksum_buffer, dump_checked, load_checked
-from fedcore._util.files.scratch import in_pieces
+from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore._util.files.sync import append_durably, sync_directory, write_atomically
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
-from fedcore.client.lifecycle import Contribution
-from fedcore.protocol.messages import OrderKind, UpdateReport
+from fedcore.protocol.messages import OrderKind
+from fedcore.worker.saved_work.answer_file import read_answer, write_answer
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+    from fedcore.client.lifecycle import Contribution
 
 
 class Ticket(NamedTuple):
@@ -128,16 +127,7 @@ class RequestRecord:
 
         An update that will be masked is stored without masks.
         """
-        unmasked = answer.body if answer.sealed is None else answer.weights
-        body = unmasked or memoryview(b"")
-        report = answer.report.model_dump(mode="json", exclude_defaults=True)
-        form = {
-            "compression": answer.compression,
-            "sealed": answer.sealed is not None,
-            "body": checksum_buffer(body),
-        }
-        head = dump_checked({"key": key, "report": report, **form})
-        write_atomically(self._folder / kind, chain([head, b"\n"], in_pieces(body)), mode=0o600)
+        write_answer(self._folder / kind, key, answer)
 
     def recall(self, kind: OrderKind, key: str) -> Contribution | None:
         """Return the answer that was stored with this key.
@@ -145,24 +135,10 @@ class RequestRecord:
         One that was sealed for secure aggregation has only ``weights``, and needs new masks.
         """
         path = self._folder / kind
-        if not path.exists():
-            return None
-        with path.open("rb") as file:
-            try:
-                head = load_checked(file.readline())
-            except ValueError:
-                raise _damaged(path) from None
-            if head["key"] != key:
-                return None
-            body = memoryview(file.read())
-        if checksum_buffer(body) != head["body"]:
-            raise _damaged(path)
-        answer = Contribution(
-            UpdateReport.model_validate(head["report"]), compression=head["compression"]
-        )
-        if head["sealed"]:
-            return replace(answer, weights=body)
-        return replace(answer, body=body or None)
+        try:
+            return read_answer(path, key)
+        except ValueError:
+            raise _damaged(path) from None
 
     def _line(self) -> str:
         return dump_checked(self.counts.model_dump(mode="json")).decode() + "\n"

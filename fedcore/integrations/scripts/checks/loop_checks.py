@@ -73,6 +73,7 @@ class LoopChecks:
         )
         self._names_with_gradient: set[str] = set()
         self.has_stepped = False
+        self.has_unsaved_optimizer = False
         self.has_trained_other = False
         """Whether, since the last load, an optimizer has stepped parameters that the script has not
         passed."""
@@ -122,6 +123,7 @@ class LoopChecks:
 
         if any(optimizer is passed for passed in self._passed_optimizers):
             return
+        self.has_unsaved_optimizer |= bool(optimizer.state)
         stepped = _parameter_ids([optimizer])
         self.has_trained_other |= stepped.isdisjoint(self._passed_parameters)
         if not stepped.isdisjoint(_parameter_ids(self._optimizers)):

@@ -73,6 +73,8 @@ class _Epoch:
     has_pending_step: bool = False
     """Whether the optimizer has stepped since the last batch was counted."""
     first_step_of_stretch: int = 0
+    is_counted_early: bool = False
+    """Whether a ``break`` or a `fedcore.sync` has counted the batch before its body had ended."""
 
 
 class BatchLoop:
@@ -109,7 +111,10 @@ class BatchLoop:
 
     def begin_epoch(self) -> None:
         """Forget the previous epoch."""
-        self._epoch = _Epoch(first_step_of_stretch=self._position.step)
+        position = self._position
+        self._epoch = _Epoch(first_step_of_stretch=position.step)
+        if not position.is_within_epoch:
+            position.first_step_of_epoch = position.step
 
     def begin(self, data: TrainingData) -> Iterator[Any]:
         """Return an iterator over the batches that are left of this epoch."""
@@ -121,14 +126,15 @@ class BatchLoop:
         if self._position.is_within_epoch:
             batches = self._resume(data)
         else:
+            # If an earlier epoch was cut short, this begins with the batches that it has missed.
             batches = data.rotated(self._position.first_batch)
         self._loop.round.batches_per_epoch = data.length
         self._begin_stretch()
-        return without_restart(batches)
+        return without_restart(batches)  # a `for` over a loader's iterator may begin a new pass
 
     def _resume(self, data: TrainingData) -> Iterator[Any]:
         """Return the rest of an epoch that an earlier process has begun."""
-        batches = data.after(self._position.batch)
+        batches = data.rotated(self._position.first_batch, done=self._position.batch)
         # The script has just run the code at the top of its epoch once more, and the loader has
         # drawn random numbers. Loading the saved state again undoes both.
         self._loop.handover.load_again()
@@ -177,10 +183,11 @@ class BatchLoop:
     def _note_pending(self, batch: Any, data: TrainingData) -> None:
         """Note the batch that the script is about to get."""
         self._epoch.has_pending_batch = True
-        # Only a round by steps needs the rows, or can be resumed within an epoch.
+        self._epoch.is_counted_early = False
+        self._replay_check.latest_batch = batch
+        # Only a round by steps needs the rows.
         if self._loop.round.counts_steps:
             self._epoch.pending_rows = data.count_rows(batch)
-            self._replay_check.latest_batch = batch
 
     def note_step(self) -> None:
         """Note that the optimizer has stepped. Several steps on one batch count as one."""
@@ -218,6 +225,7 @@ class BatchLoop:
     def sync(self) -> None:
         """Carry out a `fedcore.sync` amid the batches of a job by steps."""
         if self._epoch.has_pending_batch:
+            self._epoch.is_counted_early = True
             self._count_batch(self._epoch.pending_rows)
         if self._loop.round.is_over:
             self._wait_for_next_round()
@@ -242,6 +250,15 @@ class BatchLoop:
         if self._loop.round.was_stopped:
             self._skip_rest()
 
+    @property
+    def can_resume(self) -> bool:
+        """Whether a new process could go on with the next batch."""
+        data = self._epoch.data
+        if data is None or not data.can_resume or self._epoch.is_counted_early:
+            return False
+        # After the last batch, it would resume an epoch without batches.
+        return self._position.batch != data.length
+
     def steps_so_far(self) -> int:
         """Return the job's steps, including one that is still pending."""
         epoch = self._epoch
@@ -255,24 +272,25 @@ class BatchLoop:
     def _skip_rest(self) -> None:
         """Count the steps that a stopped round leaves out as done, and move the schedules too."""
         steps_in_stretch = self._position.step - self._epoch.first_step_of_stretch
-        skipped = self._count_steps_left(steps_in_stretch)
+        skipped = self._count_steps_left()
         if skipped > 0:
             self._loop.schedules.extrapolate(skipped / steps_in_stretch)
             self._loop.skip_steps(skipped)
 
-    def _count_steps_left(self, steps_in_stretch: int) -> int:
+    def _count_steps_left(self) -> int:
         """Return the steps that are left of a round by steps, or else of the current epoch."""
         local_round = self._loop.round
         if local_round.steps is not None:
             return local_round.steps - local_round.steps_taken
 
+        steps_in_epoch = self._position.step - self._position.first_step_of_epoch
         steps_per_epoch = self._loop.steps_per_epoch
         if steps_per_epoch is None:
             # Estimate it from the batches so far. Rounding down never leads past a schedule's end.
             all_batches = local_round.batches_per_epoch
             assert all_batches is not None
-            steps_per_epoch = steps_in_stretch * all_batches // self._position.batch
-        return steps_per_epoch - steps_in_stretch
+            steps_per_epoch = steps_in_epoch * all_batches // self._position.batch
+        return steps_per_epoch - steps_in_epoch
 
     def _cut_epoch(self, data: TrainingData) -> None:
         """End the epoch's batches early, and let the next pass begin with those it has missed."""
@@ -303,7 +321,8 @@ class BatchLoop:
         """Count the batch from which the script has broken out, or refuse that ``break``."""
         loop = self._loop
         assert self._epoch.data is not None
-        has_completed_job = loop.is_at_end_of_job()
+        self._epoch.is_counted_early = True
+        has_completed_job = loop.is_at_end_of_job()  # before a stopped round skips its steps
         if self._epoch.has_pending_batch:
             self._count_batch(self._epoch.pending_rows)
 
@@ -311,7 +330,9 @@ class BatchLoop:
         if self._position.batch == self._epoch.data.length:
             return
         if has_completed_job:
-            self.has_broken_out = loop.round.counts_steps
+            # A job by steps then ends within this epoch. A job by epochs counts it as whole.
+            if loop.round.counts_steps:
+                self.has_broken_out = True
             return
         # The position in the data, or the fraction of the work, would be wrong from here on.
         if loop.round.counts_steps or loop.round.work.may_stop_early:

@@ -67,8 +67,13 @@ class Handover:
         """Keep the arguments and the model of the latest `load`, for `load_again`."""
         self._kept = _Loaded(state, noisy_steps, self.read_arrays())
 
+    def keep_checkpoint(self, state: bytes, model_file: str) -> None:
+        """Keep a client state and a result of `store_model`, for `load_again`."""
+        # A script that has taken steps with Opacus writes no checkpoints.
+        self._kept = _Loaded(state, [], self._files.map_state(model_file))
+
     def load_again(self) -> None:
-        """Undo whatever the script has changed since the load that was kept."""
+        """Load what was kept, and so undo whatever the script has changed since."""
         assert self._kept is not None
         self._restore(*self._kept)
 
@@ -99,15 +104,25 @@ class Handover:
         """
         weights = self._model.weights()
         is_only_process = self._job.processes == 1
-        if is_only_process or os.environ["RANK"] == "0":
+        if self._is_first_process():
             self._files.write_weights(weights | extra)
         return "" if is_only_process else self._hash(weights)
+
+    def store_model(self) -> str:
+        """In the first process, store the local model durably, and return its file's name."""
+        if not self._is_first_process():
+            return ""
+        return self._files.write_state(self._model.weights())
+
+    def _is_first_process(self) -> bool:
+        return self._job.processes == 1 or os.environ["RANK"] == "0"
 
     def hash_model(self) -> str:
         """Return a hash of the model's trained tensors."""
         return self._hash(self._model.weights())
 
     def _hash(self, weights: Weights) -> str:
+        """Hash the trained tensors. Buffers may differ by process, or change in validation."""
         digest = xxh3_128()
         for name, array in weights.items():
             is_trained = name not in self._model.roles  # the others are buffers, or are frozen

@@ -9,7 +9,7 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from fedcore.integrations.scripts.messages import ScriptProgress, ScriptReply, ScriptVerdict
 from fedcore.integrations.scripts.script_side.forward_watch import ForwardWatch
@@ -18,10 +18,14 @@ from fedcore.tasks.stall_clock_reset import on_progress
 from fedcore.tasks.task import Work
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
     from multiprocessing.connection import Connection
 
-    from fedcore.integrations.scripts.messages import ScriptCommand, ScriptJob, ScriptWork
+    from fedcore.integrations.scripts.messages import (
+        ScriptCheckpoint,
+        ScriptCommand,
+        ScriptJob,
+        ScriptWork,
+    )
     from fedcore.tasks.task import Weights
 
 _PID = os.getpid()
@@ -57,6 +61,19 @@ def current_job() -> ScriptJob | None:
     if process.job is None or os.getpid() != _PID:
         refuse_in_child()
     return process.job
+
+
+class TrainingLoop(Protocol):
+    """What a progress report needs to know of the script's loop."""
+
+    def can_stop_early(self) -> bool:
+        """Return whether the script can leave out the rest of the round and stay in step."""
+
+    def can_save(self) -> bool:
+        """Return whether a new process could go on from here."""
+
+    def save_checkpoint(self) -> ScriptCheckpoint | None:
+        """Write a checkpoint, and return it; None if the disk does not take it."""
 
 
 class WorkerLink:
@@ -109,11 +126,19 @@ class WorkerLink:
         with self._sending:
             self._next_sign_of_life = math.inf
 
-    def rebuild_work(self, work: ScriptWork, extra: Weights, can_stop: Callable[[], bool]) -> Work:
-        """Return the `Work` of a round, with ``extra`` arrays of any shape and dtype.
+    def offer_checkpoint(self, loop: TrainingLoop) -> None:
+        """Save a checkpoint if the worker wants one, without reporting any progress."""
+        self._send_progress(ScriptProgress(None, can_stop=False, can_save=loop.can_save()), loop)
 
-        ``can_stop`` says whether the script could leave out the rest of the round.
-        """
+    def _send_progress(self, progress: ScriptProgress, loop: TrainingLoop) -> ScriptVerdict:
+        """Return the worker's verdict on a report, after saving a checkpoint if it wants one."""
+        verdict: ScriptVerdict = self._ask(ScriptReply.PROGRESS, progress)
+        if verdict.wants_checkpoint:
+            verdict = self._ask(ScriptReply.CHECKPOINT, loop.save_checkpoint())
+        return verdict
+
+    def rebuild_work(self, work: ScriptWork, extra: Weights, loop: TrainingLoop) -> Work:
+        """Return the `Work` of a round, with ``extra`` arrays of any shape and dtype."""
         self._verdict = ScriptVerdict()
         self._unsent_reports = 0
 
@@ -123,7 +148,8 @@ class WorkerLink:
                 self._unsent_reports += 1
                 return
             self._unsent_reports = 0
-            self._verdict = self._ask(ScriptReply.PROGRESS, ScriptProgress(done, can_stop()))
+            progress = ScriptProgress(done, loop.can_stop_early(), loop.can_save())
+            self._verdict = self._send_progress(progress, loop)
 
         return Work(
             epochs=work.epochs,

@@ -27,15 +27,18 @@ The work that the policy ``balanced`` leaves out counts as done, so that all sch
 from __future__ import annotations
 
 import math
+import pickle
 from dataclasses import asdict, replace
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
+from fedcore._util.process.log import log_event
 from fedcore._util.process.memory import release_freed_memory
 from fedcore.integrations.scripts.checks.saved_models import SavedModels
 from fedcore.integrations.scripts.export.check import ExportCheck
 from fedcore.integrations.scripts.messages import (
     Description,
+    ScriptCheckpoint,
     ScriptCommand,
     ScriptEnd,
     ScriptSnapshot,
@@ -146,6 +149,8 @@ class Loop:
         self.round = LocalRound(Work(epochs=0, seed=0, round=0), steps=None)
         self._rule_state: Weights = {}
         """What the rules keep between rounds, such as control variates."""
+        self._has_rest_of_epoch = False
+        """Whether `fedcore.sync` has ended the last epoch, and the code after it has yet to run."""
         self._hash_after_pause = ""
         """A hash of the global model with which the rest of an epoch began."""
         self._error_on_leaving: BaseException | None = None
@@ -183,6 +188,7 @@ class Loop:
             case LoopStage.AFTER_SYNC:
                 # `fedcore.sync` has ended the epoch. The script may have saved a model since.
                 self._saved_models.scan()
+                self._end_epoch_after_sync()
             case LoopStage.FINISHED:
                 # The script has run one more epoch than the job needs. That may have changed the
                 # model, so it gets the final one again.
@@ -282,9 +288,8 @@ class Loop:
         state = self.handover.state
         is_after_restart = position.epoch > 0 and not self.epochs_run
 
-        # 1. Before a new epoch, save the generators if they may have to be set back.
-        may_need_order = is_after_restart or self.round.counts_steps
-        if may_need_order and not position.is_within_epoch:
+        # 1. Before a new epoch, save the generators. A new process may have to resume it.
+        if not position.is_within_epoch:
             position.data_order = state.save_data_order()
         # 2. Start the loaders' processes, which draws numbers that epoch 0 has drawn before.
         if is_after_restart:
@@ -299,6 +304,7 @@ class Loop:
         self.epochs_run += 1
         # A script that has broken out keeps its position, in case the job is extended.
         if not self.batches.has_broken_out:
+            self._has_rest_of_epoch = place is WaitingPlace.IN_SYNC
             self.round.end_epoch()
         if not self.round.is_over:
             self._saved_models.scan()
@@ -309,6 +315,12 @@ class Loop:
             self.position.skipped_epochs = self.round.epochs_left
             self.position.epoch += self.round.epochs_left
         self.end_round(place)
+
+    def _end_epoch_after_sync(self) -> None:
+        """Offer a checkpoint, because only now could a new process go on from here."""
+        self._has_rest_of_epoch = False
+        if not self.round.counts_steps:  # otherwise the next step offers one
+            self._link.offer_checkpoint(self)
 
     def _end_rest_of_epoch(self) -> bytes:
         """Return the client state after the code that follows `pause`."""
@@ -335,7 +347,7 @@ class Loop:
         """Whether the script takes its position from the loop, instead of counting by itself."""
         return True
 
-    def _can_stop_early(self) -> bool:
+    def can_stop_early(self) -> bool:
         """Return whether the script can leave out the rest of the round and stay in step."""
         return self.round.counts_steps or self.follows_epochs
 
@@ -345,11 +357,13 @@ class Loop:
         """Prepare the training from the global model that has been loaded."""
         self._check_script_has_steps_left()
         extra = self.handover.read_arrays() if order.has_extra else {}
-        work = self._link.rebuild_work(order, extra, self._can_stop_early)
+        work = self._link.rebuild_work(order, extra, self)
         rules = self.model.gradient_rules(work, self.job.proximal_mu, self._rule_state)
         self.round = LocalRound(work, self._count_steps(work), rules, self.position)
         self.model.follow(self.round if rules else None)
         self.report.begin_round()
+        if order.checkpoint is not None:
+            self._load_checkpoint(order.checkpoint)
 
     def _check_script_has_steps_left(self) -> None:
         """Before another round, raise `TaskSetupError` if the script thinks that it is done."""
@@ -383,6 +397,51 @@ class Loop:
         """Count the round, tell the worker where the script waits, and carry out its commands."""
         self.position.rounds += 1
         self._serve(place)
+
+    # -- checkpoints within a round ----------------------------------------------------------------
+
+    def can_save(self) -> bool:
+        """Return whether a new process could go on from here."""
+        # The worker's ledger learns of Opacus's steps only at the end of a round.
+        if self.handover.opacus.is_used or self.round.is_over:
+            return False
+        if self.position.is_within_epoch:
+            return self.batches.can_resume and self.sees_state_between_batches()
+        return not self._has_rest_of_epoch
+
+    def sees_state_between_batches(self) -> bool:
+        """Return whether the objects that the script has passed hold all of its training."""
+        return not self.model.has_unsaved_optimizer()
+
+    def save_checkpoint(self) -> ScriptCheckpoint | None:
+        """Write a checkpoint, and return it; None if the disk does not take it."""
+        round_state = pickle.dumps(
+            (asdict(self.position), self.report.save(), self.round.save_rules())
+        )
+        try:
+            return ScriptCheckpoint(self._save_state(), round_state, self.handover.store_model())
+        except OSError as error:
+            log_event("checkpoint_not_written", at="warning", why=error.strerror)
+            return None
+
+    def _load_checkpoint(self, checkpoint: ScriptCheckpoint) -> None:
+        """Go on with a round that an earlier process has begun."""
+        position, report, rules = pickle.loads(checkpoint.round_state)  # noqa: S301 - the script's own state
+        self.report.restore(report)
+        self.round.restore_rules(rules)
+        first_epoch = self.position.epoch
+        del position["skipped_epochs"]  # the schedules of the round's start have yet to catch up
+        vars(self.position).update(position)
+        self.handover.keep_checkpoint(checkpoint.state, checkpoint.model_file)
+
+        # The code at the top of the epoch runs again, and may compute something from the model.
+        # In the round's first epoch, it gets the same model as before: the checkpoint is loaded
+        # only when the batches begin.
+        if self.position.epoch == first_epoch:
+            return
+        self.handover.load_again()
+        if not self.position.is_within_epoch:
+            self.handover.forget_loaded()
 
     # -- the worker's commands ---------------------------------------------------------------------
 

@@ -33,9 +33,18 @@ class LoggedMetrics:
             if value is not None:
                 self._values[name].append(_keep_number(value))
 
+    def numbers(self) -> dict[str, list[float]]:
+        """Return all values of each metric."""
+        return {name: _to_floats(values) for name, values in self._values.items()}
+
+    def extend(self, numbers: Mapping[str, list[float]]) -> None:
+        """Record a result of `numbers`."""
+        for name, values in numbers.items():
+            self._values[name] += values
+
     def means(self) -> dict[str, float]:
         """Return the mean of each metric."""
-        return {name: _mean(values) for name, values in self._values.items()}
+        return {name: _mean(values) for name, values in self.numbers().items()}
 
 
 def run_evaluation(evaluate: Callable[..., Any], model: ScriptModel) -> Evaluated:
@@ -86,14 +95,18 @@ def _keep_number(value: Any) -> Any:
     return float(value.item() if hasattr(value, "item") else value)
 
 
-def _mean(numbers: list[Any]) -> float:
-    """Return the mean of the results of `_keep_number`."""
+def _to_floats(numbers: list[Any]) -> list[float]:
+    """Return the results of `_keep_number` as floats, in any order."""
     values = [number for number in numbers if isinstance(number, float)]
     tensors = [number for number in numbers if not isinstance(number, float)]
     # Wait for each device once, and not for each number.
     for device in {tensor.device for tensor in tensors}:
         on_device = [tensor for tensor in tensors if tensor.device == device]
         values += sys.modules["torch"].stack(on_device).cpu().tolist()
+    return values
+
+
+def _mean(values: list[float]) -> float:
     # fmean raises for infinities of both signs.
     if all(map(math.isfinite, values)):
         return fmean(values)

@@ -101,6 +101,10 @@ class ScriptModel:
         """Return whether an optimizer is known to have taken a step since `load`."""
         return False
 
+    def has_unsaved_optimizer(self) -> bool:
+        """Return whether an optimizer with a state has stepped that the script has not passed."""
+        return False
+
     def has_local_average(self) -> bool:
         """Return whether the script is known to keep a moving average of its local weights."""
         return False

@@ -43,6 +43,8 @@ class TrainingData:
         """The number of batches, or None for a stream."""
         self.last_replayed: Any = None
         """The last batch that `after` has read again; None if a sampler did the skipping."""
+        self.can_resume = True
+        """Whether a new process can begin at a later batch. A trainer may fetch its own."""
         self._is_shuffled = _has_random_sampler(self.loader) if is_shuffled is None else is_shuffled
 
     def after(self, count: int) -> Iterator[Any]:
@@ -62,18 +64,25 @@ class TrainingData:
         self.last_replayed = None if sampler.is_in_use else batch
         return batches
 
-    def rotated(self, first: int) -> Iterator[Any]:
+    def rotated(self, first: int, done: int = 0) -> Iterator[Any]:
         """Return a pass that begins with the batch ``first``, and ends with those before it.
 
-        Otherwise a worker that always stops early would never reach its last rows.
+        Otherwise a worker that always stops early would never reach its last rows. The pass is in
+        the state that it has after ``done`` batches.
         """
         if self._is_shuffled or not first:
-            return iter(self._batches)
-        return self._rotate(first)
+            return self.after(done)
+        assert self.length is not None
+        next_batch = first + done
+        if next_batch > self.length:
+            # Only batches from before `first` are left.
+            next_batch -= self.length
+            return islice(without_restart(self.after(next_batch)), first - next_batch)
+        return self._wrap_around(self.after(next_batch), first)
 
-    def _rotate(self, first: int) -> Iterator[Any]:
-        """Yield the batches from ``first`` on, and then the earlier ones from a second pass."""
-        yield from without_restart(self.after(first))
+    def _wrap_around(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
+        """Yield the rest of a pass, and then the batches before ``first`` from a second pass."""
+        yield from without_restart(batches)
         yield from islice(self._batches, first)
 
     def abandon(self) -> None:

@@ -41,6 +41,15 @@ class TrainingReport:
             self._epoch_with_samples = epoch
         self.metrics.add(metrics)
 
+    def save(self) -> tuple[dict[str, list[float]], RowCount]:
+        """Return what the round has collected so far."""
+        return self.metrics.numbers(), self.rows
+
+    def restore(self, saved: tuple[dict[str, list[float]], RowCount]) -> None:
+        """Go on from a result of `save`."""
+        numbers, self.rows = saved
+        self.metrics.extend(numbers)
+
     def weigh_stream(self, steps: int, processes: int) -> None:
         """Take the rows of a full round as the samples of data whose size is unknown."""
         self.samples = steps * self.rows.per_step * processes

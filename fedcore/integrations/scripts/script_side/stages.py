@@ -37,8 +37,9 @@ class ScriptPosition(Position):
     """The epochs that the last round has left out, until the schedules have caught up."""
     first_batch: int = 0
     """Where the last epoch was cut short, and the next pass over unshuffled data begins."""
+    first_step_of_epoch: int = 0
     data_order: bytes = b""
-    """In a round by steps: what has decided the order of the current epoch."""
+    """What has decided the order of the current epoch."""
 
     @property
     def is_within_epoch(self) -> bool:

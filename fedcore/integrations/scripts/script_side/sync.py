@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore.integrations.scripts.script_side.link import current_job
 from fedcore.integrations.scripts.script_side.loaders import unwrap_loaders
 from fedcore.integrations.scripts.script_side.loop import Loop, current_loop
+from fedcore.integrations.scripts.script_side.model import TreeModel
 from fedcore.integrations.scripts.script_side.schedules import with_schedules, without_schedules
 from fedcore.integrations.scripts.script_side.state import has_state
 from fedcore.tasks.errors import TaskRefusedError
@@ -288,6 +289,12 @@ class _SyncLoop(Loop):
         """Whether the script has read `Synced.epochs` after its latest call, and not only once."""
         assert self._last_result is not None
         return self._calls > 1 and "epochs" not in self._last_result._unread  # noqa: SLF001 - not for users
+
+    def sees_state_between_batches(self) -> bool:
+        """Return False if the script has values that reach the loop only with the next `sync`."""
+        if isinstance(self.model, TreeModel) or self._plain.by_position:
+            return False
+        return super().sees_state_between_batches()
 
     def _check_result_was_used(self) -> None:
         """Refuse a script that has trained on with its local arrays instead of the new ones."""

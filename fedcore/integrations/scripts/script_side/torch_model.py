@@ -174,6 +174,10 @@ class TorchModel(ScriptModel):
         """Return whether an optimizer is known to have taken a step since `load`."""
         return self._checks.has_stepped
 
+    def has_unsaved_optimizer(self) -> bool:
+        """Return whether an optimizer with a state has stepped that the script has not passed."""
+        return self._checks.has_unsaved_optimizer
+
     def has_local_average(self) -> bool:
         """Return whether the script is known to keep a moving average of its local weights."""
         return self._checks.moving_average.has_local_average()

@@ -415,6 +415,7 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
             "variables": [_to_array(variable) for variable in self._local_variables()],
             "order": self.adapter.order,
             "reported": self._reported,
+            "batches_in_logs": self._batches_in_logs,
             "callbacks": memories,
         }
 
@@ -428,7 +429,7 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
             global_seed_generator().state.assign(np.array(state["generator"]))
         self.adapter.order = state["order"]
         self._reported = state["reported"]
-        self._batches_in_logs = self._reported[0]
+        self._batches_in_logs = state["batches_in_logs"]
         for callback, memory in zip(self.callbacks, state["callbacks"], strict=True):
             vars(callback).update(memory)
 

@@ -112,6 +112,7 @@ class JobAdapter(DataAdapter):  # type: ignore[misc]  # Keras is not installed f
         """Go to the next batch of the job's current epoch, and return whether there is one."""
         self._adapter.on_epoch_begin()
         data = self._describe_epoch(training.position.epoch)
+        data.can_resume = self.can_position
         feed = self._epoch_batches = _Feed(training.batches.begin(data), data)
         if self.can_position:
             self._feed = feed

@@ -226,6 +226,7 @@ class _LightningEpochs:
         # 3. Run the epochs that the job asks for.
         passes = _LightningData(fit_loop)
         data = TrainingData(passes, loader=loaders[0] if len(loaders) == 1 else None)
+        data.can_resume = not self._takes_iterator()
         observer = self._callbacks.LambdaCallback(on_train_batch_end=self._observe_batch)
         trainer.callbacks.append(observer)
         for epoch in self._training:
@@ -251,9 +252,8 @@ class _LightningEpochs:
             "reload_dataloaders_every_n_epochs",
             "the data must stay the same; remove it",
         )
-        takes_iterator = hasattr(trainer.fit_loop._data_fetcher, "iterator_wrapper")
         refusals.add(
-            takes_iterator and trainer_job().steps,
+            self._takes_iterator() and trainer_job().steps,
             "dataloader_iter with workload.steps",
             "its batches cannot be counted; let training_step take a batch",
         )
@@ -262,6 +262,10 @@ class _LightningEpochs:
             for callback in trainer.callbacks:
                 refusals.add(isinstance(callback, refused_class), name, advice)
         refusals.check()
+
+    def _takes_iterator(self) -> bool:
+        """Return whether ``training_step`` fetches its own batches, from ``dataloader_iter``."""
+        return hasattr(self._trainer.fit_loop._data_fetcher, "iterator_wrapper")
 
     def _schedules(self) -> list[Schedule]:
         """Return the limits of the schedule; none if no scheduler follows a plan."""

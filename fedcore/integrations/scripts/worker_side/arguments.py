@@ -58,6 +58,8 @@ def _substitute(argument: str, context: Context) -> str:
         "{replicas}": context.replicas,
         "{seed}": context.seed,
     }
+    if "{state}" in argument:
+        values["{state}"] = context.state_dir.absolute()
     if context.planned_epochs is not None:
         values["{epochs}"] = math.ceil(context.planned_epochs - _ROUNDING)
     if context.planned_steps is not None:

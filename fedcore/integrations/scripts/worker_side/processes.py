@@ -3,23 +3,22 @@
 from __future__ import annotations
 
 import json
-import math
 import os
 import socket
 import subprocess
 import sys
 import tempfile
-import time
 import weakref
 from contextlib import suppress
 from dataclasses import asdict, replace
 from multiprocessing.connection import Connection, wait
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.text import count
 from fedcore.integrations.scripts.messages import (
     JOB_VARIABLE,
     Description,
+    ScriptCheckpoint,
     ScriptCommand,
     ScriptEnd,
     ScriptFailure,
@@ -37,15 +36,18 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
     from pathlib import Path
 
-    from fedcore.tasks.task import Work
+    from fedcore.integrations.scripts.worker_side.progress import ProgressJudge
+    from fedcore.integrations.scripts.worker_side.round_checkpoints import RoundCheckpoints
 
 _POLL_SECONDS = 0.1
 _EXIT_SECONDS = 5
-_SECONDS_BETWEEN_REPORTS = 1.0
-_WORK_BETWEEN_REPORTS = 0.01
-"""A round that may be stopped early also reports after each such part of its work."""
-_MAX_GROWTH = 2.0
-"""Two reports in quick succession must not silence a script whose other steps are slow."""
+
+
+class TrainingObservers(NamedTuple):
+    """What answers the reports of a script while it trains."""
+
+    judge: ProgressJudge
+    checkpoints: RoundCheckpoints
 
 
 class ScriptProcesses:
@@ -94,29 +96,30 @@ class ScriptProcesses:
         self._connections.sort(key=ranks.__getitem__)
 
     def ask(
-        self, command: ScriptCommand, arguments: Sequence[object] = (), work: Work | None = None
+        self,
+        command: ScriptCommand,
+        arguments: Sequence[object] = (),
+        training: TrainingObservers | None = None,
     ) -> list[Any]:
         """Send a command, and return the replies by rank.
 
-        If the command takes an argument, ``arguments`` has one for each process. ``work`` gets the
-        progress of a training, and decides when it stops.
+        If the command takes an argument, ``arguments`` has one for each process.
         """
         if not arguments:
             arguments = [None] * len(self._connections)
         for connection, argument in zip(self._connections, arguments, strict=True):
             _send(connection, (command, argument))
-        return self._collect(work)
+        return self._collect(training)
 
     def wait(self) -> None:
         """Wait until the processes of a script that has ended have exited."""
         self._process.wait()
         self.close()
 
-    def _collect(self, work: Work | None = None) -> list[Any]:
+    def _collect(self, training: TrainingObservers | None = None) -> list[Any]:
         """Wait for each process's reply, and meanwhile pass on their progress."""
         replies: dict[Connection, Any] = {}
         questions: dict[Connection, ScriptProgress] = {}  # reports that wait for a verdict
-        judge = None if work is None else _ProgressJudge(work)
         while len(replies) < len(self._connections):
             for connection in self._wait_for_messages([*replies, *questions]):
                 reply, value = self._receive(connection)
@@ -132,12 +135,27 @@ class ScriptProcesses:
             # Once each process has asked or replied, give all that have asked the same verdict, so
             # that they stop at the same step.
             if questions and len(questions) + len(replies) == len(self._connections):
-                assert judge is not None
-                verdict = judge.decide(questions.values())
+                assert training is not None
+                verdict = training.judge.decide(questions.values())
+                can_all_save = not replies and all(asked.can_save for asked in questions.values())
+                if can_all_save:
+                    training.checkpoints.offer(self._fetch_checkpoints)
                 for connection in questions:
                     _send(connection, verdict)
                 questions.clear()
         return [replies[connection] for connection in self._connections]
+
+    def _fetch_checkpoints(self) -> list[ScriptCheckpoint | None]:
+        """Let the processes save before they get their verdict. Return the results by rank."""
+        for connection in self._connections:
+            _send(connection, ScriptVerdict(wants_checkpoint=True))
+        checkpoints: dict[Connection, ScriptCheckpoint | None] = {}
+        while len(checkpoints) < len(self._connections):
+            for connection in self._wait_for_messages(checkpoints):
+                reply, value = self._receive(connection)
+                if reply is ScriptReply.CHECKPOINT:
+                    checkpoints[connection] = value
+        return [checkpoints[connection] for connection in self._connections]
 
     def _wait_for_messages(self, replied: Collection[Connection]) -> list[Connection]:
         """Wait briefly for the processes that have not replied, and return those with a message."""
@@ -192,49 +210,6 @@ class ScriptProcesses:
 def _send(connection: Connection, message: object) -> None:
     with suppress(OSError):  # if the process has died, waiting for its reply raises the error
         connection.send(message)
-
-
-class _ProgressJudge:
-    """Passes a round's progress on to its `Work`, and decides when to hear of it again."""
-
-    def __init__(self, work: Work) -> None:
-        self._work = work
-        self._reports_to_skip = 0
-        self._previous: tuple[float, float] | None = None
-        """The time and the fraction of the last report."""
-
-    def decide(self, progress: Collection[ScriptProgress]) -> ScriptVerdict:
-        """Answer the reports of all processes."""
-        done = min(report.done for report in progress)
-        self._work.report(done)
-        # A script that cannot leave out work is stopped only if its result is no longer wanted.
-        if all(report.can_stop for report in progress):
-            should_stop = self._work.should_stop()
-        else:
-            should_stop = self._work.superseded()
-
-        now = time.monotonic()
-        if self._previous is not None:
-            previous_time, previous_done = self._previous
-            self._reports_to_skip = self._plan_gap(
-                seconds=now - previous_time, fraction=done - previous_done
-            )
-        self._previous = (now, done)
-        return ScriptVerdict(should_stop, self._reports_to_skip)
-
-    def _plan_gap(self, seconds: float, fraction: float) -> int:
-        """Return how many reports to skip, given the time and the work since the last one."""
-        # Scale the last gap so that the next one takes the desired time.
-        scale = _MAX_GROWTH
-        if seconds > 0:
-            scale = min(scale, _SECONDS_BETWEEN_REPORTS / seconds)
-        # A script can be stopped only when it reports, so then limit the work in a gap too.
-        if self._work.may_stop_early and fraction > 0:
-            scale = min(scale, _WORK_BETWEEN_REPORTS / fraction)
-        # A gap consists of the skipped reports and the one that is sent.
-        last_gap = self._reports_to_skip + 1
-        next_gap = math.floor(last_gap * scale)
-        return max(next_gap - 1, 0)
 
 
 def _explain_early_end(script: str, unit: str, done: int, planned: float | None) -> TaskSetupError:

@@ -15,6 +15,7 @@ from fedcore.client.task_profile import ScriptNotes
 from fedcore.integrations.scripts.checks.fitted_buffers import ReplacedBuffers
 from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
 from fedcore.integrations.scripts.messages import (
+    ScriptCheckpoint,
     ScriptCommand,
     ScriptSnapshot,
     ScriptWork,
@@ -28,8 +29,10 @@ from fedcore.integrations.scripts.project_copy import (
 )
 from fedcore.integrations.scripts.script_side.model import check_shapes
 from fedcore.integrations.scripts.worker_side.arguments import describe_job
-from fedcore.integrations.scripts.worker_side.checkpoints import ScriptCheckpoints
-from fedcore.integrations.scripts.worker_side.processes import ScriptProcesses
+from fedcore.integrations.scripts.worker_side.processes import ScriptProcesses, TrainingObservers
+from fedcore.integrations.scripts.worker_side.progress import ProgressJudge
+from fedcore.integrations.scripts.worker_side.round_checkpoints import RoundCheckpoints
+from fedcore.integrations.scripts.worker_side.states import ScriptStates
 from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning
 from fedcore.protocol.strategy import CONTROL_PREFIX
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
@@ -37,7 +40,7 @@ from fedcore.tasks.project_lookup import find_script
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable, Sequence
     from pathlib import Path
 
     from fedcore.integrations.scripts.export.check import ExportedModel
@@ -80,7 +83,7 @@ class ScriptTask:
         files.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         files.mkdir(mode=0o700, exist_ok=True)
         self._files = ScriptFiles(files)
-        self._checkpoints = ScriptCheckpoints(context.state, self._files)
+        self._states = ScriptStates(context.state, self._files)
         self.ledger = StepLedger(files.with_name("opacus.json"))
         self._job = describe_job(path, context, files)
         if export_to:
@@ -98,8 +101,8 @@ class ScriptTask:
         self._script: ScriptProcesses | None = ScriptProcesses(self._folder, self._job)
         self._description = self._script.descriptions[0]
         states = [description.snapshot.state for description in self._script.descriptions]
-        self._checkpoints.save(states, is_paused=False)
-        self._initial_files = self._checkpoints.file_names()
+        self._states.save(states, is_paused=False)
+        self._initial_files = self._states.file_names()
         # Keep the file open instead of a memory map, which would stay in memory once read.
         self._initial_weights = self._files.weights.open("rb")
         weakref.finalize(self, self._initial_weights.close)
@@ -142,10 +145,13 @@ class ScriptTask:
         """
         # 1. Let the script end its previous epoch, and then train.
         self._run_rest_of_epoch(weights, is_over=False)
-        self._stop_if_ahead(work)
+        checkpoints = RoundCheckpoints(
+            work.checkpoints, self._files, self._job.processes, self._delete_files_except
+        )
+        saved = checkpoints.restore()
+        self._stop_if_ahead(work, has_checkpoint=bool(saved))
         script = self._load(weights)
-        self._checkpoints.delete_old_files(self._initial_files)
-        self._run_round(script, work)
+        self._run_round(script, work, saved, checkpoints)
         is_paused = script.place is WaitingPlace.IN_SYNC
         # The result of a superseded round is not used, so there is no need to fetch it. But a
         # paused script needs its snapshot in any case, to run the rest of its epoch.
@@ -173,13 +179,17 @@ class ScriptTask:
             )
         if not work.superseded():
             self._observe_round(snapshots, weights, trained)
-        self._checkpoints.save(script.states, is_paused=is_paused)
+        self._states.save(script.states, is_paused=is_paused)
         metrics = _mean_metrics(snapshots)
         loss = metrics.pop("loss", None)
         return Trained(reply, first.samples, loss, metrics)
 
-    def _stop_if_ahead(self, work: Work) -> None:
-        """End a script that counts steps, if its last update has not counted.
+    def _delete_files_except(self, names: Collection[str]) -> None:
+        """Delete the files that neither these names nor the client state refer to."""
+        self._states.delete_old_files([*self._initial_files, *names])
+
+    def _stop_if_ahead(self, work: Work, *, has_checkpoint: bool) -> None:
+        """End a script that would have to go back to the middle of an epoch.
 
         Only a new process can go back: the script's own counters and iterators are out of reach.
         """
@@ -188,13 +198,20 @@ class ScriptTask:
             return
         counts_steps = work.steps is not None or script.place is WaitingPlace.IN_BATCHES
         # The worker rolls back the client state if an update does not count, so the two differ.
-        if counts_steps and script.states != self._checkpoints.latest():
+        has_not_counted = script.states != self._states.latest()
+        if has_checkpoint or (counts_steps and has_not_counted):
             log_event("script_restarted", why="its last update has not counted")
             script.close()
             self._script = None
 
-    def _run_round(self, script: ScriptProcesses, work: Work) -> None:
-        """Let the script train from the model that it has loaded."""
+    def _run_round(
+        self,
+        script: ScriptProcesses,
+        work: Work,
+        saved: Sequence[ScriptCheckpoint],
+        checkpoints: RoundCheckpoints,
+    ) -> None:
+        """Let the script train from the model that it has loaded, or from a checkpoint."""
         order = ScriptWork(
             work.epochs,
             work.steps,
@@ -207,7 +224,11 @@ class ScriptTask:
         if work.extra:
             self._files.write_weights(work.extra)
         script.states = None
-        places = set(script.ask(ScriptCommand.TRAIN, [order] * self._job.processes, work))
+        orders = [replace(order, checkpoint=checkpoint) for checkpoint in saved]
+        if not saved:
+            orders = [order] * self._job.processes
+        observers = TrainingObservers(ProgressJudge(work), checkpoints)
+        places = set(script.ask(ScriptCommand.TRAIN, orders, observers))
         if WaitingPlace.IN_SYNC in places and len(places) > 1:
             raise TaskRefusedError("call fedcore.sync in all of the script's processes")
         # With shards of different lengths, only some of them may be at the end of an epoch.
@@ -276,13 +297,13 @@ class ScriptTask:
         if script is None or script.place is not WaitingPlace.IN_SYNC:
             return
         assert script.states is not None
-        has_counted = script.states == self._checkpoints.saved()
+        has_counted = script.states == self._states.saved()
         self._send_model(script, weights, script.states)
         script.place = WaitingPlace.BETWEEN_EPOCHS
         script.may_end = is_over
         script.states = script.ask(ScriptCommand.RESUME, [is_over] * self._job.processes)
         if has_counted and not script.has_ended:
-            self._checkpoints.amend(script.states)
+            self._states.amend(script.states)
 
     def evaluate(self, weights: Weights) -> Evaluated:
         """Return the first process's evaluation.
@@ -324,6 +345,7 @@ class ScriptTask:
             self.exported = self._script.end.exported
         finally:
             self._script = None  # it starts again if the job is extended
+        self._delete_files_except(())  # the last round's checkpoint
         self._recall_warnings()
         self._warn_of_replaced_buffers()
         if self._unchanged:
@@ -335,7 +357,7 @@ class ScriptTask:
 
     def _load(self, weights: Weights) -> ScriptProcesses:
         """Give the script the global model and its client state, and start it if necessary."""
-        states = self._checkpoints.latest()
+        states = self._states.latest()
         if len(states) != self._job.processes:
             raise TaskSetupError(
                 f"the script has {count(self._job.processes, 'process', 'processes')}, but had "
@@ -345,7 +367,7 @@ class ScriptTask:
             self._script = ScriptProcesses(self._folder, self._job)
         # Only the process that has paused can run the rest of its epoch.
         can_resume = self._script.place is WaitingPlace.IN_SYNC and self._script.states == states
-        skipped_rest = self._checkpoints.is_mid_epoch() and not can_resume
+        skipped_rest = self._states.is_mid_epoch() and not can_resume
         self.fedcore_notes = replace(self.fedcore_notes, skipped_rest=skipped_rest)
         self._send_model(self._script, weights, states)
         return self._script

@@ -32,7 +32,7 @@ _PREVIOUS_FILES = "previous-files"
 may go back to that one."""
 
 
-class ScriptCheckpoints:
+class ScriptStates:
     """Saves and finds the states of a script's processes, as lists by rank.
 
     Parameters
@@ -77,10 +77,10 @@ class ScriptCheckpoints:
         """Return the names of the files that the latest states need."""
         return [self._amendment().name, *map(state_file, self.latest())]
 
-    def delete_old_files(self, initial_files: Collection[str]) -> None:
-        """Delete all files but those of the initial, the previous and the latest states."""
+    def delete_old_files(self, needed: Collection[str]) -> None:
+        """Delete all files but these, and those of the previous and the latest states."""
         previous_files = json.loads(self._client_state[_PREVIOUS_FILES].tobytes())
-        self._files.keep_only({*initial_files, *previous_files, *self.file_names()})
+        self._files.keep_only({*needed, *previous_files, *self.file_names()})
 
     def _amendment(self) -> Path:
         checksum = xxh3_128_hexdigest(b"".join(self.saved()))

@@ -1,0 +1,67 @@
+"""Answer the progress reports of a script's processes."""
+
+from __future__ import annotations
+
+import math
+import time
+from typing import TYPE_CHECKING
+
+from fedcore.integrations.scripts.messages import ScriptVerdict
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from fedcore.integrations.scripts.messages import ScriptProgress
+    from fedcore.tasks.task import Work
+
+_SECONDS_BETWEEN_REPORTS = 1.0
+_WORK_BETWEEN_REPORTS = 0.01
+"""A round that may be stopped early also reports after each such part of its work."""
+_MAX_GROWTH = 2.0
+"""Two reports in quick succession must not silence a script whose other steps are slow."""
+
+
+class ProgressJudge:
+    """Passes a round's progress on to its `Work`, and decides when to hear of it again."""
+
+    def __init__(self, work: Work) -> None:
+        self._work = work
+        self._reports_to_skip = 0
+        self._previous: tuple[float, float] | None = None
+        """The time and the fraction of the last report."""
+
+    def decide(self, progress: Collection[ScriptProgress]) -> ScriptVerdict:
+        """Answer the reports of all processes."""
+        fractions = [report.done for report in progress if report.done is not None]
+        if not fractions:
+            return ScriptVerdict()  # they only offer a checkpoint
+        done = min(fractions)
+        self._work.report(done)
+        # A script that cannot leave out work is stopped only if its result is no longer wanted.
+        if all(report.can_stop for report in progress):
+            should_stop = self._work.should_stop()
+        else:
+            should_stop = self._work.superseded()
+
+        now = time.monotonic()
+        if self._previous is not None:
+            previous_time, previous_done = self._previous
+            self._reports_to_skip = self._plan_gap(
+                seconds=now - previous_time, fraction=done - previous_done
+            )
+        self._previous = (now, done)
+        return ScriptVerdict(should_stop, self._reports_to_skip)
+
+    def _plan_gap(self, seconds: float, fraction: float) -> int:
+        """Return how many reports to skip, given the time and the work since the last one."""
+        # Scale the last gap so that the next one takes the desired time.
+        scale = _MAX_GROWTH
+        if seconds > 0:
+            scale = min(scale, _SECONDS_BETWEEN_REPORTS / seconds)
+        # A script can be stopped only when it reports, so then limit the work in a gap too.
+        if self._work.may_stop_early and fraction > 0:
+            scale = min(scale, _WORK_BETWEEN_REPORTS / fraction)
+        # A gap consists of the skipped reports and the one that is sent.
+        last_gap = self._reports_to_skip + 1
+        next_gap = math.floor(last_gap * scale)
+        return max(next_gap - 1, 0)

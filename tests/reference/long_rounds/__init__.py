@@ -1,0 +1,1 @@
+"""Random failures in rounds of minutes to hours, on a virtual clock."""
