@@ -8,6 +8,7 @@ from bench.experiments.commands import app as experiments
 from bench.federation.commands import app as federation
 from bench.memory.commands import app as memory
 from bench.network.commands import app as network
+from bench.outages.commands import app as outages
 from bench.privacy.commands import app as privacy
 from bench.project.commands import app as project
 from bench.rounds.commands import app as rounds
@@ -17,6 +18,7 @@ from bench.stragglers.commands import app as stragglers
 _PANELS = {
     "Rounds": rounds,
     "Slow workers": stragglers,
+    "Failures": outages,
     "Network": network,
     "Memory": memory,
     "Privacy": privacy,
