@@ -73,7 +73,7 @@ def test_a_script_that_only_calls_sync(tmp_path):
     assert_same_bytes(tmp_path, SCRIPT.format(setup="", loop=_ONLY_SYNC), SPEC, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_processes(tmp_path):
     text = SCRIPT.format(setup=_TWO_PROCESSES, loop=LOOP)
     spec = SPEC | {"rounds": 1, "task.script.processes": 2}

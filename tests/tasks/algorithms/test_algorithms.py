@@ -181,10 +181,10 @@ def test_private_steps_are_calibrated_and_charged_by_their_number(tmp_path):
 def test_baselines_have_no_proximal_term_and_the_pooled_one_takes_all_steps(tmp_path, monkeypatch):
     trainings = set()
 
-    def spy(self, module, work, steps=TorchTask._steps):
+    def spy(self, module, work, steps_done, steps=TorchTask._steps):
         if self._context.is_baseline:
             trainings.add((self.samples(), work.steps, self._proximal_mu))
-        return steps(self, module, work)
+        return steps(self, module, work, steps_done)
 
     monkeypatch.setattr(TorchTask, "_steps", spy)
     options = {"simulation.clients": 2, "evaluation.baselines": True}
@@ -215,16 +215,9 @@ def test_a_task_refuses_what_it_cannot_do(tmp_path, options, reason):
     assert reason in run(tmp_path, options).summary["message"]
 
 
-@pytest.mark.parametrize(
-    ("parts", "reason"),
-    [
-        ({"workload": {"steps": 5, "epochs": 2.0}}, "steps replaces epochs"),
-        ({"workload": {"steps": 5}, "task": {"script": {"path": "a.py"}}}, "fedcore.sync"),
-    ],
-)
-def test_steps_are_refused(parts, reason):
-    with pytest.raises(ValueError, match=reason):
-        make_spec(**parts)
+def test_steps_with_epochs_are_refused():
+    with pytest.raises(ValueError, match="steps replaces epochs"):
+        make_spec(workload={"steps": 5, "epochs": 2.0})
 
 
 def test_a_worker_that_does_not_know_steps_is_refused():
