@@ -174,16 +174,16 @@ def _start_dns(machine: Machine, server: ApiServer, addresses: Addresses) -> Non
         machine.home / "dns.kubeconfig", server.url, "/O=system:masters/CN=dns"
     )
     corefile = machine.home / "Corefile"
-    # Records and answers are kept for a second: pods come and go all the time here.
+    # Records and answers are kept for as long as on the clusters of kubeadm.
     corefile.write_text(
         f".:53 {{\n"
         f"    bind {addresses.control_plane}\n"
         f"    errors\n"
         f"    kubernetes cluster.local in-addr.arpa {{\n"
         f"        kubeconfig {kubeconfig}\n"
-        f"        ttl 1\n"
+        f"        ttl 30\n"
         f"    }}\n"
-        f"    cache 1\n"
+        f"    cache 30\n"
         f"}}\n"
     )
     machine.start("dns", [f"{server.programs}/coredns", "-conf", corefile])

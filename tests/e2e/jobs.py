@@ -209,6 +209,7 @@ def apply_slow_job(
         "held_task",
         "momentum_strategy",
         "personal_task",
+        "stepping_task",
         "uneven_task",
     )
     sources = {

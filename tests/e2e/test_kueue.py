@@ -6,14 +6,17 @@ import pytest
 
 from fedcore_operator.api.kueue import PRIORITY_LABEL, QUEUE_LABEL
 from support.programs import leave_out
+from support.stepping_task import STEPS
 from support.waiting import eventually
-from tests.cluster.errors import Unavailable
+from tests.cluster.errors import ClusterError, Unavailable
 from tests.cluster.kueue import API_VERSION, running_kueue
 from tests.cluster.places import REPOSITORY
 from tests.e2e.fedjob import Fedjob
+from tests.e2e.figures import record_figure
 from tests.e2e.history import recorded, watched
 from tests.e2e.jobs import apply_slow_job
-from tests.e2e.runs import CLAIM
+from tests.e2e.nodes import kill_container
+from tests.e2e.runs import CLAIM, moment, read_run
 from tests.e2e.test_faults import EXACT, ON_A_VOLUME
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
@@ -159,6 +162,59 @@ def test_jobs_run_in_turn_and_a_preempted_one_ends_with_the_same_model(
     assert (status.result.workers_with_state, status.result.workers_lost_state) == (2, 0)
     assert (status.restarts, status.workers.disruptions) == (0, 0)
     check_that_pods_always_had_quota(history.pods, workloads)
+
+
+def wait_until_only_the_large_worker_trains(job, round_number):
+    """Wait until the small worker has sent its update, and the large one is well into the round."""
+
+    def is_reached():
+        try:
+            progress = job.ask()
+        except ClusterError:  # between two coordinators
+            return False
+        if progress.round != round_number or progress.accepted != 1 or progress.outlook is None:
+            return False
+        return progress.outlook.workers[0].done >= 0.2
+
+    eventually(is_reached, f"the middle of round {round_number}")
+
+
+def test_an_eviction_a_killed_coordinator_and_a_preemption_repeat_no_training(
+    kueue, namespace, numpy_worker_image
+):
+    def stepping(seconds):
+        task = {"entrypoint": "stepping_task:Stepping", "parameters": {"stepSeconds": str(seconds)}}
+        return {"rounds": 3, "task": task}
+
+    create_queue(kueue, namespace)
+    calm = submit(kueue, namespace, "calm", stepping(0))
+    assert calm.wait_end() == "Completed"
+
+    # A round takes a minute, and has one failure.
+    job = submit(kueue, namespace, "hit", stepping(0.5))
+    wait_until_only_the_large_worker_trains(job, 1)
+    address = job.get("service", "hit")["spec"]["clusterIP"]
+    job.evict("worker-1-1")
+
+    wait_until_only_the_large_worker_trains(job, 2)
+    kill_container(kueue, namespace, "hit-coordinator-1")
+
+    wait_until_only_the_large_worker_trains(job, 3)
+    urgent = submit(kueue, namespace, "urgent", {"rounds": 1}, priority="urgent")
+    job.wait("the preemption", lambda status: status.phase == "Queued")
+    assert (urgent.wait_end(), job.wait_end()) == ("Completed", "Completed")
+
+    assert job.status().result.sha256 == calm.status().result.sha256
+    assert job.get("service", "hit")["spec"]["clusterIP"] == address, "cached answers stay right"
+    run = read_run(job, numpy_worker_image)
+    run.check(3)
+    taken = {one["worker"]: one["train_metrics"]["taken"] for one in run.of("update")}
+    assert taken == {"worker-0": 3 * STEPS[0], "worker-1": 3 * STEPS[1]}
+
+    started = moment(run.of("coordinator_resumed")[0]["time"])
+    returns = [moment(one["time"]) for one in run.of("worker_registered") if one["resume"] == 1]
+    record_figure("killed coordinator: workers reach the next after", max(returns) - started, "s")
+    wait_until_all_quota_is_free(kueue, namespace)
 
 
 def test_a_job_follows_a_deactivation_a_new_size_and_a_stop(kueue, namespace):

@@ -12,17 +12,19 @@ if TYPE_CHECKING:
 
 
 def service(job: Job, attempt: int) -> Manifest:
-    """Return a headless Service for one attempt of the coordinator.
+    """Return the Service for one attempt of the coordinator.
 
     It selects no other attempt, so that workers cannot find an old one on a lost node.
+
+    It is not headless, because DNS caches an answer for 30 seconds on most clusters, and workers
+    would go on calling the old pod's address. A cluster IP stays the same for all attempts.
     """
     return {
         "apiVersion": "v1",
         "kind": "Service",
         "metadata": child_metadata(job, job.name),
         "spec": {
-            "clusterIP": "None",
-            # Otherwise a lookup before the pod is ready fails, and DNS caches the failure.
+            # Workers reach the coordinator as soon as it listens, without waiting for a probe.
             "publishNotReadyAddresses": True,
             "selector": {**selector(job, Role.COORDINATOR), ATTEMPT_LABEL: str(attempt)},
             "ports": [
