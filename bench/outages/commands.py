@@ -1,4 +1,4 @@
-"""The command that measures what failures cost."""
+"""The commands that measure what failures cost."""
 
 from pathlib import Path
 from typing import Annotated
@@ -24,3 +24,14 @@ def outages(
     from bench.outages.measure import measure_outages
 
     report(measure_outages(seeds, checkout))
+
+
+@app.command()
+def site_outages(
+    *,
+    minutes: Annotated[float, typer.Option(min=0, help="Length of the round.")] = 25,
+) -> None:
+    """Cut one masked site's link and kill another, in real time. Needs Lightning."""
+    from bench.outages.sites import measure_site_outages
+
+    report(measure_site_outages(minutes))
