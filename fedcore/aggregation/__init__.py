@@ -16,4 +16,6 @@ these units:
 - stripe: consecutive parts of up to 1 MiB together: what a lane passes to the caller at once
   (`exact_mean`)
 - lane: memory for one of several threads that compute at the same time
+
+Between two passes over the model, its sums are in an `ArrayStore`, whose memory is fixed.
 """

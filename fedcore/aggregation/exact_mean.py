@@ -3,20 +3,21 @@
 A *block* is 64 consecutive values of a tensor, and a *part* is a run of blocks that is computed at
 once. A *stripe* is a run of parts of up to 1 MiB. A *lane* is the memory of one thread.
 
-For trained weights, the accumulators take 8 bytes per model value (about 24 for float64), plus 2 MB
-of scratch memory per lane, regardless of the number of updates. This memory is reused across
-rounds, because allocating fresh pages costs more than all the arithmetic on them.
+The sums of a part are needed only while updates are added to it. In between, they are kept in an
+`ArrayStore`, where they take 8 bytes per value (about 24 for float64). The updates that are added
+last go straight into the mean, so a round whose updates are all added then stores no sums at all.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate, chain, pairwise
+from itertools import chain
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import numpy as np
 
+from fedcore._util.files.array_store import ArrayStore
 from fedcore.aggregation.exact_sum import ExactSum, Part
 from fedcore.aggregation.partial_sum import merge_partial_sum
 from fedcore.aggregation.tensors.dtypes import (
@@ -38,10 +39,8 @@ from fedcore.protocol.messages import MAX_SAMPLES
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
-    from fedcore.aggregation.exact_sum import Integers
-    from fedcore.aggregation.tensors.dtypes import Raw
+    from fedcore.aggregation.tensors.dtypes import Dtype, Raw
     from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
-    from fedcore.aggregation.tensors.safetensors_header import Tensor
 
 
 StartAll: TypeAlias = "Callable[[Sequence[Callable[[], None]]], Callable[[], None]]"
@@ -70,7 +69,7 @@ def run_in_turn(functions: Sequence[Callable[[], None]]) -> Callable[[], None]:
 
 
 class Workspace:
-    """Memory and threads for the mean of one round at a time.
+    """Threads, memory and disk space for the mean of one round at a time.
 
     Parameters
     ----------
@@ -80,6 +79,8 @@ class Workspace:
         See `StartAll`.
     begin_mean : callable (base, workspace) -> Mean, optional
         Creates the accumulator of a round, if the job has one of its own. By default, `ExactMean`.
+    create_store : callable () -> ArrayStore, optional
+        Returns an empty store for running sums. By default, they all stay in memory.
     """
 
     def __init__(
@@ -87,27 +88,17 @@ class Workspace:
         lanes: int = 1,
         start_all: StartAll = run_in_turn,
         begin_mean: Callable[..., Mean] | None = None,
+        create_store: Callable[[], ArrayStore] = ArrayStore,
     ) -> None:
         self.buffers = [np.empty(2 * STRIPE_BYTES, np.uint8) for _ in range(lanes)]
         """One buffer per lane, with room for two stripes."""
         self.start_all = start_all
         self._begin_mean = begin_mean or ExactMean
-        self._sums: Integers = np.empty((0, BLOCK_VALUES), np.int64)
+        self.create_store = create_store
 
     def begin_mean(self, base: BaseVersion) -> Mean:
         """Begin the weighted mean of a round."""
         return self._begin_mean(base, self)
-
-    def sums(self, blocks: Sequence[int]) -> list[Integers]:
-        """Return one uninitialized int64 array of shape (blocks, 64) for each block count.
-
-        The arrays reuse the memory of the previous call if they fit.
-        """
-        ends = [0, *accumulate(blocks)]
-        if len(self._sums) < ends[-1]:
-            del self._sums  # frees the old array before the new one is allocated
-            self._sums = np.empty((ends[-1], BLOCK_VALUES), np.int64)
-        return [self._sums[start:stop] for start, stop in pairwise(ends)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +140,7 @@ class ExactMean:
     base : BaseVersion
         The global model from which the workers trained. It must stay readable.
     workspace : Workspace, optional
-        Memory and threads. An earlier mean with the same workspace must not be used anymore.
+        Threads, memory and disk space. Only one mean at a time may compute in it.
     only : collection of int, optional
         Indices of the tensors to average, if not all.
     """
@@ -167,22 +158,18 @@ class ExactMean:
         self._base = base
         self._is_summed = [base.layout.is_summed(tensor) for tensor in base.layout.tensors]
         self._workspace = workspace or Workspace()
-        self._dtypes = [dtype_of(tensor) for tensor in base.layout.tensors]
-        tensors = {}
-        for index, tensor in enumerate(base.layout.tensors):
-            is_selected = only is None or index in only
-            if is_selected and tensor.values:
-                tensors[index] = tensor
-        # Each tensor gets an int64 array of shape (blocks, 64) from the workspace's memory.
-        block_counts = [_accumulator_blocks(tensor) for tensor in tensors.values()]
-        accumulators = self._workspace.sums(block_counts)
+        self._store = self._workspace.create_store()
         self.parts: dict[str, list[Part]] = {}
         """The parts of each tensor that has values, by its name."""
-        for (index, tensor), sums in zip(tensors.items(), accumulators, strict=True):
-            self.parts[tensor.name] = list(self._split_tensor(index, sums))
+        for index, tensor in enumerate(base.layout.tensors):
+            dtype = dtype_of(tensor)
+            is_selected = only is None or index in only
+            if is_selected and tensor.values:
+                self.parts[tensor.name] = list(_split_tensor(index, tensor.values, dtype))
         self._stripes = list(_group_into_stripes(chain.from_iterable(self.parts.values())))
-        self._is_incomplete = False
-        """Set while updates are being added, so that it stays set if reading one of them fails."""
+        self._is_unusable = False
+        """Set once the mean was taken, and while updates are being added, so that it stays set if
+        that fails."""
 
     @property
     def count(self) -> int:
@@ -197,7 +184,7 @@ class ExactMean:
     def add(self, *updates: UpdateFile) -> None:
         """Add updates or partial sums.
 
-        Several at once cost less, because the sums pass through the cache only once.
+        Several at once cost less, because the sums are read and stored only once.
 
         Raises
         ------
@@ -205,7 +192,7 @@ class ExactMean:
             An update's tensors differ from the global model's, or its sample count is invalid; none
             of them was added.
         EOFError, OSError
-            A file could not be read. The sums are then incomplete and can no longer be used.
+            A file could not be read or written. The sums can then no longer be used.
         """
         # Partial sums are added by this call. Only the single updates remain to be added below.
         updates = self._check_and_merge(updates)
@@ -218,17 +205,17 @@ class ExactMean:
             partial(self._add_stripes, memory, stripes, updates)
             for memory, stripes in zip(lanes, shares, strict=False)
         ]
-        self._is_incomplete = True
+        self._is_unusable = True
         wait = self._workspace.start_all(jobs)
         wait()
-        self._is_incomplete = False
+        self._is_unusable = False
         self._count_as_added(updates)
 
     def pieces(self, *last: UpdateFile) -> Iterator[MeanPiece]:
         """Add the last updates and yield the mean, rounded to each tensor's dtype.
 
-        The pieces come in the order of the global model. This takes one pass over the sums. After
-        the last piece more updates can be added.
+        The pieces come in the order of the global model. This takes one pass over the sums, which
+        cannot be used afterwards.
 
         Raises
         ------
@@ -242,7 +229,18 @@ class ExactMean:
         last = self._check_and_merge(last)
         if not self.updates and not last:
             raise NoUpdatesError("cannot compute a mean without updates")
+        self._is_unusable = True
+        self._count_as_added(last)
         return self._pieces(last)
+
+    def load_sum(self, part: Part) -> ExactSum:
+        """Return the sums of a part. After a change, pass them to `store_sum`."""
+        arrays = self._store.get((part.index, part.start))
+        return ExactSum(part.dtype, part.stop - part.start, arrays)
+
+    def store_sum(self, part: Part, exact_sum: ExactSum) -> None:
+        """Keep the changed sums of a part."""
+        self._store.put((part.index, part.start), exact_sum.to_arrays())
 
     def _check_and_merge(self, uploads: Sequence[UpdateFile]) -> tuple[UpdateFile, ...]:
         """Check the uploads, merge those that are partial sums, and return the single updates."""
@@ -254,10 +252,8 @@ class ExactMean:
         return updates
 
     def _check(self, updates: Sequence[UpdateFile]) -> None:
-        if self._is_incomplete:
-            raise RuntimeError(
-                "the sums are incomplete, because an earlier update could not be read completely"
-            )
+        if self._is_unusable:
+            raise RuntimeError("the mean has been taken, or the sums are incomplete after an error")
         for update in updates:
             if not 1 <= update.samples <= MAX_SAMPLES:
                 raise UpdateRefusedError(
@@ -269,45 +265,33 @@ class ExactMean:
     def _count_as_added(self, updates: Sequence[UpdateFile]) -> None:
         self.updates += [(update.index, update.samples) for update in updates]
 
-    def _split_tensor(self, index: int, sums: Integers) -> Iterator[Part]:
-        """Yield the parts of a tensor, each with its rows of the accumulators ``sums``."""
-        dtype = self._dtypes[index]
-        values = self._base.layout.tensors[index].values
-        part_values = _PART_VALUES
-        if dtype.code == "F32" and kernels is not None:
-            # The kernel makes only one pass, so a part need not fit in the CPU cache.
-            part_values = STRIPE_BYTES // dtype.size
-        for start in range(0, values, part_values):
-            stop = min(start + part_values, values)
-            blocks = slice(start // BLOCK_VALUES, count_blocks(stop))
-            yield Part(index, start, stop, blocks, ExactSum(dtype, stop - start, sums[blocks]))
-
     def _add_stripes(
         self, memory: Raw, stripes: Sequence[_Stripe], updates: Sequence[UpdateFile]
     ) -> None:
         for stripe in stripes:
             for part, buffer in _assign_buffers(memory, stripe):
-                self._add_part(part, buffer, updates)
+                self.store_sum(part, self._sum_with(part, buffer, updates))
 
-    def _add_part(self, part: Part, buffer: Raw, updates: Sequence[UpdateFile]) -> None:
-        """Add one part of each update to its sums. ``buffer`` is scratch memory for the values."""
+    def _sum_with(self, part: Part, buffer: Raw, updates: Sequence[UpdateFile]) -> ExactSum:
+        """Return the sums of a part plus these updates. ``buffer`` is memory for their values."""
+        exact_sum = self.load_sum(part)
         name = self._base.layout.tensors[part.index].name
         for update in updates:
             # An update may store its tensors in a different order than the global model.
             index = update.checked.layout.indices[name]
             values = update.values(index, part.start * buffer.itemsize, buffer)
-            exponents = update.checked.exponents[index][:, part.blocks]
             weight = 1 if self._is_summed[part.index] else update.samples
-            part.sum.add(values, exponents, weight)
+            exact_sum.add(values, weight)
+        return exact_sum
 
-    def _write_mean(self, part: Part, out: Raw, samples: int) -> None:
+    def _write_mean(self, part: Part, exact_sum: ExactSum, out: Raw, samples: int) -> None:
         """Write the bits of a part's mean to ``out``."""
-        dtype = self._dtypes[part.index]
+        dtype = part.dtype
         tensor = self._base.layout.tensors[part.index]
         divisor = 1 if self._is_summed[part.index] else samples
         try:
             with np.errstate(over="raise"):
-                part.sum.mean(out, divisor)
+                exact_sum.mean(out, divisor)
         except (OverflowError, FloatingPointError):
             raise InvalidResultError(
                 f"the sum of tensor {tensor.name!r} overflows {dtype.native}"
@@ -321,8 +305,8 @@ class ExactMean:
             keeps_base = (out == 0) & (base_bits == negative_zero)
             # `constants` flags the values that were infinity or NaN in an update. Validation
             # accepts such a value only if it is unchanged from the global model.
-            if part.sum.constants is not None:
-                keeps_base |= part.sum.constants.ravel()[: out.size]
+            if exact_sum.constants is not None:
+                keeps_base |= exact_sum.constants.ravel()[: out.size]
             np.copyto(out, base_bits, where=keeps_base)
 
     def _pieces(self, last: Sequence[UpdateFile]) -> Iterator[MeanPiece]:
@@ -331,14 +315,12 @@ class ExactMean:
         Each lane computes one stripe in one half of its memory. Meanwhile the caller consumes the
         previous stripes, which are in the other halves.
         """
-        # Until the last piece is done, only some of the sums include the updates in `last`.
-        self._is_incomplete = bool(last)
-        samples = self.samples + sum(update.samples for update in last)
+        samples = self.samples
 
         def compute(memory: Raw, stripe: _Stripe) -> None:
             for part, buffer in _assign_buffers(memory, stripe):
-                self._add_part(part, buffer, last)
-                self._write_mean(part, buffer, samples)
+                exact_sum = self._sum_with(part, buffer, last)
+                self._write_mean(part, exact_sum, buffer, samples)
 
         lanes = self._workspace.buffers
         finished: list[tuple[Raw, _Stripe]] = []  # the previous turn's stripes, with their memory
@@ -354,13 +336,18 @@ class ExactMean:
                 wait()  # even if the caller stops early, no thread may go on using the memory
             finished = running
         yield from _pieces_of(finished)
-        self._is_incomplete = False
-        self._count_as_added(last)
 
 
-def _accumulator_blocks(tensor: Tensor) -> int:
-    """Return how many blocks of 64-bit accumulators a tensor needs. float64 uses only planes."""
-    return 0 if tensor.dtype == "F64" else count_blocks(tensor.values)
+def _split_tensor(index: int, values: int, dtype: Dtype) -> Iterator[Part]:
+    """Yield the parts of the tensor at ``index``, which has this many values."""
+    part_values = _PART_VALUES
+    if dtype.code == "F32" and kernels is not None:
+        # The kernels make few passes, so a part need not fit in the innermost caches.
+        part_values = STRIPE_BYTES // dtype.size
+    for start in range(0, values, part_values):
+        stop = min(start + part_values, values)
+        blocks = slice(start // BLOCK_VALUES, count_blocks(stop))
+        yield Part(index, start, stop, blocks, dtype)
 
 
 def _group_into_stripes(parts: Iterable[Part]) -> Iterator[_Stripe]:
@@ -368,7 +355,7 @@ def _group_into_stripes(parts: Iterable[Part]) -> Iterator[_Stripe]:
     stripe: list[Part] = []
     free_bytes = STRIPE_BYTES
     for part in parts:
-        size = _aligned((part.stop - part.start) * part.sum.dtype.size)
+        size = _aligned((part.stop - part.start) * part.dtype.size)
         if size > free_bytes:
             yield stripe
             stripe = []
@@ -383,7 +370,7 @@ def _assign_buffers(memory: Raw, stripe: _Stripe) -> Iterator[tuple[Part, Raw]]:
     """Yield each part of a stripe with the slice of ``memory`` that holds its values."""
     offset = 0
     for part in stripe:
-        dtype = part.sum.dtype
+        dtype = part.dtype
         size = (part.stop - part.start) * dtype.size
         yield part, memory[offset : offset + size].view(dtype.unsigned)
         offset += _aligned(size)

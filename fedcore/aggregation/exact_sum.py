@@ -26,12 +26,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import numpy as np
 
-from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, NO_EXPONENT, DtypeKind, count_blocks
+from fedcore.aggregation.tensors.dtypes import (
+    BLOCK_VALUES,
+    NO_EXPONENT,
+    PLANE_BITS,
+    DtypeKind,
+    count_blocks,
+)
 from fedcore.aggregation.tensors.kernels import kernels
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
+    from fedcore._util.files.array_store import Arrays
     from fedcore.aggregation.tensors.dtypes import Dtype, Exponents, Raw
 
 
@@ -41,7 +48,6 @@ Doubles: TypeAlias = "NDArray[np.float64]"
 _ACCUMULATOR_LIMIT = 2.0**62
 """Accumulators stay below this bound. One bit is left unused to allow for rounding in
 `ExactSum._loads`."""
-PLANE_BITS = 32
 _DIGIT_MASK = 2**PLANE_BITS - 1
 _PADDING_DIGITS = 3
 """Number of zero digits below the lowest plane, so that `_leading_bits` can always look down."""
@@ -49,6 +55,8 @@ _TAIL_MASK = 2**11 - 1
 """The low bits of a 64-bit integer that do not fit in the 53 bits of a float64."""
 _BLOCKS_AT_ONCE = 512
 """Number of blocks whose planes are combined at once, which bounds the memory needed."""
+_ARRAYS_PER_PLANE = 3
+_NO_CONSTANTS = np.empty(0, np.bool_)
 
 
 class SumState(NamedTuple):
@@ -95,9 +103,8 @@ class ExactSum:
         Dtype of the values.
     size : int
         Number of values.
-    sums : ndarray of int64
-        Memory for the integers, of shape (blocks, 64), or (0, 64) for float64. It need not be
-        initialized.
+    arrays : sequence of ndarray, optional
+        What `to_arrays` has returned, to go on from there. By default, the sums are 0.
 
     Attributes
     ----------
@@ -106,27 +113,38 @@ class ExactSum:
         Which values were infinity or NaN in an update, of shape (blocks, 64).
     """
 
-    def __init__(self, dtype: Dtype, size: int, sums: Integers) -> None:
-        blocks = count_blocks(size)
-        self.constants: NDArray[np.bool_] | None = None
+    def __init__(self, dtype: Dtype, size: int, arrays: Arrays | None = None) -> None:
         self.dtype = dtype
         self._size = size
-        self._sums = sums
-        if self.has_accumulators:
-            sums.reshape(-1)[size:] = 0  # the padding of the last block
-        self._unit_exponents = np.full(blocks, NO_EXPONENT, np.int16)
+        sums, unit_exponents, loads, constants, *planes = arrays or _zero_arrays(dtype, size)
+        self._sums: Integers = sums
+        """The accumulators, of shape (blocks, 64), or (0, 64) for float64."""
+        self._unit_exponents: NDArray[np.int16] = unit_exponents
         """Base-2 logarithms of the units; `NO_EXPONENT` while a sum is 0 and its memory has not
         been used."""
-        self._loads = np.zeros(blocks)
+        self._loads: Doubles = loads
         """For each block, an upper bound on the magnitude of its sums."""
+        self.constants: NDArray[np.bool_] | None = constants if constants.size else None
         self._planes: dict[int, _Plane] = {}
+        for first in range(0, len(planes), _ARRAYS_PER_PLANE):
+            number, row_of_block, digits = planes[first : first + _ARRAYS_PER_PLANE]
+            self._planes[number.item()] = _Plane(row_of_block, digits)
 
-    def add(self, raw: Raw, exponents: Exponents, samples: int) -> None:
+    def to_arrays(self) -> Arrays:
+        """Return the arrays that hold the sums, without copying them."""
+        constants = _NO_CONSTANTS if self.constants is None else self.constants
+        arrays: list[NDArray[Any]] = [self._sums, self._unit_exponents, self._loads, constants]
+        for number, plane in self._planes.items():
+            arrays += [np.array([number]), plane.row_of_block, plane.digits]
+        return arrays
+
+    def add(self, raw: Raw, samples: int) -> None:
         """Add ``samples`` times the values.
 
-        ``raw`` holds their bits as unsigned integers of shape (size,). ``exponents`` is int16, of
-        shape (2, blocks).
+        ``raw`` holds their bits as unsigned integers of shape (size,).
         """
+        exponents = self.dtype.exponents(raw)
+
         # 1. Add the blocks that fit to the 64-bit accumulators. The others are called wide.
         if not self.has_accumulators:
             wide = np.arange(self._unit_exponents.size)  # all blocks
@@ -269,7 +287,7 @@ class ExactSum:
         unit_exponents[overflows] = self._unit_exponents[overflows]
         loads[overflows] = self._loads[overflows]
 
-        # 2. Clear the memory of unused blocks, which may hold the sums of an earlier round.
+        # 2. Clear the memory of unused blocks, which has not been initialized.
         unused = self._unit_exponents == NO_EXPONENT
         self._sums[unused] = 0
 
@@ -326,7 +344,9 @@ class ExactSum:
             is_used = digits.any(axis=1)
             if not is_used.any():
                 continue
-            plane = self._planes.setdefault(plane_number, _Plane(self._unit_exponents.size))
+            if plane_number not in self._planes:
+                self._planes[plane_number] = _Plane.empty(self._unit_exponents.size)
+            plane = self._planes[plane_number]
             if is_used.all():
                 plane.add(blocks, digits)  # saves a copy
             else:
@@ -405,7 +425,7 @@ class ExactSum:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Consecutive values of one tensor that are computed at once, and their running sums.
+    """Consecutive values of one tensor that are computed at once.
 
     Attributes
     ----------
@@ -415,26 +435,32 @@ class Part:
         Range of the values in the flattened tensor.
     blocks : slice
         The blocks of the tensor that they span.
-    sum : ExactSum
+    dtype : Dtype
     """
 
     index: int
     start: int
     stop: int
     blocks: slice
-    sum: ExactSum
+    dtype: Dtype
 
 
+@dataclass(slots=True)
 class _Plane:
     """A sparse array of 32-bit digits, one for each value of the blocks that need this plane.
 
     Digits are stored in 64 bits, which leaves room for the carries of 2**31 updates.
     """
 
-    def __init__(self, blocks: int) -> None:
-        self.row_of_block = np.full(blocks, -1, np.int32)
-        """The row of ``digits`` for each block, or -1 if the block has none."""
-        self.digits: Integers = np.empty((0, BLOCK_VALUES), np.int64)
+    row_of_block: NDArray[np.int32]
+    """The row of ``digits`` for each block, or -1 if the block has none."""
+    digits: Integers
+    """Shape (rows, 64)."""
+
+    @classmethod
+    def empty(cls, blocks: int) -> _Plane:
+        """Return a plane in which none of the blocks has digits."""
+        return cls(np.full(blocks, -1, np.int32), np.empty((0, BLOCK_VALUES), np.int64))
 
     def has_blocks(self) -> NDArray[np.bool_]:
         """Return for each block whether it has digits in this plane."""
@@ -456,6 +482,16 @@ class _Plane:
             self.digits[first : first + rows.size] += digits
         else:
             self.digits[rows] += digits
+
+
+def _zero_arrays(dtype: Dtype, size: int) -> Arrays:
+    """Return what `ExactSum.to_arrays` does for sums of 0."""
+    blocks = count_blocks(size)
+    accumulator_blocks = 0 if dtype.code == "F64" else blocks
+    # A block is cleared when it is first used. Only the padding of the last one is cleared here.
+    sums = np.empty((accumulator_blocks, BLOCK_VALUES), np.int64)
+    sums.reshape(-1)[size:] = 0
+    return [sums, np.full(blocks, NO_EXPONENT, np.int16), np.zeros(blocks), _NO_CONSTANTS]
 
 
 def _split_blocks(raw: Raw) -> tuple[Raw, Raw]:

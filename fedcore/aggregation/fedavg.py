@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.exact_mean import Mean
     from fedcore.aggregation.interface import RoundAggregation
     from fedcore.aggregation.tensors.model_file import CheckedLayout
+    from fedcore.aggregation.tensors.safetensors_header import Layout
 
 
 class WeightedMean:
@@ -50,6 +51,11 @@ class WeightedMean:
         """Return 1."""
         del parameters
         return 1
+
+    def state_bytes(self, layout: Layout) -> int:
+        """Return 0."""
+        del layout
+        return 0
 
     def begin(
         self,
@@ -93,5 +99,5 @@ class _MeanRound:
         pieces = self._mean.pieces(*last)
         writer = SafetensorsWriter(self._base.layout, write)
         for piece in pieces:
-            writer.append(piece.index, piece.raw)
+            writer.append(piece.raw)
         return writer.finish()

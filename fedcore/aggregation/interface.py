@@ -15,6 +15,7 @@ if TYPE_CHECKING:
         UpdateFile,
         Write,
     )
+    from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.protocol.capabilities import Option
 
 
@@ -43,6 +44,9 @@ class Algorithm(Protocol):
     def min_updates(self, parameters: Mapping[str, str]) -> int:
         """Return the minimum number of updates per round. The job's quorum must not be lower."""
 
+    def state_bytes(self, layout: Layout) -> int:
+        """Return the size of the state file of a checkpoint, for a model with this layout."""
+
     def begin(
         self,
         base: BaseVersion,
@@ -63,7 +67,7 @@ class Algorithm(Protocol):
         state : StoredFile, optional
             What the previous round wrote with ``write_state``; None in the first round.
         workspace : Workspace, optional
-            Memory and threads. All rounds can use the same one, one round at a time.
+            Threads, memory and disk space. All rounds can use the same one, one round at a time.
         seed : str
             Source of any randomness: the job's seed and the round, as ``SEED:ROUND``.
 

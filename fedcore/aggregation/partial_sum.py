@@ -18,7 +18,7 @@ from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from fedcore.aggregation.exact_sum import Integers, Part
+    from fedcore.aggregation.exact_sum import ExactSum, Integers, Part
     from fedcore.aggregation.tensors.dtypes import Dtype
     from fedcore.aggregation.tensors.model_file import StoredFile, Write
 
@@ -38,6 +38,12 @@ class RunningSums(Protocol):
 
     updates: list[tuple[int, int]]
     parts: dict[str, list[Part]]
+
+    def load_sum(self, part: Part) -> ExactSum:
+        """Return the sums of a part."""
+
+    def store_sum(self, part: Part, exact_sum: ExactSum) -> None:
+        """Keep the changed sums of a part."""
 
 
 def write_partial_sum(
@@ -67,7 +73,7 @@ def _states_by_tensor(
 ) -> Iterator[tuple[str, list[SumState]]]:
     """Yield the name of each tensor of the model, and the states that together cover it."""
     for name, parts in mean.parts.items():
-        states = [part.sum.state(part.blocks.start) for part in parts]
+        states = [mean.load_sum(part).state(part.blocks.start) for part in parts]
         if not blocks:
             yield name, states
             continue
@@ -117,13 +123,15 @@ def merge_partial_sum(mean: RunningSums, file: StoredFile) -> None:
     for name, parts in mean.parts.items():
         state = _read_state(file, name, parts)
         for part in parts:
-            part.sum.merge(state.within(part.blocks))
+            exact_sum = mean.load_sum(part)
+            exact_sum.merge(state.within(part.blocks))
+            mean.store_sum(part, exact_sum)
     mean.updates += updates
 
 
 def _read_state(file: StoredFile, name: str, parts: Sequence[Part]) -> SumState:
     """Read and check the sums of the tensor that has this name and these parts."""
-    dtype = parts[0].sum.dtype
+    dtype = parts[0].dtype
     block_count = parts[-1].blocks.stop
     integer_blocks = 0 if dtype.code == "F64" else block_count  # float64 uses only planes
     # Each row of `digits` belongs to one block in one plane, which `blocks` and `planes` name.

@@ -8,6 +8,8 @@ References
 ----------
 Hsu, Qi and Brown, Measuring the Effects of Non-Identical Data Distribution for Federated Visual
 Classification, arXiv:1909.06335: FedAvgM.
+Douillard et al., DiLoCo: Distributed Low-Communication Training of Language Models, 2023,
+arXiv:2311.08105: Nesterov momentum, and its defaults.
 Reddi, Charles, Zaheer, Garrett, Rush, Konecny, Kumar and McMahan, Adaptive Federated Optimization,
 ICLR 2021, arXiv:2003.00295, Algorithm 2: FedAdagrad, FedAdam and FedYogi.
 """
@@ -60,6 +62,19 @@ def step_with_momentum(
     """
     state[0] = settings["momentum"] * state[0] + gradient
     change: NDArray[Any] = settings["learningRate"] * state[0]
+    return change
+
+
+def step_with_nesterov_momentum(
+    gradient: NDArray[Any], state: NDArray[Any], settings: Mapping[str, float]
+) -> NDArray[Any]:
+    """Update ``m`` as FedAvgM does, and step by ``learningRate * (gradient + momentum * m)``.
+
+    ``gradient`` and the result are float64, of shape (n,). ``state`` has shape (1, n) and is
+    updated in place.
+    """
+    state[0] = settings["momentum"] * state[0] + gradient
+    change: NDArray[Any] = settings["learningRate"] * (gradient + settings["momentum"] * state[0])
     return change
 
 
@@ -162,6 +177,10 @@ class ServerOptimizer(WeightedMean):
         """Return the minimum number of updates of the underlying rule."""
         return self._rule.min_updates(self._rule_parameters(parameters))
 
+    def state_bytes(self, layout: Layout) -> int:
+        """Return the size of the optimizer's state for a model."""
+        return _state_layout(layout, _count_moments(self._defaults)).file_bytes
+
     def begin(
         self,
         base: BaseVersion,
@@ -200,8 +219,7 @@ class _OptimizerRound:
         self._settings = settings
         self._state = state
         self._mean = mean
-        is_adaptive = "tau" in settings
-        self._moments = 2 if is_adaptive else 1
+        self._moments = _count_moments(settings)
 
     def add(self, *updates: UpdateFile) -> None:
         self._mean.add(*updates)
@@ -214,7 +232,7 @@ class _OptimizerRound:
         # This raises if there are no updates, so it must come before the headers are written.
         pieces = self._mean.pieces(*last)
         layout = self._base.layout
-        state_layout = self._state_layout()
+        state_layout = _state_layout(layout, self._moments)
         model_writer = SafetensorsWriter(layout, write)
         state_writer = SafetensorsWriter(state_layout, write_state)
         for piece in pieces:
@@ -222,20 +240,11 @@ class _OptimizerRound:
             state_index = state_layout.indices.get(layout.tensors[piece.index].name)
             if state_index is not None:
                 state_bits = self._step_in_place(piece, state_layout.tensors[state_index])
-                state_writer.append(state_index, state_bits)
+                state_writer.append(state_bits)
                 del state_bits  # frees it before the next piece's is allocated
-            model_writer.append(piece.index, piece.raw)
+            model_writer.append(piece.raw)
         state_writer.finish()
         return model_writer.finish()
-
-    def _state_layout(self) -> Layout:
-        layout = self._base.layout
-        tensors = []
-        for tensor in layout.tensors:
-            if is_trained(layout, tensor) and tensor.values > 0:
-                dtype = "F64" if tensor.dtype == "F64" else "F32"
-                tensors.append(Tensor(tensor.name, dtype, (tensor.values, self._moments), 0, 0))
-        return Layout((), 0, 0).replaced(tensors)  # this computes the offsets and sizes
 
     def _step_in_place(self, piece: MeanPiece, state_tensor: Tensor) -> NDArray[Any]:
         """Take the optimizer's step for one piece, and return the bits of its new state.
@@ -289,6 +298,20 @@ class _OptimizerRound:
         return dtype.doubles(bits)[0].reshape(-1, self._moments).T.copy()
 
 
+def _count_moments(settings: Mapping[str, float]) -> int:
+    is_adaptive = "tau" in settings
+    return 2 if is_adaptive else 1
+
+
+def _state_layout(model: Layout, moments: int) -> Layout:
+    tensors = []
+    for tensor in model.tensors:
+        if is_trained(model, tensor) and tensor.values > 0:
+            dtype = "F64" if tensor.dtype == "F64" else "F32"
+            tensors.append(Tensor(tensor.name, dtype, (tensor.values, moments), 0, 0))
+    return Layout((), 0, 0).replaced(tensors)  # this computes the offsets and sizes
+
+
 def _is_allowed(name: str, text: str) -> bool:
     try:
         value = float(text)
@@ -300,6 +323,9 @@ def _is_allowed(name: str, text: str) -> bool:
 
 
 FEDAVGM = ServerOptimizer("fedavgm", step_with_momentum, {"learningRate": 1.0, "momentum": 0.9})
+NESTEROV = ServerOptimizer(
+    "nesterov", step_with_nesterov_momentum, {"learningRate": 0.7, "momentum": 0.9}
+)
 FEDADAGRAD = ServerOptimizer(
     "fedadagrad", step_of_adagrad, {"learningRate": 0.01, "beta1": 0.0, "tau": 0.001}
 )

@@ -1,24 +1,28 @@
 """Adds up the updates of a round and writes the new global model.
 
-The work is done in threads, so that the event loop stays free. Accepted updates are added to the
-reducer of the round's `ReplyPlan` while others are still arriving: one thread drains the queue in
-order. When the round is finished, the updates still queued are added in the same pass that writes
-the new global model.
+The work is done in threads, so that the event loop stays free. Accepted updates wait in a queue.
+Whenever there are a few, one thread adds them to the reducer of the round's `ReplyPlan`, in one
+pass over the model. When the round is finished, the updates still queued are added in the same pass
+that writes the new global model.
+
+Nothing here holds a model: updates and global models are files, and sums are too if they are large.
 """
 
 from __future__ import annotations
 
 import asyncio
-import mmap
 import os
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.files.array_store import ArrayStore
 from fedcore._util.files.fingerprint import hash_file
+from fedcore._util.files.scratch import view_file
 from fedcore._util.process.memory import keep_freed_memory
 from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.codecs.quantization import StepRounder
@@ -30,7 +34,6 @@ from fedcore.aggregation.tensors.model_file import (
     UpdateFile,
 )
 from fedcore.aggregation.tensors.update import ModelBytes
-from fedcore.aggregation.tensors.validation import check_file
 from fedcore.coordinator.reply_plan import ReplyPlanner
 from fedcore.coordinator.storage.checkpoints import open_reader, wait_all
 from fedcore.privacy.secure_aggregation.mean import MaskedMean
@@ -57,9 +60,13 @@ _MAX_LANES = 4
 is the bottleneck."""
 _LISTED_TENSORS = 20
 """How many tensors a `PrecisionLost` event names."""
+SUM_MEMORY_BYTES = 96 * 2**20
+"""Memory for running sums. What exceeds it goes to a file beside the uploads."""
+MAX_WAITING_UPDATES = 4
+"""Updates wait until there are more, or the round closes. A pass over the model reads and writes
+the sums, which costs as much as reading four updates."""
 _WORTH_A_THREAD_BYTES = 2**20
-"""Updates are batched until they reach this total size or the round closes, because a thread
-handoff costs more than a small update."""
+"""Small updates wait until they reach this total size, because a thread handoff costs more."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,11 +104,13 @@ class Aggregator:
         Where to write the global models.
     release : callable
         Called in the event loop's thread with each upload whose file is no longer needed.
+    spool_folder : Path
+        Where to keep the sums that do not fit in memory.
     held : HeldSums, optional
         Where to keep the masked sum, in a job with secure aggregation.
     begin_mean : callable, optional
-        Creates the accumulator of a round in place of the exact mean, see `Workspace`. Its memory
-        must not depend on the updates.
+        Creates the accumulator of a round in place of the exact mean, see `Workspace`. The size
+        of its sums must not depend on the updates.
     """
 
     def __init__(
@@ -109,6 +118,7 @@ class Aggregator:
         spec: Spec,
         versions: CheckpointStore,
         release: Callable[[Upload], None],
+        spool_folder: Path,
         held: HeldSums | None = None,
         begin_mean: Callable[..., Mean] | None = None,
     ) -> None:
@@ -120,9 +130,8 @@ class Aggregator:
         self._versions = versions
         self._release = release
         self._held_sums = held
-        # Rounding a model takes many temporary arrays, and is three times as slow on fresh pages.
-        if self._compresses_downloads:
-            keep_freed_memory()
+        # A pass over the model takes many temporary arrays, and is much slower on fresh pages.
+        keep_freed_memory()
 
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="aggregator")
         lanes = min(os.cpu_count() or 1, _MAX_LANES)
@@ -130,7 +139,9 @@ class Aggregator:
         has_custom_mean = begin_mean is not None
         if spec.encoding is not None:
             begin_mean = self._begin_masked_mean
-        workspace = Workspace(lanes, self._start_all, begin_mean)
+        self._spool_folder = spool_folder
+        self._stores: weakref.WeakSet[ArrayStore] = weakref.WeakSet()
+        workspace = Workspace(lanes, self._start_all, begin_mean, self._create_store)
         self._planner = ReplyPlanner(spec, workspace, has_custom_mean=has_custom_mean)
 
         self._stored: StoredVersion | None = None
@@ -216,18 +227,20 @@ class Aggregator:
             memory=upload.file.memory,
         )
         self._queue.append(_AcceptedUpdate(upload, file))
-        if plan.budget is not None:  # it limits the memory that the round's sum may take
-            plan.budget.add(upload.checked)
-
-        # Small updates stay queued until together they are worth a handoff to the thread. Masked
-        # (additive) updates are added at once, because `hold` saves their sum to disk.
-        queued_bytes = upload.size_bytes * len(self._queue)  # assumes updates of equal size
-        if queued_bytes < _WORTH_A_THREAD_BYTES and not plan.codec.additive:
+        if not self._is_worth_a_pass():
             return
         # Start a task to drain the queue, unless one is running, which will take this update too,
         # or one has failed, whose error `finish` has to raise.
         if self._adding is None or (self._adding.done() and self._adding.exception() is None):
             self._adding = asyncio.get_running_loop().create_task(self._drain_queue())
+
+    def _is_worth_a_pass(self) -> bool:
+        """Return whether the queued updates should be added now."""
+        if len(self._queue) <= MAX_WAITING_UPDATES:
+            return False
+        # This assumes updates of equal size.
+        queued_bytes = len(self._queue) * self._queue[0].upload.file.position
+        return queued_bytes >= _WORTH_A_THREAD_BYTES
 
     def _take_queue(self) -> list[_AcceptedUpdate]:
         updates = self._queue
@@ -235,42 +248,53 @@ class Aggregator:
         return updates
 
     async def _drain_queue(self) -> None:
+        while self._is_worth_a_pass():
+            await self._add_queue()
+
+    async def _add_queue(self) -> None:
         loop = asyncio.get_running_loop()
-        while self._queue:
-            added = await loop.run_in_executor(self._thread, self._add_batch, self._take_queue())
-            if self.plan.keeps_replies:
-                self._retained += added
-            else:
-                self._release_all(added)
+        added = await loop.run_in_executor(self._thread, self._add_batch, self._take_queue())
+        if self.plan.keeps_replies:
+            self._retained += added
+        else:
+            self._release_all(added)
 
     def _add_batch(self, batch: Sequence[_AcceptedUpdate]) -> list[_AcceptedUpdate]:
         prepared = [self._prepare(update) for update in batch]
-        if not self.plan.concatenates:
+        if self.plan.concatenates:
+            return prepared
+        try:
             self.plan.reducer.add(*_replies_of(prepared))
+        except OSError:
+            self._discard_sums()  # makes room for the last events and the summary
+            raise
         return prepared
 
     def _prepare(self, update: _AcceptedUpdate) -> _AcceptedUpdate:
         if self.plan.has_bundles:
             return replace(update, replies=list(read_bundle(update.file, self.plan.base)))
-        return replace(update, replies=[self._clip(update)])
+        self._clip(update)
+        return replace(update, replies=[update.file])
 
-    def _clip(self, update: _AcceptedUpdate) -> UpdateFile:
+    def _clip(self, update: _AcceptedUpdate) -> None:
         """Clip an update in its file, because the coordinator cannot rely on the worker to."""
-        file = update.file
         clip_norm = self.plan.clip_norm
         if clip_norm is None:
-            return file
+            return
         assert self._stored is not None
-        body = update.upload.file.map()
-        # This clips `body` in place, and returns the norm from before the clipping.
-        norm = clip_update(ModelBytes(file.checked.layout, body), _map(self._stored), clip_norm)
-        if norm <= clip_norm:
-            return file
-        # Clipping has changed the values, so scan the file again: exact sums need the exponents of
-        # the new values.
-        checked = check_file(file.readinto_at, body.nbytes, any_values=True)
-        assert isinstance(checked, CheckedLayout)
-        return replace(file, checked=checked)
+        weights = ModelBytes(update.file.checked.layout, update.upload.file.map())
+        base = ModelBytes(self._stored.checked.layout, view_file(self._stored.path))
+        clip_update(weights, base, clip_norm)
+
+    def _create_store(self) -> ArrayStore:
+        store = ArrayStore(SUM_MEMORY_BYTES, self._spool_folder)
+        self._stores.add(store)
+        return store
+
+    def _discard_sums(self) -> None:
+        """Free the sums in this thread, since deleting a large file would block the event loop."""
+        for store in self._stores:
+            store.clear()
 
     def _release_all(self, updates: Sequence[_AcceptedUpdate]) -> None:
         for update in updates:
@@ -329,7 +353,10 @@ class Aggregator:
 
         def write() -> CheckpointResult:
             last_files = _replies_of([self._prepare(update) for update in queued])
-            return self._write_version(version, state, last_files, sync, masked)
+            try:
+                return self._write_version(version, state, last_files, sync, masked)
+            finally:
+                self._discard_sums()
 
         async def write_and_begin_next() -> CheckpointResult:
             if self._adding is not None:
@@ -440,12 +467,18 @@ class Aggregator:
             The run directory cannot be written.
         """
         assert self._held_sums is not None
-        if self._adding is not None:
-            await self._adding
+        self._adding = asyncio.get_running_loop().create_task(self._add_rest(self._adding))
+        await self._adding
         assert self._masked is not None
         await asyncio.get_running_loop().run_in_executor(
             self._thread, self._held_sums.write, self._masked.dump(), state
         )
+
+    async def _add_rest(self, adding: asyncio.Task[None] | None) -> None:
+        if adding is not None:
+            await adding
+        if self._queue:
+            await self._add_queue()
 
     def resume_sum(self, updates: Sequence[tuple[int, int]]) -> None:
         """Continue with the stored sum, given the index and weight of each worker in it."""
@@ -488,9 +521,3 @@ class Aggregator:
 
 def _replies_of(updates: Sequence[_AcceptedUpdate]) -> list[UpdateFile]:
     return list(chain.from_iterable(update.replies for update in updates))
-
-
-def _map(stored: StoredVersion) -> ModelBytes:
-    with stored.path.open("rb") as file:
-        mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-    return ModelBytes(stored.checked.layout, memoryview(mapped))

@@ -22,12 +22,12 @@ from fedcore._util.process.log import log_repeated
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.attachments import Attachments
 from fedcore.coordinator.errors import BodyRefusedError
-from fedcore.coordinator.reply_plan import initial_formats
 from fedcore.coordinator.server.application import (
     ModelFile,
     UploadHeaders,
     UploadRefusal,
 )
+from fedcore.coordinator.storage.room import free_disk, initial_formats
 from fedcore.coordinator.storage.spool import IncomingUpload, Upload, UploadIdentity
 from fedcore.coordinator.upload_checksums import check_checksum_headers, checksum_mismatch
 from fedcore.engine import inputs_and_effects as msg
@@ -434,7 +434,7 @@ class Api:
         runtime.partial_uploads.drop(identity.worker)  # a worker has one upload at a time
 
         if identity.round == _INITIAL_ROUND:
-            formats = initial_formats(spec)
+            formats = initial_formats(spec, free_disk(runtime.spool.folder))
         else:
             formats = runtime.aggregator.plan.formats
         reply_format = formats.get(identity.compression)
@@ -616,12 +616,6 @@ class Api:
         if not clients <= report.samples <= max_samples:
             detail = f"{report.samples} samples; allowed: {clients} to {max_samples}"
             return Rejection.SAMPLES, detail
-
-        # Refuse an update that would make the round's sum exceed its memory budget.
-        budget = self._runtime.aggregator.plan.budget
-        excess = None if budget is None else budget.refusal(upload.checked)
-        if excess is not None:
-            return Rejection.OUT_OF_RANGE, excess
         return None, ""
 
     # -- a report in a call, with or without weights -----------------------------------------------

@@ -155,8 +155,7 @@ def copy_with_layout(source: Upload, layout: Layout, copy: Upload) -> Upload:
         piece = buffer[: source.size_bytes - offset]
         read_exactly(source.file.readinto_at, offset, piece)
         copy.file.write(piece)
-    checked = check_file(copy.file.readinto_at, layout.file_bytes, any_values=True)
-    assert isinstance(checked, CheckedLayout)
+    checked = CheckedLayout(Layout.from_header(layout.encode()))
     return replace(copy, checked=checked, size_bytes=layout.file_bytes)
 
 

@@ -6,13 +6,12 @@ handles a reply then follows it, and need not know which options of the job have
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from fedcore.aggregation.codecs.codec import PLAIN
 from fedcore.aggregation.codecs.partial_sums import PartialSumCodec
 from fedcore.aggregation.codecs.quantization import Quantization
-from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.aggregation.tensors.model_file import (
     BaseVersion,
     CheckedLayout,
@@ -20,11 +19,9 @@ from fedcore.aggregation.tensors.model_file import (
     memory_reader,
 )
 from fedcore.aggregation.tensors.request import REQUEST, RequestFile
-from fedcore.aggregation.tensors.validation import assume_zeros, check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.storage.checkpoints import open_reader
 from fedcore.privacy.secure_aggregation.encoding import SecureCodec
-from fedcore.protocol.messages import DEFAULT_MAX_INITIAL_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -35,7 +32,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.checkpoints import StoredVersion
     from fedcore.spec import Spec
 
-_UNCOMPRESSED = ""
+UNCOMPRESSED = ""
 """The compression of an upload that has no such header."""
 _MAX_CONCAT_BYTES = 256 * 2**20
 """Maximum size of a reply that is concatenated, which its request does not limit."""
@@ -56,6 +53,8 @@ class ReplyFormat:
     codec: Codec = PLAIN
     max_norm: float | None = None
     """Maximum L2 norm of the reply's delta from the base."""
+    limits_sums: bool = False
+    """Whether the reply goes into exact sums, which grow with the range of its values."""
 
     def decoded_bytes(self, upload_bytes: int) -> int:
         """Return how much room an upload of this size needs once it is decoded."""
@@ -77,7 +76,9 @@ class ReplyFormat:
             has_right_size = upload_bytes == self.codec.size(self.base.layout)
             if has_right_size:
                 size_bytes = self.base.layout.file_bytes
-        return self.codec.validator(self.base, size_bytes, self.max_norm)
+        return self.codec.validator(
+            self.base, size_bytes, self.max_norm, limits_sums=self.limits_sums
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +93,6 @@ class ReplyPlan:
     """The job's codec, which says how a stored upload is read."""
     clip_norm: float | None
     """The norm to which the coordinator clips each delta; None if it does not clip."""
-    budget: MemoryBudget | None
-    """Limits the memory of the exact sums; None if that does not depend on the replies."""
     reducer: RoundAggregation
     """Adds up the replies, and computes the result of the round."""
     keeps_replies: bool
@@ -109,16 +108,6 @@ class ReplyPlan:
         return self.base.layout.any_length
 
 
-def initial_formats(spec: Spec) -> Mapping[str, ReplyFormat]:
-    """Return the formats of the initial weights, which arrive before any round has a plan."""
-    max_bytes = spec.workers.max_initial_bytes or DEFAULT_MAX_INITIAL_BYTES
-    limit_text = (
-        f"the job allows {max_bytes}; if the model is meant to be this large, raise "
-        "spec.workers.maxInitialBytes"
-    )
-    return {_UNCOMPRESSED: ReplyFormat(None, max_bytes, limit_text)}
-
-
 class ReplyPlanner:
     """Makes the plan of each round of one job.
 
@@ -129,7 +118,7 @@ class ReplyPlanner:
     workspace : Workspace
         The threads and memory of the reducers.
     has_custom_mean : bool
-        Whether the workspace replaces the exact mean by one whose memory is constant.
+        Whether the workspace replaces the exact mean by one whose sums have a fixed size.
     """
 
     def __init__(self, spec: Spec, workspace: Workspace, *, has_custom_mean: bool) -> None:
@@ -160,7 +149,6 @@ class ReplyPlanner:
             formats=self._bundle_formats(base) if has_bundles else self._formats(base),
             codec=self._codec,
             clip_norm=clip_norm,
-            budget=self._budget(base),
             reducer=self._reducer(base, stored),
             keeps_replies=keeps_replies,
             has_bundles=has_bundles,
@@ -177,9 +165,9 @@ class ReplyPlanner:
         codec = self._codec
         # Masked updates and partial sums cannot be mixed with plain weights.
         if codec.additive:
-            return {_UNCOMPRESSED: self._format(base, codec)}
+            return {UNCOMPRESSED: self._format(base, codec)}
         # A worker that does not implement the job's compression sends plain weights.
-        formats = {_UNCOMPRESSED: self._format(base, PLAIN)}
+        formats = {UNCOMPRESSED: self._format(base, PLAIN)}
         if codec.compression:
             formats[codec.compression] = self._format(base, codec)
         return formats
@@ -188,7 +176,7 @@ class ReplyPlanner:
         single = self._format(base, PLAIN)
         max_bytes = self._spec.clients * single.max_bytes
         limit_text = f"{single.limit_text} for each client"
-        return {_UNCOMPRESSED: ReplyFormat(base, max_bytes, limit_text, self._codec)}
+        return {UNCOMPRESSED: ReplyFormat(base, max_bytes, limit_text, self._codec)}
 
     def _format(self, base: BaseVersion, codec: Codec) -> ReplyFormat:
         """Return the format of replies in this codec, with the size limit that follows from it."""
@@ -207,16 +195,12 @@ class ReplyPlanner:
             limit_text=f"{source} allows {size_bytes}",
             codec=codec,
             max_norm=self._spec.aggregation.max_norm,
+            limits_sums=self._has_exact_sums(base),
         )
 
-    def _budget(self, base: BaseVersion) -> MemoryBudget | None:
-        # Only the exact sum of decoded updates grows with the range of their values.
-        if self._has_custom_mean or self._codec.additive:
-            return None
-        # These updates are kept as files, and not added as they arrive.
-        if self._algorithm.keeps_updates or base.layout.any_length:
-            return None
-        return MemoryBudget(base.checked)
+    def _has_exact_sums(self, base: BaseVersion) -> bool:
+        keeps_files = self._algorithm.keeps_updates or base.layout.any_length
+        return not keeps_files and not self._has_custom_mean
 
     def _reducer(self, base: BaseVersion, stored: StoredVersion) -> RoundAggregation:
         optimizer_state = None
@@ -237,13 +221,4 @@ def _codec_of_job(spec: Spec) -> Codec:
 def _blank_reply(request: RequestFile) -> BaseVersion:
     """Return the file that workers overwrite with their reply, as the base of the round."""
     body = request.blank_reply().body
-    # Only averaged tensors start with the model's values. The others are zeros, and need no scan.
-    if "mean" in request.call.reductions:
-        checked = check_file(memory_reader(body), body.nbytes, any_values=True)
-        assert isinstance(checked, CheckedLayout)
-        # The header, from which this layout was parsed, does not say whether lengths may differ.
-        layout = replace(checked.layout, any_length=request.reply_layout.any_length)
-        checked = replace(checked, layout=layout)
-    else:
-        checked = assume_zeros(request.reply_layout)
-    return BaseVersion(checked, memory_reader(body), memory=body)
+    return BaseVersion(CheckedLayout(request.reply_layout), memory_reader(body), memory=body)

@@ -19,6 +19,7 @@ from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
 from fedcore.coordinator.assembly import model_selection, workers_with_state
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.input_files import copy_with_layout, merge_layouts
+from fedcore.coordinator.storage.room import check_room, free_disk
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.coordinator.strategy import StrategyAggregator
 from fedcore.coordinator.time_left import run_seconds_left
@@ -138,7 +139,9 @@ class Runtime:
         self.spool = spool
         self.uploads = PendingUploads(spool)
         self.partial_uploads = PartialUploads(spool)
-        self.aggregator = aggregator(engine.spec, versions, self._release_upload, held, begin_mean)
+        self.aggregator = aggregator(
+            engine.spec, versions, self._release_upload, spool.folder, held, begin_mean
+        )
         self._calls: dict[int, asyncio.Future[msg.Reply]] = {}
         """The calls that wait for a reply from the engine, by ticket."""
         self._last_ticket = 0
@@ -350,6 +353,7 @@ class Runtime:
         self, upload: Upload | None, state: Mapping[str, Any]
     ) -> CheckpointResult:
         """Store version 0, from the start file if the job has one, or else from an upload."""
+        self._check_room(upload)
         if self._start_file is None:
             return await self.aggregator.adopt(upload, state)
         source = self._start_file
@@ -359,6 +363,17 @@ class Runtime:
             self._release_upload(upload)
             source = await self._with_layout(source, layout)
         return await self.aggregator.adopt(source, state)
+
+    def _check_room(self, upload: Upload | None) -> None:
+        """Raise like `check_room`, now that the model is known. A strategy may create its own."""
+        model = self._start_file or upload
+        if model is None:
+            return
+        free_bytes = free_disk(self.spool.folder)
+        # The file of this upload will be used for later ones, which the estimate includes.
+        if upload is not None and isinstance(upload.file, SpoolFile):
+            free_bytes += upload.size_bytes
+        check_room(self.engine.spec, model.checked.layout, free_bytes)
 
     async def _with_layout(self, source: Upload, layout: Layout) -> Upload:
         """Return ``source`` if it has this layout's order and roles, or else a copy that has."""

@@ -19,13 +19,12 @@ from pydantic import TypeAdapter
 
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.frames import receive_frame, send_frame
-from fedcore._util.process.memory import keep_freed_memory
 from fedcore._util.text import first_names
 from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import WeightsFormatError
-from fedcore.aggregation.tensors.model_file import CheckedLayout, memory_reader, read_exactly
+from fedcore.aggregation.tensors.model_file import CheckedLayout, read_exactly
 from fedcore.aggregation.tensors.request import RequestFile
-from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, assume_zeros, check_file
+from fedcore.aggregation.tensors.validation import PIECE_BYTES
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
 from fedcore.coordinator.errors import StrategyFailedError
@@ -200,7 +199,6 @@ class StrategyAggregator(Aggregator):
         self, process: StrategyProcess, results: Path, seed_secret: str, *arguments: Any
     ) -> None:
         super().__init__(*arguments)
-        keep_freed_memory()  # requests and replies change their size from round to round
         self._process = process
         self._results = results
         self._seed_secret = seed_secret
@@ -395,30 +393,23 @@ def _parse_answer(header: Mapping[str, Any], files: Sequence[bytearray]) -> _Ste
     named_contents = zip(header["results"], contents, strict=True)
     results = {name: memoryview(content) for name, content in named_contents}
     model = memoryview(model_bytes)
-    request = RequestFile.read(WeightsFile(model_bytes))
-
-    # Any values are allowed. A plain model is still scanned, because the updates are added to it,
-    # and the exact sum needs the exponents of its values. The replies to a request are added to a
-    # blank reply instead, so a request needs no such scan.
-    if request is None:
-        checked = check_file(memory_reader(model), model.nbytes, any_values=True)
-    else:
-        checked = _check_request(request)
-    if isinstance(checked, Rejected):
-        raise ValueError(checked.detail)  # noqa: TRY004 - the content is wrong, not a type
+    model_file = WeightsFile(model_bytes)
+    request = RequestFile.read(model_file)
+    checked = _check_model(model_file)
     if not all(FILE_NAME.fullmatch(name) for name in results):
         raise ValueError("invalid file name")
     return _StepAnswer(notes, model, checked, request, memoryview(strategy_state), results)
 
 
-def _check_request(request: RequestFile) -> CheckedLayout:
-    for tensor in request.file.layout.tensors:
+def _check_model(file: WeightsFile) -> CheckedLayout:
+    """Check a strategy's model or request, whose numbers may have any values."""
+    for tensor in file.layout.tensors:
         if tensor.dtype != "BOOL":
             continue
-        largest_byte = request.file.tensor(tensor.name).view("u1").max(initial=0)
+        largest_byte = file.tensor(tensor.name).view("u1").max(initial=0)
         if largest_byte > 1:
             raise ValueError(f"tensor {tensor.name!r} has dtype bool, but bytes other than 0 and 1")
-    return assume_zeros(request.file.layout)
+    return CheckedLayout(file.layout)
 
 
 def _write_model(

@@ -89,8 +89,6 @@ MAX_ATTACHED_BYTES = 2**20
 next to the transfer."""
 MAX_MODEL_BYTES = 2**40
 """Largest model that a worker downloads."""
-DEFAULT_MAX_INITIAL_BYTES = 2 * 2**30
-"""Largest initial weights that a worker may upload by default: about 500 million float32 values."""
 MAX_REASON_CHARS = 512
 """Maximum length of a reason for declining an order."""
 BUDGET_SPENT = "privacy_budget_spent"

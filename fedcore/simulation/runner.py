@@ -49,6 +49,7 @@ from fedcore.tasks.context import temporary_state_dir
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
 
+    from fedcore._util.files.scratch import Buffer
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.lifecycle import UploadSettings
@@ -403,7 +404,7 @@ class _RoundResults:
         self._reject = reject
         self._group: list[_ClientResult] = []
         self._group_size = min(max(_GROUP_BYTES // model_bytes, 1), _GROUP_CLIENTS)
-        self._free_buffers: list[bytearray | None] = []
+        self._free_buffers: list[Buffer | None] = []
         self.reports: list[UpdateReport] = []
         """The reports of the updates that are in the sum."""
         self.problems: dict[int, str] = {}

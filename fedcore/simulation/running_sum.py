@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.exact_mean import ExactMean, Workspace
-from fedcore.aggregation.memory_budget import MemoryBudget
 from fedcore.aggregation.partial_sum import write_partial_sum
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.model_file import (
@@ -59,17 +58,13 @@ class RunningSum:
             checked = replace(checked, layout=file.layout)
         self._base = BaseVersion(checked, memory_reader(file.body), memory=file.body)
         self._accumulator: ExactMean | ClippedSum | ReplyBundle
-        self._memory_budget: MemoryBudget | None = None
         if sums.each:
             self._accumulator = ReplyBundle()
         # Only client-level privacy sets ``clip``, and needs a sum of clipped deltas instead of a
         # mean.
         elif sums.clip is None:
             self._accumulator = ExactMean(self._base, workspace)
-            self._memory_budget = MemoryBudget(checked)
         else:
-            # With a memory budget, one client's update could cause another's to be rejected. A
-            # clipped sum does not need one.
             self._accumulator = ClippedSum(self._base, sums.clip)
 
     def accept(self, index: int, contribution: Contribution, max_samples: int) -> str | None:
@@ -84,25 +79,23 @@ class RunningSum:
         decoder = codec.decoder(self._base)
         if decoder is not None:
             body = memoryview(bytearray().join(decoder.feed(body)))
-        validator = codec.validator(self._base, len(body), self._sums.max_norm)
+        is_exact = isinstance(self._accumulator, ExactMean)
+        validator = codec.validator(
+            self._base, len(body), self._sums.max_norm, limits_sums=is_exact
+        )
         validator.feed(body)
         checked = validator.finish()
         if isinstance(checked, Rejected):
             return checked.detail
 
-        # Apply the limits on the update's samples, and on the memory that adding it needs.
         if not 1 <= report.samples <= max_samples:
             return f"{report.samples} samples; allowed: 1 to {max_samples}"
-        if self._memory_budget is not None:
-            refusal = self._memory_budget.refusal(checked)
-            if refusal is not None:
-                return refusal
-            self._memory_budget.add(checked)
 
         if checked.norm is not None:
             self.norms.append(checked.norm)
+        self._clip_after_decoding(checked, body)
         update = ClientReply(
-            self._clip_after_decoding(checked, body),
+            checked,
             memory_reader(body),
             worker=f"client-{index}",
             samples=self._upload.weight(report),
@@ -114,21 +107,12 @@ class RunningSum:
         self._accepted.append(update)
         return None
 
-    def _clip_after_decoding(self, checked: CheckedLayout, body: memoryview) -> CheckedLayout:
-        """Clip a decoded update in place, because quantization can lengthen a delta.
-
-        Return the description of its values afterwards.
-        """
+    def _clip_after_decoding(self, checked: CheckedLayout, body: memoryview) -> None:
+        """Clip a decoded update in place, because quantization can lengthen a delta."""
         limit = self._upload.clip_norm
-        if limit is None:
-            return checked
-        base = ModelBytes(self.file.layout, self.file.body)
-        norm = clip_update(ModelBytes(checked.layout, body), base, limit)
-        if norm > limit:
-            clipped = check_file(memory_reader(body), len(body), any_values=True)
-            assert isinstance(clipped, CheckedLayout)
-            return clipped
-        return checked
+        if limit is not None:
+            base = ModelBytes(self.file.layout, self.file.body)
+            clip_update(ModelBytes(checked.layout, body), base, limit)
 
     def add_accepted(self) -> None:
         """Add the accepted updates, in one pass over the sums."""

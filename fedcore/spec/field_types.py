@@ -48,4 +48,4 @@ PublicKey = Annotated[
     Field(max_length=52, json_schema_extra={"pattern": _PUBLIC_KEY}),
     AfterValidator(_check_public_key),
 ]
-ServerOptimizerName = Literal["fedavgm", "fedadagrad", "fedadam", "fedyogi"]
+ServerOptimizerName = Literal["fedavgm", "nesterov", "fedadagrad", "fedadam", "fedyogi"]

@@ -230,16 +230,14 @@ def test_infinities_of_the_base_are_constants(files):
     ]
 
 
-def test_pieces_can_be_repeated_and_updates_added_after_them(files):
-    base = files.base({"w": np.zeros(2)})
-    mean = ExactMean(base)
-    mean.add(files.update({"w": np.array([1.0, 2.0])}))
-    assert [piece.raw.view(np.float64).tolist() for _ in range(2) for piece in mean.pieces()] == [
-        [1, 2],
-        [1, 2],
-    ]
-    mean.add(files.update({"w": np.array([3.0, -2.0])}))
-    assert next(mean.pieces()).raw.view(np.float64).tolist() == [2, 0]
+def test_the_mean_can_be_taken_only_once(files):
+    mean = ExactMean(files.base({"w": np.zeros(2)}))
+    update = files.update({"w": np.array([1.0, 2.0])})
+    assert next(mean.pieces(update)).raw.view(np.float64).tolist() == [1, 2]
+    with pytest.raises(RuntimeError, match="has been taken"):
+        mean.pieces()
+    with pytest.raises(RuntimeError, match="has been taken"):
+        mean.add(update)
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,6 @@ def test_finish_returns_the_same_as_a_check_of_the_file(fedavg, files):
     out = bytearray()
     written, checked = aggregation.finish(out.extend), files.checked(bytes(out), base)
     assert written == checked
-    assert [e.tolist() for e in written.exponents] == [e.tolist() for e in checked.exponents]
     assert out.startswith(base.layout.encode())
 
 

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 from safetensors.numpy import load
 
+from fedcore._util.files.array_store import ArrayStore
 from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.tensors.errors import InvalidResultError
@@ -58,7 +59,9 @@ def secure(
         1,
     )
     sealed = [seal(files, encoding, base, *update, **options) for update in updates]
-    first, mean = (MaskedMean(stored, encoding, members, Workspace(2)) for _ in range(2))
+    # Some of the sums fit in memory, and the others are in a file.
+    workspace = Workspace(2, create_store=lambda: ArrayStore(memory_bytes=4000))
+    first, mean = (MaskedMean(stored, encoding, members, workspace) for _ in range(2))
     agreed = [
         [
             max(each)

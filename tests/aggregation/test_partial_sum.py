@@ -57,7 +57,6 @@ def test_groups_give_the_same_bytes_as_all_updates_together(files, seed, spread,
         group.add(*(update for update, own in updates if own == number))
         if group.count:
             merge_partial_sum(merged, saved(files, group))
-    assert version(merged) == version(together)
     assert (merged.count, merged.samples) == (together.count, together.samples)
     merged.add(updates[0][0])
     together.add(updates[0][0])

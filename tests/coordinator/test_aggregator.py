@@ -47,15 +47,16 @@ def samples(worker):
 def start(tmp_path, bodies, monkeypatch):
     """Open a collector on version 0, which is all zeros, with what it gives back.
 
-    It takes each update for a large one.
+    It adds each update as soon as it can.
     """
     monkeypatch.setattr(module, "_WORTH_A_THREAD_BYTES", 0)
+    monkeypatch.setattr(module, "MAX_WAITING_UPDATES", 0)
     made = []
 
     def start(name="versions"):
         versions = CheckpointStore(tmp_path / name, keep=2)
         released = []
-        collector = Aggregator(SPEC, versions, released.append)
+        collector = Aggregator(SPEC, versions, released.append, tmp_path)
         made.append(collector)
         base = save({"bias": np.zeros(5, np.float32), "weight": np.ones(SHAPE, np.float32)})
         collector.begin(versions.commit(0, bodies.body(base), {"version": 0}))
@@ -125,14 +126,16 @@ def test_next_round_starts_from_the_version_just_written(start, upload, updates)
     np.testing.assert_allclose(mean["weight"], updates[2]["weight"], rtol=1e-6, atol=1e-7)
 
 
-def test_small_updates_wait_for_each_other_and_give_the_same_bytes(
-    start, upload, updates, monkeypatch
+@pytest.mark.parametrize("limit", ["_WORTH_A_THREAD_BYTES", "MAX_WAITING_UPDATES"])
+def test_updates_wait_for_each_other_and_give_the_same_bytes(
+    start, upload, updates, monkeypatch, limit
 ):
     bodies = [save(tensors) for tensors in updates]
     expected = asyncio.run(
         close_round(start("at once")[0], [upload(body) for body in bodies], range(WORKERS))
     )
-    monkeypatch.setattr(module, "_WORTH_A_THREAD_BYTES", 3 * len(bodies[0]))
+    monkeypatch.setattr(module, limit, 2 if limit == "MAX_WAITING_UPDATES" else 3 * len(bodies[0]))
+    monkeypatch.setattr(module, "SUM_MEMORY_BYTES", 0)
     aggregator, released = start()
 
     async def add_one_by_one():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+
 import pytest
 from safetensors.numpy import save
 
@@ -22,15 +24,17 @@ def workers(request, tmp_path):
 
 
 @pytest.mark.parametrize("workers", [None], indirect=True)
-def test_by_default_more_than_2_gib_fail_the_job_before_they_are_read(workers):
+def test_by_default_weights_that_would_fill_the_disk_fail_the_job_before_they_are_read(
+    workers, tmp_path
+):
+    length = shutil.disk_usage(tmp_path).total // 2
     for worker in workers:
         assert worker.task()["kind"] == "init"
-        assert worker.put(0, "", b"", length=2**31 + 1)[0] == 413
+        assert worker.put(0, "", b"", length=length)[0] == 413
     eventually(lambda: workers[0].coordinator.events("run_finished"))
-    assert workers[0].coordinator.events("run_finished")[0]["message"] == (
-        "invalid initial weights: length: 2147483649 bytes; the job allows 2147483648; "
-        "if the model is meant to be this large, raise spec.workers.maxInitialBytes"
-    )
+    message = workers[0].coordinator.events("run_finished")[0]["message"]
+    assert f"{length} bytes; the coordinator needs disk space for at least" in message
+    assert "volumeClaimTemplate" in message
 
 
 @pytest.mark.parametrize("workers", [len(BODY)], indirect=True)

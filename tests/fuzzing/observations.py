@@ -20,6 +20,7 @@ from tests.fuzzing.task import TELLTALE, make_model
 ENCODING = FixedPointEncoding(exact_bytes=80, max_norm=100)
 _UPLOAD = UploadFormat(WeightsFile.encode(make_model(0)).layout, ENCODING)
 _EXACT, _SCALED = _UPLOAD.sections
+_EXACT_WORDS = _EXACT.tensor.values * _EXACT.digits
 
 
 class Observations:
@@ -106,7 +107,7 @@ class Observations:
                     )
                     with suppress(UnmaskingError):
                         masks = recover_masks(cohort, counted, answers, [exponent])
-                        masks.apply(np.zeros(_SCALED.first_word, np.uint64), _EXACT.width)
+                        masks.apply(np.zeros(_EXACT_WORDS, np.uint64), _EXACT.width)
                         masks.apply(words, _SCALED.width)
                         found.append(np.ldexp(signed(words, _SCALED.width), exponent))
         return found

@@ -19,6 +19,7 @@ from fedcore.aggregation.tensors.model_file import (
     UpdateFile,
     memory_reader,
 )
+from fedcore.aggregation.tensors.update import trained_chunks
 from fedcore.aggregation.tensors.validation import check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.assembly import build_engine
@@ -92,9 +93,11 @@ def test_one_client_moves_the_sum_by_at_most_the_clip_over_all_tensors(size):
             name: np.full_like(tensor, 10**9 if name == "frozen" else size)
             for name, tensor in zero.items()
         }
-    total = ClippedSum(base_of(zero, {"frozen": "constant"}), 2.0)
+    base = base_of(zero, {"frozen": "constant"})
+    total = ClippedSum(base, 2.0)
     total.add(update_of(update, samples=1000))
-    norm = np.linalg.norm(total.values(0, total.size))
+    chunks = [total.values(*chunk) for chunk in trained_chunks(base.layout)]
+    norm = np.linalg.norm(np.concatenate(chunks))
     assert norm <= 2.0
     assert norm == pytest.approx(
         min(size * np.sqrt(70_008), 2.0) if size < 1e100 else 0.0, rel=1e-5

@@ -25,6 +25,7 @@ import numpy as np
 
 OPTIMIZERS = {
     "fedavgm": {"learningRate": 1.0, "momentum": 0.9},
+    "nesterov": {"learningRate": 0.7, "momentum": 0.9},
     "fedadagrad": {"learningRate": 0.01, "beta1": 0.0, "tau": 0.001},
     "fedadam": {"learningRate": 0.01, "beta1": 0.9, "beta2": 0.99, "tau": 0.001},
     "fedyogi": {"learningRate": 0.01, "beta1": 0.9, "beta2": 0.99, "tau": 0.001},
@@ -770,6 +771,9 @@ def server_step(job, base, mean, state):
     m, v = map(wide, state) if state else (0.0, job.settings.get("tau", 0.0) ** 2)
     if job.optimizer == "fedavgm":
         m = step = s.momentum * m + delta
+    elif job.optimizer == "nesterov":
+        m = s.momentum * m + delta
+        step = delta + s.momentum * m
     else:
         m = s.beta1 * m + (1 - s.beta1) * delta
         match job.optimizer:

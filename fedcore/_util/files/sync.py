@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, BinaryIO
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -13,6 +13,7 @@ if TYPE_CHECKING:
 
 NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 """Error numbers of a full disk, an exhausted quota and a limit on the size of files."""
+_WRITE_BACK_BYTES = 8 * 2**20
 
 
 def sync_file(descriptor: int) -> None:
@@ -86,9 +87,23 @@ def write_and_close(
         if isinstance(content, bytes | bytearray | memoryview):
             file.write(content)
         else:
-            file.writelines(content)
+            _write_pieces(file, content)
         file.flush()
         sync_file(file.fileno())
+
+
+def _write_pieces(file: BinaryIO, pieces: Iterable[bytes | memoryview]) -> None:
+    """Write pieces, and let the disk begin with the earlier ones while later ones are copied."""
+    advised_bytes = 0
+    written_bytes = 0
+    for piece in pieces:
+        written_bytes += file.write(piece)
+        is_due = written_bytes - advised_bytes >= _WRITE_BACK_BYTES
+        # On Linux, this advice starts the writing without waiting for it. It also frees the pages
+        # that have been written, so that the next pieces need no fresh ones. macOS lacks the call.
+        if is_due and hasattr(os, "posix_fadvise"):
+            os.posix_fadvise(file.fileno(), 0, written_bytes, os.POSIX_FADV_DONTNEED)
+            advised_bytes = written_bytes
 
 
 def append_durably(path: Path, text: str) -> None:

@@ -74,10 +74,17 @@ class Codec:
         return None
 
     def validator(
-        self, base: BaseVersion | None, size_bytes: int, max_norm: float | None
+        self,
+        base: BaseVersion | None,
+        size_bytes: int,
+        max_norm: float | None,
+        *,
+        limits_sums: bool = False,
     ) -> Validator:
         """Return a validator for one stored upload; see `UpdateValidator` for the parameters."""
-        return UpdateValidator(base, size_bytes=size_bytes, max_norm=max_norm)
+        return UpdateValidator(
+            base, size_bytes=size_bytes, max_norm=max_norm, limits_sums=limits_sums
+        )
 
 
 PLAIN = Codec()

@@ -35,11 +35,16 @@ class PartialSumCodec(Codec):
         return _MAX_GROWTH * layout.file_bytes + _SLACK_BYTES
 
     def validator(
-        self, base: BaseVersion | None, size_bytes: int, max_norm: float | None
+        self,
+        base: BaseVersion | None,
+        size_bytes: int,
+        max_norm: float | None,
+        *,
+        limits_sums: bool = False,
     ) -> UpdateValidator:
         """Check only the file's format.
 
         Its tensors differ from those of the model, and are checked when they are merged.
         """
-        del base, max_norm
+        del base, max_norm, limits_sums
         return UpdateValidator(size_bytes=size_bytes)

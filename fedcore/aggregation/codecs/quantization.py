@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore._util.files.scratch import ScratchBuffer, note_read
+from fedcore._util.files.scratch import Buffer, ScratchBuffer, allocate, note_read
 from fedcore.aggregation.codecs.codec import Codec
 from fedcore.aggregation.tensors.dtypes import ceil_div, dtype_of, view_values
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, InvalidResultError
@@ -307,7 +307,7 @@ class StepRounder:
         new = np.frombuffer(values, piece.dtype.unsigned)
         if not piece.packed:
             self._write_step(values)
-            self._version.append(piece.index, new)
+            self._version.append(new)
             return
         old = piece.find_in(self._base.layout, self._layout).read(self._base)
         with np.errstate(all="ignore"):  # checked below
@@ -317,7 +317,7 @@ class StepRounder:
             name = self._layout.tensors[piece.index].name
             raise InvalidResultError(f"tensor {name!r} is too large for transport.compression")
         self._write_step(sent)
-        self._version.append(piece.index, rounded)
+        self._version.append(rounded)
 
     def finish(self) -> CheckedLayout:
         """Return the result that validating the quantized model would give."""
@@ -328,8 +328,8 @@ def apply_step(
     base_layout: Layout,
     base: memoryview,
     step: memoryview,
-    spare: bytearray | None = None,
-) -> bytearray:
+    spare: Buffer | None = None,
+) -> Buffer:
     """Return the file of the next global model, given the previous file and the delta ``step``.
 
     ``base`` is the previous file, and ``base_layout`` its layout. The result is written to
@@ -348,7 +348,7 @@ def apply_step(
 
     file = spare
     if file is None or len(file) != layout.file_bytes:
-        file = bytearray(layout.file_bytes)
+        file = allocate(layout.file_bytes)
     file[: len(header)] = header
     offset = len(header)
     for piece in _pieces(layout):

@@ -41,6 +41,8 @@ _Integral = TypeVar("_Integral", int, "NDArray[np.int16]")
 BLOCK_VALUES = 64
 """Number of consecutive values whose sums share a unit. With 256, a block's range of magnitudes
 would exceed 64 bits more often."""
+PLANE_BITS = 32
+"""Width of a digit of a sum that does not fit in 64 bits; see `fedcore.aggregation.exact_sum`."""
 NO_EXPONENT = 2047
 """Stands for an infinite exponent. It is beyond those of all dtypes."""
 _EXPONENTS_OF_ZEROS = np.array([[NO_EXPONENT], [-NO_EXPONENT]], np.int16)
@@ -123,29 +125,22 @@ class Dtype:
             return raw & raw.dtype.type(self.sign - 1)
         return np.abs(raw.view(self.native)).view(raw.dtype)
 
-    def exponents(self, values: int) -> Exponents:
-        """Return the exponents of a tensor of this many zeros, as int16 of shape (2, blocks)."""
-        return _EXPONENTS_OF_ZEROS.repeat(count_blocks(values), axis=1)
+    def exponents(self, raw: Raw) -> Exponents:
+        """Return the exponent range of each block, as int16 of shape (2, blocks).
 
-    def include(self, raw: Raw, start: int, exponents: Exponents) -> Exponents:
-        """Widen the exponent ranges of a tensor so that they cover its values from index ``start``.
-
-        ``raw`` holds the values' bits, of shape (n,). ``exponents`` is int16, of shape (2, blocks),
-        and is updated in place. The result is a view of the blocks that contain the values.
+        ``raw`` holds the bits of values, of shape (n,), and begins at the start of a block.
         """
-        first_block, offset = divmod(start, BLOCK_VALUES)
-        affected = exponents[:, first_block : count_blocks(start + raw.size)]
+        exponents = _EXPONENTS_OF_ZEROS.repeat(count_blocks(raw.size), axis=1)
         if self.code in {"F32", "I64"} and kernels is not None:
-            room_in_first_block = BLOCK_VALUES - offset
-            kernels.exponents(raw, room_in_first_block, affected)
-            return affected
+            kernels.exponents(raw, exponents)
+            return exponents
 
-        # 1. Find the largest magnitude of each block. The first block may begin before ``raw``.
-        block_starts = np.maximum(np.arange(-offset, raw.size, BLOCK_VALUES), 0)
+        # 1. Find the largest magnitude of each block.
+        block_starts = np.arange(0, raw.size, BLOCK_VALUES)
         magnitudes = self.magnitudes(raw)
         largest = np.maximum.reduceat(magnitudes, block_starts)
 
-        # 2. Derive the exponent range of the new values.
+        # 2. Derive its exponent range.
         if self.kind is DtypeKind.FLOAT:
             # Subtracting 1 wraps a zero around to the largest number, so the minimum ignores zeros.
             last_bit = raw.dtype.type(1)
@@ -158,13 +153,9 @@ class Dtype:
             low = np.zeros(largest.size, np.int16)
             _, high = np.frexp(largest.astype(np.float64))
 
-        # 3. Join it with the range so far. A block of zeros gets the empty range from `NO_EXPONENT`
-        # down to its negative, which widens nothing.
-        is_zero = largest == 0
-        lows, highs = affected
-        np.minimum(lows, np.where(is_zero, NO_EXPONENT, low), out=lows, casting="same_kind")
-        np.maximum(highs, np.where(is_zero, -NO_EXPONENT, high), out=highs, casting="same_kind")
-        return affected
+        # 3. A block of zeros keeps the empty range, from `NO_EXPONENT` down to its negative.
+        np.copyto(exponents, np.stack([low, high]), where=largest != 0, casting="same_kind")
+        return exponents
 
     def _leading_exponents(self, magnitudes: Raw) -> Any:
         """Return the unbiased exponents of floats that are given as bits without a sign."""

@@ -153,10 +153,10 @@ WIDEST void fedcore_mean_f32(const int64_t *restrict sums, const int16_t *restri
     }
 }
 
-/* Lower low and raise high to the exponents of each block; the first one ends after `first` values. */
-WIDEST void fedcore_exponents_f32(const char *restrict bits, int64_t count, int64_t first, int16_t *restrict low, int16_t *restrict high)
+/* Lower low and raise high to the exponents of each block. */
+WIDEST void fedcore_exponents_f32(const char *restrict bits, int64_t count, int16_t *restrict low, int16_t *restrict high)
 {
-    for (int64_t start = 0, end = first; start < count; start = end, end += BLOCK, low++, high++) {
+    for (int64_t start = 0, end = BLOCK; start < count; start = end, end += BLOCK, low++, high++) {
         uint32_t least, most;
         if (smaller(count, end) - start == BLOCK)
             find_extremes(bits + 4 * start, BLOCK, &least, &most);
@@ -171,9 +171,9 @@ WIDEST void fedcore_exponents_f32(const char *restrict bits, int64_t count, int6
 }
 
 /* The same for int64. */
-WIDEST void fedcore_exponents_i64(const char *restrict bits, int64_t count, int64_t first, int16_t *restrict low, int16_t *restrict high)
+WIDEST void fedcore_exponents_i64(const char *restrict bits, int64_t count, int16_t *restrict low, int16_t *restrict high)
 {
-    for (int64_t start = 0, end = first; start < count; start = end, end += BLOCK, low++, high++) {
+    for (int64_t start = 0, end = BLOCK; start < count; start = end, end += BLOCK, low++, high++) {
         uint64_t most = 0;
         for (int64_t i = start; i < smaller(count, end); i++) {
             uint64_t value;

@@ -61,8 +61,8 @@ class Kernels:
         self._add = bind("add_f32", "ptr ptr ptr ptr ptr ptr i64 f64 ptr", returns="i64")
         self._mean = bind("mean_f32", "ptr ptr ptr i64 f64")
         self._exponents_by_value_bytes = {
-            4: bind("exponents_f32", "ptr i64 i64 ptr ptr"),
-            8: bind("exponents_i64", "ptr i64 i64 ptr ptr"),
+            4: bind("exponents_f32", "ptr i64 ptr ptr"),
+            8: bind("exponents_i64", "ptr i64 ptr ptr"),
         }
 
         # Secure aggregation.
@@ -108,15 +108,14 @@ class Kernels:
         """
         self._mean(_address(sums), _address(units), _address(means), means.size, samples)
 
-    def exponents(self, bits: Array, first_block_values: int, exponents: Array) -> None:
+    def exponents(self, bits: Array, exponents: Array) -> None:
         """Widen ``exponents``, int16 of shape (2, blocks), so that they cover the values.
 
-        ``bits`` holds float32 or int64 values, of shape (n,). The first ``first_block_values`` of
-        them belong to the first block.
+        ``bits`` holds float32 or int64 values, of shape (n,).
         """
         low, high = exponents
         kernel = self._exponents_by_value_bytes[bits.itemsize]
-        kernel(_address(bits), bits.size, first_block_values, _address(low), _address(high))
+        kernel(_address(bits), bits.size, _address(low), _address(high))
 
     def add_elements(self, elements: Array, packed: Array, *, subtract: bool) -> None:
         """Add packed words to ``elements`` in place, or subtract them.

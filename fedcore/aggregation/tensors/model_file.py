@@ -19,7 +19,7 @@ from fedcore.aggregation.tensors.safetensors_header import Layout
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fedcore.aggregation.tensors.dtypes import Exponents, Raw
+    from fedcore.aggregation.tensors.dtypes import Raw
     from fedcore.aggregation.tensors.safetensors_header import Tensor
 
 
@@ -64,7 +64,7 @@ def read_exactly(read_at: ReadAt, offset: int, buffer: memoryview) -> None:
 
 @dataclass(frozen=True, slots=True)
 class CheckedLayout:
-    """The result of validating a file: its tensors, and the exponent ranges of their values.
+    """The result of validating a file: its tensors, and how far it is from the global model.
 
     The file has the right length, and all its values are finite, except for constants.
 
@@ -72,14 +72,11 @@ class CheckedLayout:
     ----------
     layout : Layout
         Tensors of the file.
-    exponents : tuple of ndarray
-        See `Exponents`; one array for each tensor of ``layout.tensors``.
     norm : float or None
         For an update with trained tensors: the L2 norm of their delta from the global model.
     """
 
     layout: Layout
-    exponents: tuple[Exponents, ...] = field(compare=False)
     norm: float | None = field(default=None, compare=False)
 
 
@@ -193,9 +190,6 @@ class PartialSumFile(UpdateFile):
 class SafetensorsWriter:
     """Writes a global model: the header, then the values piece by piece.
 
-    It also computes the `CheckedLayout` that validating the file would give, so the file need not
-    be read again.
-
     Parameters
     ----------
     layout : Layout
@@ -216,31 +210,15 @@ class SafetensorsWriter:
             self.layout = Layout.from_header(header)
         except InvalidHeaderError as error:
             raise InvalidResultError(f"the new global model cannot be stored: {error}") from error
-        self._dtypes = [dtype_of(tensor) for tensor in self.layout.tensors]
-        self._exponents = tuple(
-            dtype.exponents(tensor.values)
-            for dtype, tensor in zip(self._dtypes, self.layout.tensors, strict=True)
-        )
-        self._index = 0
-        self._values_written = 0
-        """Number of values of the tensor at ``_index`` that have been written."""
         write(memoryview(header))
 
-    def append(self, index: int, raw: Raw) -> None:
-        """Write the next values of the tensor at ``index``. Tensors must be written in order.
-
-        ``raw`` holds the values' bits, as unsigned integers of shape (n,).
-        """
-        if index != self._index:
-            self._index = index
-            self._values_written = 0
-        self._dtypes[index].include(raw, self._values_written, self._exponents[index])
-        self._values_written += raw.size
+    def append(self, raw: Raw) -> None:
+        """Write the next values, given as unsigned integers of shape (n,) with their bits."""
         self._write(raw.view(np.uint8).data)
 
     def finish(self) -> CheckedLayout:
         """Return the result that validating the file would give."""
-        return CheckedLayout(self.layout, self._exponents)
+        return CheckedLayout(self.layout)
 
 
 _HALF_PRECISION = frozenset({"F16", "BF16"})
@@ -270,7 +248,7 @@ def write_widened(source: StoredFile, write: Write) -> CheckedLayout:
                 values = dtype.doubles(raw)[0]
                 raw = np.empty(values.size, wide_dtype.unsigned)
                 wide_dtype.store(values, raw)
-            writer.append(index, raw)
+            writer.append(raw)
     return writer.finish()
 
 

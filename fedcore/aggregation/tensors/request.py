@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from fedcore._util.files.scratch import allocate
 from fedcore.aggregation.tensors.dtypes import DTYPES
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.roles import TensorRole
@@ -157,7 +158,7 @@ class RequestFile:
         """
         layout = self.reply_layout
         model_layout = self.file.layout
-        buffer = bytearray(layout.file_bytes)
+        buffer = allocate(layout.file_bytes)
         buffer[: layout.header_bytes] = layout.encode()
         for tensor in layout.tensors:
             is_averaged = self.call.reply[tensor.name].reduce == "mean"

@@ -1,7 +1,6 @@
 """Validate an update while its bytes arrive.
 
-An invalid update is thus refused early, and a valid one is read only once. The same pass finds the
-exponents of each block of values, which the exact sums need.
+An invalid update is thus refused early, and a valid one need not be read again for that.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fedcore.aggregation.tensors.dtypes import NO_EXPONENT, DtypeKind, dtype_of
+from fedcore.aggregation.tensors.dtypes import BLOCK_VALUES, NO_EXPONENT, DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, UnsupportedTensorError
 from fedcore.aggregation.tensors.model_file import CheckedLayout, read_exactly
 from fedcore.aggregation.tensors.roles import TensorRole
@@ -22,10 +21,12 @@ from fedcore.aggregation.tensors.safetensors_header import (
     Layout,
     header_size,
 )
+from fedcore.aggregation.tensors.sum_growth import SumGrowth
+from fedcore.aggregation.tensors.update import CHUNK_VALUES, is_trained
 from fedcore.protocol.reasons import Rejection
 
 if TYPE_CHECKING:
-    from fedcore.aggregation.tensors.dtypes import Dtype, Exponents, Raw
+    from fedcore.aggregation.tensors.dtypes import Dtype, Raw
     from fedcore.aggregation.tensors.model_file import BaseVersion, ReadAt
     from fedcore.aggregation.tensors.safetensors_header import Tensor
 
@@ -72,6 +73,8 @@ class UpdateValidator:
         tensor in the global model.
     any_values : bool
         Accept infinity and NaN everywhere. This is implied if the base allows any length.
+    limits_sums : bool
+        Reject an update that would make exact sums much larger; see `SumGrowth`.
     """
 
     def __init__(
@@ -81,6 +84,7 @@ class UpdateValidator:
         size_bytes: int | None = None,
         max_norm: float | None = None,
         any_values: bool = False,
+        limits_sums: bool = False,
     ) -> None:
         """Set the limits, and start in the state of waiting for the header."""
         self._base = base
@@ -92,6 +96,12 @@ class UpdateValidator:
         self._measures_norm = base is not None and not self._any_values
         self._squared_norm: float | None = None
         """The squared L2 norm of the delta so far; None before the first trained value."""
+        self._growth: SumGrowth | None = None
+        if base is not None and limits_sums:
+            growth = SumGrowth(base.layout)
+            self._growth = growth if growth.can_exceed_limit else None
+        self._base_exponents: dict[str, int] = {}
+        """The highest exponent of each tensor of the global model, once it was needed."""
         # Parsed JSON takes about fifty times the memory of its text, so the header may not be much
         # longer than the global model's.
         self._max_header_bytes = MAX_HEADER_BYTES
@@ -104,13 +114,12 @@ class UpdateValidator:
         self._received = 0
         self._layout: Layout | None = None
         self._dtypes: list[Dtype] = []
-        self._exponents: tuple[Exponents, ...] = ()
         self._index = -1
         """Index of the tensor that is arriving."""
         self._tensor_bytes_left = 0
         """Bytes of that tensor that have not arrived."""
-        self._partial_value = bytearray()
-        """First bytes of a value whose other bytes are in the next piece."""
+        self._partial_block = bytearray()
+        """First bytes of a block whose other bytes are in the next piece."""
         self._rejected: Rejected | None = None
 
     def feed(self, piece: memoryview | bytes) -> Rejected | None:
@@ -146,8 +155,11 @@ class UpdateValidator:
                     f"{self._max_norm:g}"
                 ),
             )
+        excess = None if self._growth is None else self._growth.excess()
+        if excess is not None:
+            return Rejected(Rejection.OUT_OF_RANGE, excess)
         has_norm = self._squared_norm is not None and math.isfinite(norm)
-        return CheckedLayout(self._layout, self._exponents, norm if has_norm else None)
+        return CheckedLayout(self._layout, norm if has_norm else None)
 
     def _feed_header(self, view: memoryview) -> memoryview:
         """Collect the header, parse it when it is complete, and return the bytes after it."""
@@ -189,7 +201,6 @@ class UpdateValidator:
         except UnsupportedTensorError as error:
             return Rejected(Rejection.LAYOUT, str(error))
         self._layout = layout
-        self._exponents = assume_zeros(layout).exponents
         return None
 
     def _feed_data(self, view: memoryview) -> None:
@@ -213,39 +224,58 @@ class UpdateValidator:
                 self._rejected = self._wrong_length(size_bytes, self._layout)
 
     def _feed_tensor(self, part: memoryview, offset: int) -> None:
-        """Check bytes of the current tensor, beginning at its byte ``offset``."""
-        value_bytes = self._dtypes[self._index].size
-        first = offset // value_bytes
+        """Check bytes of the current tensor, beginning at its byte ``offset``.
 
-        # 1. Complete the value in which the previous piece has ended.
-        if self._partial_value:
-            missing_bytes = value_bytes - len(self._partial_value)
-            self._partial_value += part[:missing_bytes]
-            part = part[missing_bytes:]
-            if len(self._partial_value) < value_bytes:
+        Values are checked in whole blocks, so the result does not depend on where pieces end.
+        """
+        block_bytes = BLOCK_VALUES * self._dtypes[self._index].size
+        ends_tensor = offset + len(part) == self._tensor.nbytes
+
+        # 1. Complete the block in which the previous piece has ended.
+        if self._partial_block:
+            block_offset = offset - len(self._partial_block)
+            missing_bytes = block_bytes - len(self._partial_block)
+            self._partial_block += part[:missing_bytes]
+            if len(self._partial_block) < block_bytes and not ends_tensor:
                 return
-            self._check_values(memoryview(bytes(self._partial_value)), first)
-            self._partial_value.clear()
-            first += 1
+            self._check_values(memoryview(bytes(self._partial_block)), block_offset)
+            self._partial_block.clear()
+            part = part[missing_bytes:]
+            offset += missing_bytes
 
-        # 2. Check the complete values, in pieces that bound the size of the temporary arrays.
-        end = len(part) - len(part) % value_bytes
+        # 2. Check the complete blocks, in pieces that bound the size of the temporary arrays.
+        end = len(part) if ends_tensor else len(part) - len(part) % block_bytes
         for start in range(0, end, LONG_PIECE_BYTES):
             stop = min(end, start + LONG_PIECE_BYTES)
-            self._check_values(part[start:stop], first + start // value_bytes)
+            self._check_values(part[start:stop], offset + start)
 
-        # 3. Keep the beginning of the next value.
-        self._partial_value += part[end:]
+        # 3. Keep the beginning of the next block.
+        self._partial_block += part[end:]
 
-    def _check_values(self, values: memoryview, first: int) -> None:
-        """Check complete values of the current tensor, beginning at its flat index ``first``."""
+    def _check_values(self, values: memoryview, offset: int) -> None:
+        """Check complete blocks of the current tensor, beginning at its byte ``offset``."""
         dtype = self._dtypes[self._index]
         raw = np.frombuffer(values, dtype.unsigned)
-        # `include` records the exponents of these values in `_exponents`, for the exact sums. It
-        # also returns them: every value is below ``2**high`` in magnitude.
-        _, highs = dtype.include(raw, first, self._exponents[self._index])
-        high = int(highs.max())
+        first = offset // dtype.size
+        exponents = dtype.exponents(raw)
+        # Every value is below ``2**high`` in magnitude.
+        self._check_range(raw, first, high=int(exponents[1].max()))
 
+        # The other checks compare with the global model.
+        if self._base is None or self._rejected is not None:
+            return
+        is_in_norm = self._measures_norm and is_trained(self._base.layout, self._tensor)
+        if self._growth is None and not is_in_norm:
+            return
+        old = self._base.copy_values(self._tensor, first, raw.size)
+        if self._growth is not None:
+            self._growth.add(self._tensor, exponents, old)
+        if is_in_norm:
+            self._add_squares(raw, old, first)
+
+    def _check_range(self, raw: Raw, first: int, high: int) -> None:
+        """Check values from flat index ``first``, whose highest exponent is ``high``."""
+        dtype = self._dtypes[self._index]
         if dtype.kind is DtypeKind.BOOL and high > 1:  # some byte is 2 or more
             problem = f"has dtype bool and a byte {raw.max()}; allowed: 0 and 1"
             self._reject(Rejection.OUT_OF_RANGE, problem)
@@ -265,8 +295,6 @@ class UpdateValidator:
                 "diverged?"
             )
             self._reject(Rejection.OUT_OF_RANGE, problem)
-        if self._measures_norm and self._rejected is None:
-            self._add_squares(raw, first)
 
     def _exponent_limit(self) -> int:
         """Return the maximum exponent allowed in the current tensor; `NO_EXPONENT` allows any."""
@@ -276,9 +304,10 @@ class UpdateValidator:
         # Only training diverges. A statistic may have any magnitude.
         if self._base.layout.role(self._tensor.name) is not TensorRole.TRAINED:
             return NO_EXPONENT
-        base_index = self._base.layout.indices[self._tensor.name]
-        _, base_highs = self._base.checked.exponents[base_index]
-        return int(base_highs.max(initial=0)) + MAX_GROWTH_BITS
+        name = self._tensor.name
+        if name not in self._base_exponents:
+            self._base_exponents[name] = _highest_exponent(self._base, self._tensor)
+        return self._base_exponents[name] + MAX_GROWTH_BITS
 
     def _reject_unexpected_non_finite(self, raw: Raw, first: int) -> None:
         """Reject infinity and NaN, except where they are constants of the model."""
@@ -297,19 +326,17 @@ class UpdateValidator:
             position = first + int(is_invalid.argmax())
             self._reject(Rejection.NON_FINITE, f"has NaN or infinity at flat index {position}")
 
-    def _add_squares(self, raw: Raw, first: int) -> None:
-        """Accumulate the squared norm of the delta, which covers only the trained tensors."""
+    def _add_squares(self, raw: Raw, old: Raw, first: int) -> None:
+        """Accumulate the squared norm of the delta. This overwrites ``old``."""
         assert self._base is not None
-        if self._base.layout.role(self._tensor.name) is not TensorRole.TRAINED:
-            return
         squares = math.nan
         with np.errstate(over="ignore", invalid="ignore"):
             # A norm that is only recorded needs few digits, and float32 is several times faster.
             if self._max_norm is None and self._tensor.dtype == "F32":
-                old = self._base.copy_values(self._tensor, first, raw.size)
                 squares = _float32_squares(raw, old)
+                if not math.isfinite(squares):
+                    old = self._base.copy_values(self._tensor, first, raw.size)
             if not math.isfinite(squares):
-                old = self._base.copy_values(self._tensor, first, raw.size)
                 squares = _float64_squares(self._dtypes[self._index], raw, old)
         self._squared_norm = (self._squared_norm or 0.0) + squares
 
@@ -347,13 +374,14 @@ def _float64_squares(dtype: Dtype, new: Raw, old: Raw) -> float:
     return float(delta @ delta)
 
 
-def assume_zeros(layout: Layout) -> CheckedLayout:
-    """Return what `check_file` finds in a file of zeros.
-
-    That also serves for a file whose values are never summed.
-    """
-    exponents = tuple(dtype_of(tensor).exponents(tensor.values) for tensor in layout.tensors)
-    return CheckedLayout(layout, exponents)
+def _highest_exponent(file: BaseVersion, tensor: Tensor) -> int:
+    """Return the lowest exponent, at least 0, such that a tensor's values are below its power."""
+    highest = 0
+    for start in range(0, tensor.values, CHUNK_VALUES):
+        raw = file.copy_values(tensor, start, min(CHUNK_VALUES, tensor.values - start))
+        _, highs = dtype_of(tensor).exponents(raw)
+        highest = max(highest, int(highs.max()))
+    return highest
 
 
 def check_file(

@@ -35,6 +35,8 @@ from fedcore.aggregation.tensors.safetensors_header import (
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from fedcore._util.files.scratch import Buffer
+
 
 Array: TypeAlias = NDArray[Any]
 Weights: TypeAlias = dict[str, Array]
@@ -48,7 +50,7 @@ class WeightsFile:
 
     Parameters
     ----------
-    buffer : bytearray
+    buffer : bytearray or mmap
         The complete file. It is not copied: writing to the tensors changes it.
     layout : Layout, optional
         Where its tensors are, if that is known.
@@ -59,7 +61,7 @@ class WeightsFile:
         The bytes are not a safetensors file, or a tensor has a dtype that no task can be given.
     """
 
-    def __init__(self, buffer: bytearray, layout: Layout | None = None) -> None:
+    def __init__(self, buffer: Buffer, layout: Layout | None = None) -> None:
         self._buffer = buffer
         self._lent_views: Weights = {}
         """The views that `tensors` returned last, by which `overwrite` recognizes training in
@@ -71,11 +73,14 @@ class WeightsFile:
         cls,
         weights: Weights,
         roles: Mapping[str, str] | None = None,
-        buffer: bytearray | None = None,
+        buffer: Buffer | None = None,
+        *,
+        allocate: Callable[[int], Buffer | None] = scratch.allocate,
     ) -> WeightsFile:
         """Return a new file with these tensors and roles. Their shapes and dtypes are kept.
 
         It is written to ``buffer`` if that has the right size and holds none of the tensors.
+        Otherwise ``allocate`` may provide a buffer of the size that it is given.
 
         Raises
         ------
@@ -86,7 +91,7 @@ class WeightsFile:
         layout, header = encode_header(arrays, roles)
         file_bytes = len(header) + layout.data_bytes
         if buffer is None or len(buffer) != file_bytes or _holds_any(buffer, arrays):
-            buffer = bytearray(file_bytes)
+            buffer = allocate(file_bytes) or scratch.allocate(file_bytes)
         # The file is filled in place, because a second copy of a large model may not fit in memory.
         buffer[: len(header)] = header
         file = cls(buffer)
@@ -94,7 +99,7 @@ class WeightsFile:
             file._view(tensor)[...] = arrays[tensor.name]
         return file
 
-    def take_buffer(self) -> bytearray | None:
+    def take_buffer(self) -> Buffer | None:
         """Give up the buffer for reuse, or return None if one of its tensors is still referenced.
 
         Do not use this file afterwards.
@@ -103,18 +108,13 @@ class WeightsFile:
         not always possible, because a task may keep the arrays that it was given.
         """
         self._lent_views = {}
-        try:
-            # A bytearray with views on it refuses to be resized.
-            self._buffer.append(self._buffer.pop())
-        except BufferError:
-            return None
-        return self._buffer
+        return self._buffer if scratch.is_unused(self._buffer) else None
 
-    def copy(self, buffer: bytearray | None = None) -> WeightsFile:
+    def copy(self, buffer: Buffer | None = None) -> WeightsFile:
         """Return a copy, in ``buffer`` if it has the right size."""
         if buffer is None or len(buffer) != len(self._buffer):
-            return WeightsFile(self._buffer[:], self._layout)
-        buffer[:] = self._buffer
+            buffer = scratch.allocate(len(self._buffer))
+        scratch.copy_into(memoryview(buffer), self.body)
         return WeightsFile(buffer, self._layout)
 
     def use_copy(self, function: Callable[[Weights], _Result]) -> _Result:
@@ -133,7 +133,7 @@ class WeightsFile:
         finally:
             # Restore the saved bytes. If the function has kept a tensor, leave the old buffer to
             # it, and use a new one.
-            self._buffer = self.take_buffer() or bytearray(len(saved))
+            self._buffer = self.take_buffer() or scratch.allocate(len(saved))
             scratch.copy_into(self.body, saved)
 
     def joined(self) -> tuple[WeightsFile, dict[str, slice]]:
@@ -257,7 +257,7 @@ class WeightsFile:
             return
         resized = [replace(tensor, shape=arrays[tensor.name].shape) for tensor in tensors]
         self._layout = self._layout.replaced(resized)
-        self._buffer = bytearray(self._layout.file_bytes)
+        self._buffer = scratch.allocate(self._layout.file_bytes)
         self._buffer[: self._layout.header_bytes] = self._layout.encode()
 
     def _check_names(self, arrays: Weights, method: str) -> None:
@@ -314,7 +314,7 @@ class WeightsFile:
         return np.frombuffer(self._buffer, dtype, tensor.values, start).reshape(tensor.shape)
 
 
-def _read_layout(buffer: bytearray) -> Layout:
+def _read_layout(buffer: Buffer) -> Layout:
     """Parse the header of a complete file, and check that a task can be given its tensors."""
     try:
         header_bytes = header_size(buffer[:PREFIX_BYTES])
@@ -378,7 +378,7 @@ def _is_unchanged_view(value: object, view: Array, tensor: Tensor) -> bool:
     return value is view and view.shape == tensor.shape and view.dtype == DTYPES[tensor.dtype].numpy
 
 
-def _holds_any(buffer: bytearray, weights: Weights) -> bool:
+def _holds_any(buffer: Buffer, weights: Weights) -> bool:
     whole = np.frombuffer(buffer, np.uint8)
     return any(np.may_share_memory(value, whole) for value in weights.values())
 

@@ -32,12 +32,12 @@ import xxhash
 
 from fedcore._util.files.checksums import checksum_file, dump_checked
 from fedcore._util.files.sync import link_or_copy, sync_data, sync_directory, sync_file
+from fedcore.aggregation.tensors.errors import InvalidHeaderError
 from fedcore.aggregation.tensors.model_file import CheckedLayout
 from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
-from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, check_file
+from fedcore.aggregation.tensors.validation import PIECE_BYTES
 from fedcore.coordinator.errors import StartupError
 from fedcore.protocol.run_files import RETAINED
-from fedcore.protocol.strategy import NOTES
 from fedcore.runs.model_files import read_checkpoint_state
 from fedcore.version import build_version
 
@@ -334,10 +334,8 @@ class CheckpointStore:
             optimizer_layout = None
             if optimizer.exists:
                 full_state["optimizer"] = optimizer.digest.hexdigest()
-                is_strategy = NOTES in state
-                optimizer_layout = _check_optimizer_file(
-                    optimizer.descriptor, is_strategy=is_strategy
-                )
+                problem = "the aggregation algorithm wrote an invalid state"
+                optimizer_layout = _read_layout(optimizer.descriptor, problem)
                 descriptors.append(optimizer.descriptor)
             _write_all(state_file.fileno(), memoryview(dump_checked(full_state)))
             descriptors.append(state_file.fileno())
@@ -560,34 +558,22 @@ def _load_file(path: Path, checksum: str) -> CheckedLayout:
     if checksum_file(path) != checksum:
         raise ValueError(f"{path} does not match its checksum")
     with path.open("rb") as file:
-        # They were checked when they arrived.
-        return _check(file.fileno(), f"{path} is not valid", any_values=True)
+        return _read_layout(file.fileno(), f"{path} is not valid")
 
 
-def _check(descriptor: int, problem: str, *, any_values: bool = False) -> CheckedLayout:
-    size = os.fstat(descriptor).st_size
-    checked = check_file(
-        lambda offset, buffer: os.preadv(descriptor, [buffer], offset), size, any_values=any_values
-    )
-    if isinstance(checked, Rejected):
-        raise ValueError(f"{problem}: {checked.reason}: {checked.detail}")  # noqa: TRY004 - the content is wrong, not a type
-    return checked
+def _read_layout(descriptor: int, problem: str) -> CheckedLayout:
+    """Read the header of a file whose values were checked before they were written.
 
-
-def _check_optimizer_file(descriptor: int, *, is_strategy: bool) -> CheckedLayout:
-    """Check the state of an optimizer.
-
-    That of a strategy may have any values, and is never summed, so only its header is read.
+    Raise a ValueError that begins with ``problem`` if the header does not fit the file.
     """
-    problem = "the aggregation algorithm wrote an invalid state"
-    if not is_strategy:
-        return _check(descriptor, problem)
-    prefix = os.pread(descriptor, PREFIX_BYTES, 0)
-    header = os.pread(descriptor, header_size(prefix), 0)
-    layout = Layout.from_header(header)
+    try:
+        prefix = os.pread(descriptor, PREFIX_BYTES, 0)
+        layout = Layout.from_header(os.pread(descriptor, header_size(prefix), 0))
+    except InvalidHeaderError as error:
+        raise ValueError(f"{problem}: {error}") from None
     if layout.file_bytes != os.fstat(descriptor).st_size:
         raise ValueError(f"{problem}: its length does not match its header")
-    return CheckedLayout(layout, ())
+    return CheckedLayout(layout)
 
 
 def _write_all(descriptor: int, piece: memoryview) -> None:

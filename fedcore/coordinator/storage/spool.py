@@ -6,7 +6,6 @@ of the round. Uploads are never synced to disk: after a crash the round collects
 
 from __future__ import annotations
 
-import mmap
 import os
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import xxhash
 
+from fedcore._util.files.scratch import map_for_writing
 from fedcore.aggregation.tensors.validation import Rejected
 from fedcore.coordinator.errors import BodyRefusedError
 
@@ -27,8 +27,7 @@ if TYPE_CHECKING:
 
 
 MEMORY_BYTES = 32 * 2**20
-"""Memory for all bodies together: half of the 64 MB that the coordinator may use in addition to the
-model."""
+"""Memory for all bodies together."""
 _SMALL_BODY_BYTES = 256 * 1024
 
 
@@ -48,7 +47,7 @@ class SpoolFile:
 
     def map(self) -> memoryview:
         """Return the complete body, to change it in place."""
-        return memoryview(mmap.mmap(self.descriptor, self.position))
+        return map_for_writing(self.descriptor, self.position)
 
     def write(self, piece: memoryview) -> None:
         """Append a piece."""
@@ -239,7 +238,7 @@ class Spool:
         folder.mkdir(parents=True, exist_ok=True)
         for leftover in folder.iterdir():
             leftover.unlink()
-        self._folder = folder
+        self.folder = folder
         self._free: list[SpoolFile] = []
         self._file_count = 0
         self._free_memory: dict[int, list[SpoolMemory]] = {}
@@ -285,7 +284,7 @@ class Spool:
             file = self._free.pop()
             file.position = 0
             return file
-        path = self._folder / f"{self._file_count:06d}.part"
+        path = self.folder / f"{self._file_count:06d}.part"
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         self._file_count += 1
         return SpoolFile(descriptor)
@@ -313,7 +312,7 @@ class Spool:
         for file in self._free:
             os.close(file.descriptor)
         self._free.clear()
-        for path in self._folder.iterdir():
+        for path in self.folder.iterdir():
             path.unlink()
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fedcore._util.files.array_store import ArrayStore
 from fedcore.aggregation.tensors.dtypes import dtype_of
 from fedcore.aggregation.tensors.errors import InvalidResultError, UpdateRefusedError
 from fedcore.aggregation.tensors.model_file import PartialSumFile
@@ -62,6 +63,8 @@ class ClippedSum:
         The global model from which the clients trained.
     clip : float
         Maximum L2 norm of a delta.
+    store : ArrayStore, optional
+        Where to keep the sum, which takes 8 bytes per value. By default, in memory.
 
     Raises
     ------
@@ -69,7 +72,7 @@ class ClippedSum:
         See `check_tensors`.
     """
 
-    def __init__(self, base: BaseVersion, clip: float) -> None:
+    def __init__(self, base: BaseVersion, clip: float, store: ArrayStore | None = None) -> None:
         check_tensors(base.layout)
         self._base = base
         self._clip = clip
@@ -79,7 +82,7 @@ class ClippedSum:
         self._chunks = list(trained_chunks(base.layout))
         self.size = sum(count for _, _, count in self._chunks)
         """Number of values in all trained tensors."""
-        self._total = np.zeros(self.size, np.int64)
+        self._store = store or ArrayStore()
 
     def add(self, *updates: UpdateFile) -> None:
         """Add updates, or sums that `encode` has written.
@@ -91,44 +94,56 @@ class ClippedSum:
         UpdateRefusedError
             An update or a sum does not match the global model.
         """
+        partial_sums = []
+        clipped = []
         for update in updates:
             if isinstance(update, PartialSumFile):
-                self._merge(update)
-            else:
-                self._add(update)
+                self._check_partial_sum(update)
+                partial_sums.append(update)
+            elif (factor := self._find_factor(update)) is not None:
+                clipped.append((update, factor))
 
-    def values(self, start: int, count: int) -> NDArray[np.float64]:
-        """Return a part of the sum as float64 of shape (count,).
+        position = 0  # in a partial sum, which has all trained tensors in one
+        for tensor, start, count in self._chunks:
+            total = self._load(tensor, start, count)
+            for update, factor in clipped:
+                # The conversion to int64 rounds towards zero.
+                total += (self._delta(update, tensor, start, count) * factor).astype(np.int64)
+            for partial in partial_sums:
+                [all_values] = partial.checked.layout.tensors
+                total += partial.copy_values(all_values, position, count).view(np.int64)
+            self._store.put((tensor.name, start), [total])
+            position += count
 
-        ``start`` counts through the trained tensors in the order of the file.
-        """
-        return self._total[start : start + count].astype(np.float64) * self._unit
+    def values(self, tensor: Tensor, start: int, count: int) -> NDArray[np.float64]:
+        """Return the sum of one of the `trained_chunks`, as float64 of shape (count,)."""
+        return self._load(tensor, start, count).astype(np.float64) * self._unit
 
     def encode(self) -> memoryview:
         """Return the sum as a safetensors file. Its size does not reveal the number of updates."""
-        return WeightsFile.encode({_NAME: self._total}).body
+        totals = [self._load(*chunk) for chunk in self._chunks]
+        nothing = np.empty(0, np.int64)  # in case no tensor is trained
+        return WeightsFile.encode({_NAME: np.concatenate([nothing, *totals])}).body
 
-    def _add(self, update: UpdateFile) -> None:
-        """Clip the delta of one update, and add it to the total."""
+    def _load(self, tensor: Tensor, start: int, count: int) -> NDArray[np.int64]:
+        arrays = self._store.get((tensor.name, start))
+        return np.zeros(count, np.int64) if arrays is None else arrays[0]
+
+    def _find_factor(self, update: UpdateFile) -> float | None:
+        """Return the factor that clips a delta and expresses it in multiples of ``_unit``.
+
+        Return None if its norm is not finite, so that it cannot be clipped.
+        """
         update.check_layout(self._base.layout)
-
-        # 1. Measure the norm. The update is read twice, which avoids a float64 copy of all of it.
+        # The update is read twice, which avoids a float64 copy of all of it.
         with np.errstate(over="ignore", invalid="ignore"):
             squares = sum(
                 float(np.square(self._delta(update, *chunk)).sum()) for chunk in self._chunks
             )
         norm = math.sqrt(squares)
         if not math.isfinite(norm):
-            return  # such a delta cannot be clipped, so it counts as zero
-
-        # 2. Clip the delta and express it in multiples of `_unit`, as the total is. The conversion
-        # to int64 rounds towards zero.
-        factor = self._clip / max(norm, self._clip) / self._unit
-        position = 0
-        for tensor, start, count in self._chunks:
-            total = self._total[position : position + count]
-            total += (self._delta(update, tensor, start, count) * factor).astype(np.int64)
-            position += count
+            return None
+        return self._clip / max(norm, self._clip) / self._unit
 
     def _delta(
         self, update: UpdateFile, tensor: Tensor, start: int, count: int
@@ -137,7 +152,7 @@ class ClippedSum:
         old = self._base.copy_values(tensor, start, count)
         return dtype_of(tensor).subtract(new, old)
 
-    def _merge(self, partial: PartialSumFile) -> None:
+    def _check_partial_sum(self, partial: PartialSumFile) -> None:
         tensors = partial.checked.layout.tensors
         contents = [(tensor.name, tensor.dtype, tensor.shape) for tensor in tensors]
         if contents != [(_NAME, "I64", (self.size,))]:
@@ -145,4 +160,3 @@ class ClippedSum:
                 f"the upload of {partial.worker} is not a sum of clipped deltas of this model; "
                 "upgrade the worker"
             )
-        self._total += partial.copy_values(tensors[0], 0, self.size).view(np.int64)

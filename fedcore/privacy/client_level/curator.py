@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
+    from fedcore._util.files.array_store import ArrayStore
     from fedcore.aggregation.exact_mean import Workspace
     from fedcore.aggregation.tensors.dtypes import Raw
     from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
@@ -134,8 +135,7 @@ class Curator:
 
     def begin_mean(self, base: BaseVersion, workspace: Workspace) -> NoisyMean:
         """Return the accumulator of a round; see `Workspace`."""
-        del workspace
-        return NoisyMean(base, self)
+        return NoisyMean(base, self, workspace.create_store())
 
     def charge(self) -> tuple[float, int]:
         """Charge the authorized round durably, and return its noise multiplier and its divisor.
@@ -174,8 +174,8 @@ class NoisyMean(ClippedSum):
     Constants keep their values.
     """
 
-    def __init__(self, base: BaseVersion, curator: Curator) -> None:
-        super().__init__(base, curator.privacy.clip)
+    def __init__(self, base: BaseVersion, curator: Curator, store: ArrayStore) -> None:
+        super().__init__(base, curator.privacy.clip, store)
         self._curator = curator
 
     def pieces(self, *last: UpdateFile) -> Iterator[MeanPiece]:
@@ -197,7 +197,6 @@ class NoisyMean(ClippedSum):
     def _pieces(self, noise_multiplier: float, divisor: int) -> Iterator[MeanPiece]:
         """Yield the global model, with the noisy sum over ``divisor`` added to trained tensors."""
         layout = self._base.layout
-        position = 0  # in the sum, which has only the trained tensors
         for index, tensor in enumerate(layout.tensors):
             for start in range(0, tensor.values, CHUNK_VALUES):
                 # `raw` holds the bits of these values in the tensor's dtype, of shape (count,).
@@ -207,14 +206,13 @@ class NoisyMean(ClippedSum):
                 if is_trained(layout, tensor):
                     # `self.values` returns the matching part of the sum of clipped deltas.
                     change = add_noise(
-                        self.values(position, raw.size),
+                        self.values(tensor, start, raw.size),
                         self._clip,
                         noise_multiplier,
                         size=self.size,
                     )
                     change /= divisor
                     _add_in_place(tensor, raw, change)
-                    position += raw.size
                 yield MeanPiece(index, start, raw)
 
 

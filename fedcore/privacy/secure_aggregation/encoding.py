@@ -134,7 +134,6 @@ class UploadSection(NamedTuple):
     """Index of its exponent; None if the tensor is exact."""
     term_bits: int
     """If it is scaled: a member's weighted delta is at most ``2**term_bits`` steps."""
-    first_word: int
     first_byte: int
 
     @property
@@ -154,20 +153,19 @@ class UploadSection(NamedTuple):
             return False
         return self.digits == exact_digits(dtype_of(self.tensor), is_summed=True)
 
+    @property
+    def chunk_values(self) -> int:
+        """Number of values in each chunk but the last."""
+        return CHUNK_WORDS // self.digits
+
     def step_exponent(self, exponent: int) -> int:
         """Return the base-2 logarithm of the step for weighted deltas below ``2**exponent``."""
         return exponent - self.term_bits
 
     def chunks(self) -> Iterator[tuple[int, int]]:
         """Yield the first flat index and the number of values of consecutive chunks."""
-        size = CHUNK_WORDS // self.digits
-        for start in range(0, self.tensor.values, size):
-            yield start, min(size, self.tensor.values - start)
-
-    def word_range(self, start: int, count: int) -> slice:
-        """Return where these values are among the words of an upload."""
-        first = self.first_word + start * self.digits
-        return slice(first, first + count * self.digits)
+        for start in range(0, self.tensor.values, self.chunk_values):
+            yield start, min(self.chunk_values, self.tensor.values - start)
 
     def packed_bytes(self, count: int) -> int:
         """Return how many bytes this many values take in an upload."""
@@ -197,7 +195,7 @@ class UploadFormat:
     ----------
     sections : list of UploadSection
         One for each tensor that has values.
-    words, size_bytes : int
+    size_bytes : int
         Length of an upload.
     scales : int
         Number of scaled tensors.
@@ -206,7 +204,6 @@ class UploadFormat:
     def __init__(self, layout: Layout, encoding: FixedPointEncoding) -> None:
         """Decide for each tensor whether it is scaled or exact, and place it in the upload."""
         self.sections: list[UploadSection] = []
-        self.words = 0
         self.size_bytes = 0
         self.scales = 0
         scaled_positions = _choose_scaled_tensors(layout, encoding)
@@ -231,11 +228,9 @@ class UploadFormat:
                 digits,
                 scale=exponent_index,
                 term_bits=term_bits,
-                first_word=self.words,
                 first_byte=self.size_bytes,
             )
             self.sections.append(section)
-            self.words += tensor.values * digits
             self.size_bytes += section.packed_bytes(tensor.values)
 
     def chunks(self) -> Iterator[tuple[UploadSection, int, int]]:
@@ -403,7 +398,7 @@ class _LengthValidator:
         return self._rejected
 
     def finish(self) -> CheckedLayout | Rejected:
-        return self._rejected or CheckedLayout(self._layout, exponents=())
+        return self._rejected or CheckedLayout(self._layout)
 
 
 class SecureCodec(Codec):
@@ -496,10 +491,15 @@ class SecureCodec(Codec):
         return UploadFormat(layout, self._encoding).size_bytes
 
     def validator(
-        self, base: BaseVersion | None, size_bytes: int, max_norm: float | None
+        self,
+        base: BaseVersion | None,
+        size_bytes: int,
+        max_norm: float | None,
+        *,
+        limits_sums: bool = False,
     ) -> _LengthValidator:
         """Return a validator of the length. The worker has checked the values."""
-        del max_norm
+        del max_norm, limits_sums
         assert base is not None, "initial weights are not encoded"
         return _LengthValidator(base.layout, self.size(base.layout), size_bytes)
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 
 from fedcore.aggregation.exact_mean import ExactMean, MeanPiece
-from fedcore.aggregation.exact_sum import SumState
+from fedcore.aggregation.exact_sum import ExactSum, SumState
 from fedcore.aggregation.tensors.dtypes import (
     BLOCK_VALUES,
     DtypeKind,
@@ -61,6 +61,8 @@ if TYPE_CHECKING:
 
 _MIN_CHUNKS = 4
 """Minimum number of chunks that justifies a thread."""
+_MAX_SHORTCUT_BYTES = 16 * 2**20
+"""Maximum size of all sums of int64 that are read off directly, as whole tensors."""
 _PRECISE_BITS = 13
 """A sum that stays below this many bits is not accurate to four digits. The largest term has at
 least 28 bits."""
@@ -81,7 +83,8 @@ class _Upload(NamedTuple):
 class MaskedMean:
     """Weighted mean of masked updates, or their sum, with the methods of `ExactMean`.
 
-    Each group has its own exponents, and so its own sums. They take 8 bytes per word of an upload.
+    Each group has its own exponents, and so its own sums. They take 8 bytes per word of an upload,
+    and are stored chunk by chunk.
 
     Parameters
     ----------
@@ -92,8 +95,7 @@ class MaskedMean:
     groups : iterable of WorkerGroup
         The groups of the round.
     workspace : Workspace
-        Provides the threads and the memory. An earlier mean with the same workspace must not be
-        used anymore.
+        Threads, memory and disk space. Only one mean at a time may compute in it.
 
     Attributes
     ----------
@@ -111,7 +113,7 @@ class MaskedMean:
         groups: Iterable[WorkerGroup],
         workspace: Workspace,
     ) -> None:
-        """Lay out the upload, and reserve memory for the sum of each group."""
+        """Lay out the upload, and start without any sum."""
         self.updates: list[tuple[int, int]] = []
         self.imprecise: set[str] = set()
         self._base = base
@@ -123,12 +125,9 @@ class MaskedMean:
         for group in groups:
             worker_indexes = group.organisations.keys()
             self._group_of |= dict.fromkeys(worker_indexes, group.number)
-        group_numbers = sorted(set(self._group_of.values()))
-        blocks_per_sum = count_blocks(self._format.words)
-        memory = workspace.sums([blocks_per_sum for _ in group_numbers])  # uninitialized arrays
-        self._memory = dict(zip(group_numbers, memory, strict=True))
-        self._sums: dict[int, Words] = {}
-        """The sum of each group that has updates so far. It lies in the group's ``_memory``."""
+        self._store = workspace.create_store()
+        self._groups: set[int] = set()
+        """The groups that have updates so far."""
         self._exponents: dict[int, Sequence[int]] = {}
         """The exponents of each group whose sum has been unmasked."""
 
@@ -145,12 +144,7 @@ class MaskedMean:
 
     def _add(self, uploads: Sequence[_Upload]) -> None:
         """Add the words of each upload to the sum of its group, on the workspace's threads."""
-        # The memory may hold the sums of an earlier round, so clear it when it is first used.
-        for upload in uploads:
-            if upload.group not in self._sums:
-                words = self._memory[upload.group].reshape(-1)[: self._format.words]
-                words.fill(0)
-                self._sums[upload.group] = words.view(np.uint64)
+        self._groups |= {upload.group for upload in uploads}
 
         # Each lane adds all uploads to its own share of the chunks.
         lanes = len(self._workspace.buffers)
@@ -166,12 +160,36 @@ class MaskedMean:
         self, uploads: Sequence[_Upload], chunks: Sequence[tuple[UploadSection, int, int]]
     ) -> None:
         memory = np.empty(8 * CHUNK_WORDS, np.uint8).data
+        uploads_by_group: dict[int, list[_Upload]] = {}
+        for upload in uploads:
+            uploads_by_group.setdefault(upload.group, []).append(upload)
         for section, start, count in chunks:
             packed = memory[: section.packed_bytes(count)]
-            for upload in uploads:
-                read_exactly(upload.read_at, upload.offset + section.byte_offset(start), packed)
-                words = self._sums[upload.group][section.word_range(start, count)]
-                add_packed(words, packed, section.width)
+            for group, group_uploads in uploads_by_group.items():
+                words = self._load_chunk(group, section, start, count)
+                for upload in group_uploads:
+                    read_exactly(upload.read_at, upload.offset + section.byte_offset(start), packed)
+                    add_packed(words, packed, section.width)
+                self._store_chunk(group, section, start, words)
+
+    def _load_chunk(self, group: int, section: UploadSection, start: int, count: int) -> Words:
+        """Return a group's sum of one chunk, of shape (count * digits,)."""
+        arrays = self._store.get((group, section.position, start))
+        return np.zeros(count * section.digits, np.uint64) if arrays is None else arrays[0]
+
+    def _store_chunk(self, group: int, section: UploadSection, start: int, words: Words) -> None:
+        self._store.put((group, section.position, start), [words])
+
+    def _load_words(self, group: int, section: UploadSection, start: int, stop: int) -> Words:
+        """Return a copy of a group's sum of the values from flat index ``start`` to ``stop``."""
+        first_start = start - start % section.chunk_values
+        chunks = []
+        for chunk_start in range(first_start, stop, section.chunk_values):
+            count = min(section.chunk_values, section.tensor.values - chunk_start)
+            chunks.append(self._load_chunk(group, section, chunk_start, count))
+        first_word = (start - first_start) * section.digits
+        word_count = (stop - start) * section.digits
+        return np.concatenate(chunks)[first_word : first_word + word_count]
 
     def dump(self) -> Iterator[memoryview]:
         """Yield the sum of each group in the format of an upload, piece by piece.
@@ -179,9 +197,9 @@ class MaskedMean:
         The memory of a piece is reused.
         """
         memory = np.empty(8 * CHUNK_WORDS, np.uint8).data
-        for _, words in sorted(self._sums.items()):
+        for group in sorted(self._groups):
             for section, start, count in self._chunks:
-                section.pack(words[section.word_range(start, count)], memory)
+                section.pack(self._load_chunk(group, section, start, count), memory)
                 yield memory[: section.packed_bytes(count)]
 
     def load(self, read_at: ReadAt, updates: Sequence[tuple[int, int]]) -> None:
@@ -233,12 +251,13 @@ class MaskedMean:
         """
         peak = 0
         for start, count in section.chunks():
-            words = self._sums[group][section.word_range(start, count)]
+            words = self._load_chunk(group, section, start, count)
             masks.apply(words, section.width)
             if section.scale is not None:
                 sums = words.view(np.int64)
                 sums[:] = signed(words, section.width)
                 peak = max(peak, int(sums.max()), -int(sums.min()))
+            self._store_chunk(group, section, start, words)
         return peak
 
     # -- the mean ----------------------------------------------------------------------------------
@@ -258,7 +277,7 @@ class MaskedMean:
         assert not last, "updates cannot be added to a sum that has been unmasked"
         if not self.updates:
             raise NoUpdatesError("cannot compute a mean without updates")
-        groups = sorted(self._sums)
+        groups = sorted(self._groups)
 
         # 1. Sums of int64 can often be read off directly.
         integer_sums = self._integer_sums(groups)
@@ -271,11 +290,12 @@ class MaskedMean:
             for section in self._format.sections
             if section.is_exact and section.position not in integer_sums
         ]
-        exact_mean = ExactMean(self._base, only={section.position for section in exact_sections})
+        exact_positions = {section.position for section in exact_sections}
+        exact_mean = ExactMean(self._base, self._workspace, only=exact_positions)
         for section in exact_sections:
             for part in exact_mean.parts[section.tensor.name]:
-                self._add_group_sums_to(part, section, groups)
-        exact_mean.updates = self.updates
+                exact_mean.store_sum(part, self._sum_of_groups(part, section, groups))
+        exact_mean.updates = list(self.updates)
 
         # 3. The scaled tensors are sums of deltas, whose mean is added to the global model.
         scaled_pieces = self._scaled_pieces(groups, exact_mean.samples)
@@ -286,35 +306,38 @@ class MaskedMean:
             exact_mean.pieces(), integer_sums.values(), scaled_pieces, key=lambda piece: piece.index
         )
 
-    def _add_group_sums_to(self, part: Part, section: UploadSection, groups: Sequence[int]) -> None:
-        """Add the unmasked sums of these groups to one part of an exact tensor."""
-        dtype = dtype_of(section.tensor)
-        word_range = section.word_range(part.start, part.stop - part.start)
+    def _sum_of_groups(self, part: Part, section: UploadSection, groups: Sequence[int]) -> ExactSum:
+        """Return the total of these groups' unmasked sums, for one part of an exact tensor."""
+        total = ExactSum(part.dtype, part.stop - part.start)
         for group in groups:
-            elements = self._sums[group][word_range].reshape(-1, section.digits)
-            state = _to_sum_state(dtype, elements)
+            words = self._load_words(group, section, part.start, part.stop)
+            state = _to_sum_state(part.dtype, words.reshape(-1, section.digits))
             # A valid update has an infinity or NaN only where the global model has it.
             if state.constants.size and not self._has_constants(
                 section, part.start, state.constants
             ):
                 raise _invalid_sum(section)
-            part.sum.merge(state)
+            total.merge(state)
+        return total
 
     def _integer_sums(self, groups: Sequence[int]) -> dict[int, MeanPiece]:
         """Return the tensors that need neither a division nor rounding, by position.
 
         This shortcut needs the kernels and a single group. It leaves out a tensor that overflows,
-        so that `ExactMean` reports the error.
+        so that `ExactMean` reports the error, and those beyond `_MAX_SHORTCUT_BYTES`.
         """
         if kernels is None or len(groups) > 1:
             return {}
-        words = self._sums[groups[0]]
         pieces = {}
+        free_bytes = _MAX_SHORTCUT_BYTES
         for section in self._format.sections:
-            if section.is_integer_sum:
-                raw = kernels.summed_values(words[section.word_range(0, section.tensor.values)])
-                if raw is not None:
-                    pieces[section.position] = MeanPiece(section.position, 0, raw)
+            if not section.is_integer_sum or section.tensor.nbytes > free_bytes:
+                continue
+            free_bytes -= section.tensor.nbytes
+            words = self._load_words(groups[0], section, 0, section.tensor.values)
+            raw = kernels.summed_values(words)
+            if raw is not None:
+                pieces[section.position] = MeanPiece(section.position, 0, raw)
         return pieces
 
     def _has_constants(self, section: UploadSection, start: int, places: NDArray[np.int64]) -> bool:
@@ -342,7 +365,7 @@ class MaskedMean:
                 with np.errstate(over="raise", invalid="ignore"):
                     # Each group has counted its deltas in steps of its own size.
                     for group in groups:
-                        steps = self._sums[group][section.word_range(start, count)].view(np.int64)
+                        steps = self._load_chunk(group, section, start, count).view(np.int64)
                         exponent = section.step_exponent(self._exponents[group][section.scale])
                         delta += _times_power_of_two(steps / divisor, exponent)
                     base_values = dtype.doubles(raw)[0]  # a float dtype gives a single array

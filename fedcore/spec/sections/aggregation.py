@@ -52,9 +52,9 @@ class Aggregation(Model):
     parameters: dict[Name, Annotated[str, Field(max_length=256)]] = Field({}, max_length=16)
     """Parameters of the algorithm and of the server optimizer. ``trimmedmean`` has ``trim``, the
     fraction dropped at each end (default 0.2), and ``group``, the number of updates that are
-    averaged first (2). ``fedavgm`` has ``learningRate`` (1) and ``momentum`` (0.9). The adaptive
-    optimizers have ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99;
-    not for ``fedadagrad``) and ``tau`` (0.001).
+    averaged first (2). ``fedavgm`` has ``learningRate`` (1) and ``momentum`` (0.9), and so does
+    ``nesterov`` (0.7 and 0.9). The adaptive optimizers have ``learningRate`` (0.01), ``beta1``
+    (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99; not for ``fedadagrad``) and ``tau`` (0.001).
     """
     max_norm: float | None = Field(None, ge=0, allow_inf_nan=False)
     """Maximum L2 norm of an update's delta from the global model, over all trained tensors. A

@@ -197,7 +197,7 @@ class Workers(Model):
     max_initial_bytes: int | None = Field(None, ge=1, le=2**40)
     """Maximum size of the initial weights that a worker uploads. They define the size of the model,
     and so the memory and disk space that the coordinator and all workers need. It does not apply to
-    ``task.initialWeights``. If unset, 2147483648 (2 GiB).
+    ``task.initialWeights``. If unset, they are limited only by the coordinator's free disk space.
     """
     max_restarts_per_worker: int = Field(3, ge=0, le=100)
     """Number of times a worker is restarted after failures. Disruptions, such as an eviction or a

@@ -53,14 +53,12 @@ def test_unusable_library_is_ignored(tmp_path, content):
 @pytest.mark.slow
 @compiled
 @pytest.mark.parametrize("code", ["F32", "I64"])
-@given(data=st.data(), start=st.integers(0, 130))
-def test_exponents_are_the_same(code, data, start):
+@given(data=st.data())
+def test_exponents_are_the_same(code, data):
     bits = data.draw(arrays(DTYPES[code].unsigned, st.integers(1, 200)))
 
     def exponents():
-        found = DTYPES[code].exponents(start + bits.size)
-        DTYPES[code].include(bits, start, found)
-        return found.tolist()
+        return DTYPES[code].exponents(bits).tolist()
 
     found = exponents()
     with without_kernels():

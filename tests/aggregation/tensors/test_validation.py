@@ -10,6 +10,7 @@ import safetensors.numpy
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fedcore.aggregation.tensors.dtypes import CODES, DTYPES
 from fedcore.aggregation.tensors.model_file import CheckedLayout
 from fedcore.aggregation.tensors.roles import ROLES_KEY
 from fedcore.aggregation.tensors.safetensors_header import header_size
@@ -57,22 +58,32 @@ def reason(result):
     return result.reason
 
 
-def exponents(result):
-    assert isinstance(result, CheckedLayout), result
-    return [each.tolist() for each in result.exponents]
+def exponents(array, code=None):
+    dtype = DTYPES[code or CODES[array.dtype]]
+    return dtype.exponents(array.reshape(-1).view(dtype.unsigned)).tolist()
 
 
-def test_finish_returns_layout_and_exponents(files):
+def test_exponents_of_each_dtype():
+    assert [exponents(np.asarray(array)) for array in TENSORS.values()] == EXPONENTS
+
+
+def test_finish_returns_the_layout(files):
     data = files.pack(TENSORS)
     result = run(data, base=files.base(TENSORS), size_bytes=len(data))
-    assert exponents(result) == EXPONENTS
     assert [tensor.name for tensor in result.layout.tensors] == list(TENSORS)
 
 
 @given(st.lists(st.integers(0, 40), max_size=60))
 def test_pieces_of_any_size_give_the_same_result(files, sizes):
     data = files.pack(TENSORS)
-    assert exponents(run(data, sizes)) == EXPONENTS
+    assert run(data, sizes) == files.checked(data)
+
+
+@given(st.lists(st.integers(0, 600), max_size=20))
+def test_each_value_counts_once_with_pieces_of_any_size(files, sizes):
+    ones = {"a": np.ones(200, np.float32), "b": np.ones(130, np.float16), "c": np.ones(70)}
+    base = files.base({name: np.zeros_like(array) for name, array in ones.items()})
+    assert run(files.pack(ones), sizes, base).norm == 20
 
 
 @given(st.lists(st.integers(0, 40), max_size=60), st.integers(0, 3))
@@ -87,15 +98,13 @@ def test_nan_is_found_with_pieces_of_any_size(files, sizes, index):
 
 def test_exponents_across_many_pieces(files):
     values = np.linspace(-1, 0.5, 200_001, dtype=np.float32)
-    data = files.pack({"tag": np.array([1], np.uint8), "w": values})
-    low, high = exponents(run(data))[1]
+    low, high = exponents(values)
     assert (len(high), high[0], high[-1], min(low)) == (
         3126,
         1,
         0,
         math.frexp(np.abs(values).min())[1] - 24,
     )
-    assert exponents(run(data, [100_003] * 7))[1] == [low, high]
     values[170_000] = -np.inf
     values[3] = np.nan
     assert run(files.pack({"w": values})).detail.endswith("flat index 3")
@@ -131,9 +140,9 @@ def test_non_finite_values_of_each_dtype(files, code, sign, mantissa):
     assert isinstance(run(files.pack({"w": values}, codes={"w": code})), CheckedLayout)
 
 
-def test_exponents_of_bfloat16(files):
+def test_exponents_of_bfloat16():
     bits = np.array([0x3F80, 0xC040], np.uint16)  # 1.0, -3.0
-    assert exponents(run(files.pack({"w": bits}, codes={"w": "BF16"}))) == [[[-7], [2]]]
+    assert exponents(bits, "BF16") == [[-7], [2]]
 
 
 @pytest.mark.parametrize(
@@ -199,10 +208,8 @@ def test_first_problem_is_the_result(files):
 def test_check_file_continues_after_short_reads(files):
     data = files.pack(TENSORS)
     read = files.read_at(data)
-    assert (
-        exponents(check_file(lambda offset, buffer: read(offset, buffer[:7]), len(data)))
-        == EXPONENTS
-    )
+    checked = check_file(lambda offset, buffer: read(offset, buffer[:7]), len(data))
+    assert checked == files.checked(data)
 
 
 def test_check_file_raises_an_error_if_the_file_is_too_short(files):

@@ -75,10 +75,12 @@ def test_state_of_the_algorithm_is_stored_and_pruned_with_its_version(versions, 
 
 
 def test_invalid_state_of_the_algorithm_leaves_the_versions_before_intact(filled, folder, bodies):
-    with pytest.raises(
-        ValueError, match="aggregation algorithm wrote an invalid state: non_finite"
-    ):
-        filled.commit(3, bodies.body(bodies.weights(), bodies.weights(np.nan)), {})
+    def write_body(write, write_state):
+        write_state(memoryview(bodies.weights())[:-1])
+        return bodies.body(bodies.weights())(write, write_state)
+
+    with pytest.raises(ValueError, match="aggregation algorithm wrote an invalid state"):
+        filled.commit(3, write_body, {})
     assert filled.newest().version == 2
     assert not list(folder.glob("000003*"))
 

@@ -468,7 +468,7 @@ spec:
                       serverOptimizer:
                         description: '``aggregation.serverOptimizer`` of every training job.'
                         type: string
-                        enum: [fedavgm, fedadagrad, fedadam, fedyogi]
+                        enum: [fedavgm, nesterov, fedadagrad, fedadam, fedyogi]
                       compression:
                         description: '``transport.compression`` of every training job.'
                         type: boolean
@@ -719,7 +719,7 @@ spec:
                     maximum: 536870912
                     exclusiveMaximum: true
                   maxInitialBytes:
-                    description: Maximum size of the initial weights that a worker uploads. They define the size of the model, and so the memory and disk space that the coordinator and all workers need. It does not apply to ``task.initialWeights``. If unset, 2147483648 (2 GiB).
+                    description: Maximum size of the initial weights that a worker uploads. They define the size of the model, and so the memory and disk space that the coordinator and all workers need. It does not apply to ``task.initialWeights``. If unset, they are limited only by the coordinator's free disk space.
                     type: integer
                     minimum: 1
                     maximum: 1099511627776
@@ -894,9 +894,9 @@ spec:
                   serverOptimizer:
                     description: Optimizer that steps from the global model towards the result of ``algorithm``. Without one, that result is the next model.
                     type: string
-                    enum: [fedavgm, fedadagrad, fedadam, fedyogi]
+                    enum: [fedavgm, nesterov, fedadagrad, fedadam, fedyogi]
                   parameters:
-                    description: Parameters of the algorithm and of the server optimizer. ``trimmedmean`` has ``trim``, the fraction dropped at each end (default 0.2), and ``group``, the number of updates that are averaged first (2). ``fedavgm`` has ``learningRate`` (1) and ``momentum`` (0.9). The adaptive optimizers have ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99; not for ``fedadagrad``) and ``tau`` (0.001).
+                    description: Parameters of the algorithm and of the server optimizer. ``trimmedmean`` has ``trim``, the fraction dropped at each end (default 0.2), and ``group``, the number of updates that are averaged first (2). ``fedavgm`` has ``learningRate`` (1) and ``momentum`` (0.9), and so does ``nesterov`` (0.7 and 0.9). The adaptive optimizers have ``learningRate`` (0.01), ``beta1`` (0.9; 0 for ``fedadagrad``), ``beta2`` (0.99; not for ``fedadagrad``) and ``tau`` (0.001).
                     type: object
                     maxProperties: 16
                     default: {}

@@ -313,7 +313,7 @@ spec:
                   serverOptimizer:
                     description: '``aggregation.serverOptimizer`` of every training job.'
                     type: string
-                    enum: [fedavgm, fedadagrad, fedadam, fedyogi]
+                    enum: [fedavgm, nesterov, fedadagrad, fedadam, fedyogi]
                   compression:
                     description: '``transport.compression`` of every training job.'
                     type: boolean

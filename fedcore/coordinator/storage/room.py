@@ -1,0 +1,179 @@
+"""Compare what a job will need with the coordinator's disk and memory, before anybody trains."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+import psutil
+
+from fedcore.aggregation.codecs.quantization import packed_size
+from fedcore.aggregation.tensors.errors import InvalidResultError
+from fedcore.aggregation.tensors.update import is_trained
+from fedcore.coordinator.aggregator import MAX_WAITING_UPDATES, SUM_MEMORY_BYTES
+from fedcore.coordinator.reply_plan import UNCOMPRESSED, ReplyFormat
+from fedcore.coordinator.server.limits import Limits
+from fedcore.coordinator.storage.spool import MEMORY_BYTES
+from fedcore.privacy.secure_aggregation.encoding import UploadFormat
+from fedcore.protocol.messages import MAX_MODEL_BYTES
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from fedcore.aggregation.tensors.safetensors_header import Layout
+    from fedcore.spec import Spec
+
+_DISK_REMEDY = (
+    "free some space, enlarge the volume (spec.coordinator.checkpoint.volumeClaimTemplate), or "
+    "lower spec.coordinator.checkpoint.keep"
+)
+_SUM_BYTES = 8
+"""Size of the running sum of one value, or of one masked word."""
+_DOUBLE_SUM_BYTES = 24
+_MODELS_FOR_STRATEGY = 2
+"""The coordinator holds at least the aggregate for a strategy, and its answer."""
+_MEMORY_LIMIT_FILES = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
+"""Where a container finds its own limit, with version 2 and 1 of control groups."""
+
+
+class NoRoomError(OSError):
+    """The run directory would fill up during the job."""
+
+
+class DiskNeeds(NamedTuple):
+    """The bytes that the run directory of a job takes at its peak, apart from its logs."""
+
+    checkpoints: int
+    uploads: int
+    sums: int
+
+
+def check_room(spec: Spec, layout: Layout, free_bytes: int) -> None:
+    """Raise an error unless the coordinator can run a job whose model has this layout.
+
+    Raises
+    ------
+    NoRoomError
+        It needs more disk space than ``free_bytes``.
+    InvalidResultError
+        It has a strategy, and needs more memory than there is.
+    """
+    model = f"a model of {_size(layout.file_bytes)}"
+    needs = estimate_disk(spec, layout)
+    if sum(needs) > free_bytes:
+        parts = [f"{_size(size)} for {use}" for use, size in needs._asdict().items() if size]
+        raise NoRoomError(
+            f"{model} needs {_size(sum(needs))} of disk space at the coordinator "
+            f"({', '.join(parts)}), but only {_size(free_bytes)} are free; {_DISK_REMEDY}"
+        )
+
+    if spec.strategy is None:
+        return
+    needed_memory = _MODELS_FOR_STRATEGY * layout.file_bytes
+    if needed_memory > memory_limit():
+        raise InvalidResultError(
+            f"with a strategy, {model} needs over {_size(needed_memory)} of memory at the "
+            f"coordinator, which has {_size(memory_limit())}; raise the limit in "
+            "spec.coordinator.template, or use spec.aggregation.serverOptimizer instead"
+        )
+
+
+def initial_formats(spec: Spec, free_bytes: int) -> Mapping[str, ReplyFormat]:
+    """Return the formats of the initial weights, which arrive before any round has a plan.
+
+    They may not be so large that the disk would lack room for them and for the checkpoints.
+    """
+    copies = _count_checkpoints(spec) + 1
+    max_bytes = min(free_bytes // copies, MAX_MODEL_BYTES)
+    limit_text = (
+        f"the coordinator needs disk space for at least {copies} copies of the model, but only "
+        f"{_size(free_bytes)} are free; {_DISK_REMEDY}"
+    )
+    own_limit = spec.workers.max_initial_bytes
+    if own_limit is not None and own_limit <= max_bytes:
+        max_bytes = own_limit
+        limit_text = (
+            f"the job allows {own_limit}; if the model is meant to be this large, raise "
+            "spec.workers.maxInitialBytes"
+        )
+    return {UNCOMPRESSED: ReplyFormat(None, max_bytes, limit_text)}
+
+
+def estimate_disk(spec: Spec, layout: Layout) -> DiskNeeds:
+    """Return the disk space for a job whose model has this layout.
+
+    A strategy's state and requests are unknown, and so is the size of a simulation's partial sums.
+    Both count as in a plain job.
+    """
+    workers = spec.workers.trainers
+
+    # 1. Checkpoints. The first has neither an optimizer's state nor a delta for downloads.
+    extras = spec.aggregation.rule.state_bytes(layout)
+    if spec.compresses_downloads:
+        extras += packed_size(layout)
+    versions = _count_checkpoints(spec)
+    checkpoint_bytes = versions * layout.file_bytes + min(versions, spec.rounds) * extras
+
+    # 2. Uploads: those that are being added, and those that arrive meanwhile.
+    upload_bytes = layout.file_bytes
+    if spec.encoding is not None:
+        upload_bytes = UploadFormat(layout, spec.encoding).size_bytes
+    uploads = workers
+    if not spec.aggregation.rule.keeps_updates:
+        uploads = min(workers, MAX_WAITING_UPDATES + 1 + Limits().upload_slots)
+    uploads_in_memory = MEMORY_BYTES // max(upload_bytes, 1)
+    uploads_on_disk = max(uploads - uploads_in_memory, 0)
+
+    return DiskNeeds(checkpoint_bytes, uploads_on_disk * upload_bytes, _sum_bytes(spec, layout))
+
+
+def _count_checkpoints(spec: Spec) -> int:
+    """Return how many checkpoints exist at once."""
+    # Beside those that are kept, there is the one that is being written, and the best one.
+    versions = spec.coordinator.checkpoint.keep + 2
+    return min(versions, spec.rounds + 1)
+
+
+def _sum_bytes(spec: Spec, layout: Layout) -> int:
+    """Return the disk space for the sums of a round."""
+    if spec.encoding is not None:
+        upload = UploadFormat(layout, spec.encoding)
+        words = sum(section.tensor.values * section.digits for section in upload.sections)
+        groups = len(spec.groups(1))
+        running_bytes = groups * words * _SUM_BYTES
+        # Each group's sum is also stored durably, in the format of an upload.
+        return max(running_bytes - SUM_MEMORY_BYTES, 0) + groups * upload.size_bytes
+
+    if spec.client_privacy is not None:
+        values = sum(tensor.values for tensor in layout.tensors if is_trained(layout, tensor))
+        return max(values * _SUM_BYTES - SUM_MEMORY_BYTES, 0)
+
+    # Without masks or noise, a few updates go straight into the mean.
+    has_one_pass = spec.workers.trainers <= MAX_WAITING_UPDATES and spec.simulation is None
+    if has_one_pass or spec.aggregation.rule.keeps_updates:
+        return 0
+    running_bytes = sum(
+        tensor.values * (_DOUBLE_SUM_BYTES if tensor.dtype == "F64" else _SUM_BYTES)
+        for tensor in layout.tensors
+    )
+    return max(running_bytes - SUM_MEMORY_BYTES, 0)
+
+
+def free_disk(folder: Path) -> int:
+    """Return the free bytes of a folder's file system."""
+    return shutil.disk_usage(folder).free
+
+
+def memory_limit() -> int:
+    """Return the bytes of memory of this machine, or of this container if it has less."""
+    limits = [psutil.virtual_memory().total]
+    for name in _MEMORY_LIMIT_FILES:
+        with suppress(OSError, ValueError):  # without a limit, the file has "max"
+            limits.append(int(Path(name).read_text("ascii")))
+    return min(limits)
+
+
+def _size(size_bytes: int) -> str:
+    return f"{size_bytes / 1e9:.1f} GB" if size_bytes >= 1e9 else f"{size_bytes / 1e6:.1f} MB"
