@@ -24,7 +24,8 @@ _MAX_INVALID = 2
 class Initialization:
     """Asks the live worker with the lowest index for the initial weights.
 
-    It moves on to the next worker if that one is lost, declines or times out.
+    It moves on to the next worker if that one is lost, declines or times out. A lost worker may
+    only have been busy with a large model, so its weights are still used if they arrive first.
 
     Parameters
     ----------
@@ -39,6 +40,8 @@ class Initialization:
         self._layout_only = False
         self._optional = False
         self._chosen: int | None = None
+        self._lost_at_work: set[int] = set()
+        """Workers that were lost while it was their turn."""
         self._declined: set[int] = set()
         """Workers that are not asked again before the deadline."""
         self._invalid: set[int] = set()
@@ -72,11 +75,14 @@ class Initialization:
         if state.is_overdue(now):
             state.miss_deadline(round_number=0, accepted=0, now=now)
             self._declined.clear()
+            self._lost_at_work.clear()
             timed_out = self._chosen
             self._chosen = None
 
         candidates = [index for index in capable if index not in self._declined]
         if self._chosen not in candidates:
+            if self._chosen is not None and self._chosen not in self._declined:
+                self._lost_at_work.add(self._chosen)
             self._chosen = _next_in_turn(candidates, after=timed_out)
             if self._chosen is not None:
                 # Have the dispatcher send the order to the newly chosen worker.
@@ -98,9 +104,9 @@ class Initialization:
 
     def expects(self, worker: Worker, round_number: int) -> bool:
         """Return whether this worker's answer would be the initial weights."""
-        return (
-            self._state.stage is Stage.INIT and round_number == 0 and worker.index == self._chosen
-        )
+        if self._state.stage is not Stage.INIT or round_number != 0:
+            return False
+        return worker.index == self._chosen or worker.index in self._lost_at_work
 
     def order_for(self, worker: Worker, now: float) -> Order | None:
         """Return the ``init`` order if this is the chosen worker, else None."""
@@ -118,10 +124,11 @@ class Initialization:
     def decline(self, worker: Worker) -> None:
         """Pass the order on to the next worker."""
         self._declined.add(worker.index)
+        self._lost_at_work.discard(worker.index)
 
     def reject(self, worker: Worker, reason: Rejection, detail: str) -> None:
         """Pass the order on after invalid weights, or end the job if that has happened before."""
-        self._declined.add(worker.index)
+        self.decline(worker)
         self._invalid.add(worker.index)
         if len(self._invalid) >= min(_MAX_INVALID, self._state.spec.workers.trainers):
             message = f"invalid initial weights: {reason}: {detail}"

@@ -62,6 +62,20 @@ def test_first_weights_pass_to_the_next_worker_when_the_first_is_lost(bottle):
     assert job.task(1).kind is OrderKind.INIT
 
 
+def test_first_weights_of_a_worker_that_was_lost_at_work_are_used(bottle):
+    job = bottle(2, quorum=FULL)
+    job.register(0)
+    job.register(1)
+    assert job.task(0).kind is OrderKind.INIT
+    for _ in range(4):
+        job.wait(4)
+        job.ask(1)
+    assert job.task(1).kind is OrderKind.INIT
+    assert job.submit(0, 0, base="").result == "accepted"
+    assert job.submit(1, 0, base="").result != "accepted"
+    assert job.task(0).round == 1
+
+
 def refuse_body(job, index, round_number=0):
     job.send(
         msg.RejectUpload(f"s{index}.1", round_number, Rejection.NON_FINITE, "tensor 'w'", 1000)
