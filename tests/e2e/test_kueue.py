@@ -179,7 +179,7 @@ def wait_until_only_the_large_worker_trains(job, round_number):
     eventually(is_reached, f"the middle of round {round_number}")
 
 
-def test_an_eviction_a_killed_coordinator_and_a_preemption_repeat_no_training(
+def test_an_eviction_a_killed_coordinator_and_a_preemption_repeat_no_update(
     kueue, namespace, numpy_worker_image
 ):
     def stepping(seconds):
@@ -209,7 +209,11 @@ def test_an_eviction_a_killed_coordinator_and_a_preemption_repeat_no_training(
     run = read_run(job, numpy_worker_image)
     run.check(3)
     taken = {one["worker"]: one["train_metrics"]["taken"] for one in run.of("update")}
-    assert taken == {"worker-0": 3 * STEPS[0], "worker-1": 3 * STEPS[1]}
+    assert taken["worker-0"] == 3 * STEPS[0], "no finished update was trained again"
+    # Each of the two pods that were deleted may have trained for 10 s after its checkpoint.
+    repeated_steps = taken["worker-1"] - 3 * STEPS[1]
+    assert 0 <= repeated_steps <= 2 * 21
+    record_figure("steps of 0.5 s that three failures repeat", repeated_steps, "steps")
 
     started = moment(run.of("coordinator_resumed")[0]["time"])
     returns = [moment(one["time"]) for one in run.of("worker_registered") if one["resume"] == 1]
