@@ -42,6 +42,8 @@ class TaskProfile:
     """Whether the task heeds `Work.steps` and `Context.proximal_mu`."""
     batch_size: Annotated[int, Field(ge=1)] = 1
     """Samples in a step; 1 if the task does not say."""
+    relays_weights: bool = False
+    """Whether the task only passes the weights on to another process, and never changes them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +94,7 @@ def read_profile(task: Any, *, trains: bool) -> TaskProfile:
         counts_steps=getattr(task, "counts_steps", False) is True,
         adds_proximal_term=getattr(task, "adds_proximal_term", False) is True,
         batch_size=_read_batch_size(task),
+        relays_weights=getattr(task, "fedcore_relays_weights", False) is True,
     )
 
 

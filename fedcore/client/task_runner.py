@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from fedcore._util.files.scratch import Buffer, allocate_in_file
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.notes import leave_note
@@ -151,6 +152,8 @@ class TaskRunner:
             self._task = create_task(context)
             profile = read_profile(self._task, trains=self._trains)
         self._methods = profile.methods
+        self._relays_weights = profile.relays_weights
+        self._model_buffer_file = state_dir / ".fedcore" / "model-buffer"
 
         # 2. Refuse a task that does not fit the job.
         self._check_samples(profile)
@@ -180,6 +183,15 @@ class TaskRunner:
     def task(self) -> Task:
         """The user's task."""
         return self._task
+
+    def allocate_model(self, size_bytes: int) -> Buffer | None:
+        """Return a file for a large model that is trained in another process, or else None.
+
+        The worker then holds no model in its own memory.
+        """
+        if not self._relays_weights:
+            return None
+        return allocate_in_file(size_bytes, self._model_buffer_file)
 
     # -- creating the task -------------------------------------------------------------------------
 
@@ -293,7 +305,7 @@ class TaskRunner:
                 weights = {name: np.empty(0, np.float32) for name in names}
             elif not weights:
                 raise TaskSetupError("initial_weights() returned no tensors")
-            file = WeightsFile.encode(weights, roles)
+            file = WeightsFile.encode(weights, roles, allocate=self.allocate_model)
             return file, UpdateReport(base="", samples=self.abilities.samples)
 
     def _ask_for_weights(self, order: Order) -> Weights:
@@ -479,7 +491,9 @@ class TaskRunner:
         """Evaluate the global model on copies, because the task may fine-tune it for that."""
         state = {name: value.copy() for name, value in self.state.items()}
         evaluate = partial(self._evaluate, order=order, version=order.round - 1)
-        if request is None:
+        if request is None and self._relays_weights:
+            evaluated = evaluate(file.tensors())
+        elif request is None:
             evaluated = file.use_copy(evaluate)
         else:
             weights, _ = request.arguments()
@@ -532,6 +546,9 @@ class TaskRunner:
                     cast("Finishes", self._task).finish(model.tensors())
         except WorkerExitError as error:
             return report.model_copy(update={"declined": error.status.message[:MAX_REASON_CHARS]})
+        finally:
+            if self._relays_weights:
+                self._model_buffer_file.unlink(missing_ok=True)
         return report
 
     def annotate(self, report: UpdateReport, layout: Layout) -> UpdateReport:

@@ -169,6 +169,8 @@ class ModelWarning(StrEnum):
     """See `fedcore.integrations.known_faults`."""
     HALF_PRECISION = "trains parameters in half precision"
     """Trained parameters are stored in float16 or bfloat16, which rounds small steps away."""
+    FROZEN_BASE = "sends a frozen base that share='trainable' would leave out"
+    """Most of each update is parameters that are frozen, and that no optimizer holds."""
     RATE_JUMPED = "changed its learning rate abruptly after a restart"
     """It sets the rate by hand, and was resumed within an epoch."""
     OTHER_ROWS = "got other batches after a restart"

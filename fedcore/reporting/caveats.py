@@ -50,6 +50,10 @@ _SCRIPT_ADVICE = {
         "scaler, the model may be wrong there; give all sites the same values"
     ),
     ModelWarning.KNOWN_FAULT: "see the worker's log, and docs/reference/known-faults.md",
+    ModelWarning.FROZEN_BASE: (
+        "pass that to fedcore.epochs or fedcore.federate, or share='all' if the script unfreezes "
+        "layers later"
+    ),
     ModelWarning.HALF_PRECISION: (
         "that rounds small steps away; keep them in float32, and use mixed precision"
     ),

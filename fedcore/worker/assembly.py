@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from threading import Event
 
+    from fedcore._util.files.scratch import Buffer
     from fedcore.aggregation.tensors.weights_file import WeightsFile
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.capabilities import Option
@@ -45,6 +46,8 @@ class WorkerAssembly:
     options_in_effect: list[Option]
     """The options of the job and of the worker. Each request of a strategy must be compatible with
     them."""
+    allocate_model: Callable[[int], Buffer | None] = lambda _size_bytes: None
+    """See `TaskRunner.allocate_model`."""
 
 
 def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
@@ -158,7 +161,13 @@ def assemble(
             create_task, welcome, options, evaluate, state_dir, write_comparison
         )
     return WorkerAssembly(
-        client, upload, protection, baselines, saved_work, options_in_effect(welcome, options)
+        client,
+        upload,
+        protection,
+        baselines,
+        saved_work,
+        options_in_effect(welcome, options),
+        runner.allocate_model,
     )
 
 

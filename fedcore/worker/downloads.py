@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import xxhash
-
-from fedcore._util.files.scratch import copy_into, scratch_copy
+from fedcore._util.files.checksums import checksum_buffer
+from fedcore._util.files.scratch import Buffer, allocate, copy_into, scratch_copy
 from fedcore._util.process.log import log_event
 from fedcore.aggregation.codecs.quantization import apply_step, saved_bytes
 from fedcore.aggregation.tensors.errors import InvalidHeaderError, WeightsFormatError
@@ -28,7 +27,7 @@ class ModelDownloader:
         self._session = session
         self._cached: tuple[Base, memoryview] | None = None
 
-    def fetch(self, base: Base, buffer: bytearray | None) -> bytearray:
+    def fetch(self, base: Base, buffer: Buffer | None) -> Buffer:
         """Return a global model's file, which the caller may modify.
 
         ``buffer`` is reused if it has the right size. Raises like `download` and
@@ -47,7 +46,7 @@ class ModelDownloader:
             self._session.cached_version = None
         return file
 
-    def download(self, base: Base, buffer: bytearray | None = None) -> bytearray:
+    def download(self, base: Base, buffer: Buffer | None = None) -> Buffer:
         """Download a complete model file, retrying if it does not match its checksum.
 
         Raises
@@ -57,7 +56,7 @@ class ModelDownloader:
         """
         for _ in range(_ATTEMPTS):
             buffer = self._session.download(base, buffer)
-            if xxhash.xxh3_128_hexdigest(buffer) == base.id:
+            if checksum_buffer(memoryview(buffer)) == base.id:
                 return buffer
             log_event("download_damaged", at="warning", version=base.version)
         raise WeightsFormatError(
@@ -65,14 +64,14 @@ class ModelDownloader:
             "disk and any proxy"
         )
 
-    def _derive(self, base: Base, buffer: bytearray | None) -> bytearray | None:
+    def _derive(self, base: Base, buffer: Buffer | None) -> Buffer | None:
         """Make a global model from the cached one; None if it has to be downloaded whole."""
         if self._cached is None:
             return None
         cached_base, cached_file = self._cached
         if cached_base.id == base.id:
             if buffer is None or len(buffer) != len(cached_file):
-                buffer = bytearray(len(cached_file))
+                buffer = allocate(len(cached_file))
             copy_into(memoryview(buffer), cached_file)
             return buffer
         if cached_base.version + 1 == base.version:
@@ -80,8 +79,8 @@ class ModelDownloader:
         return None
 
     def _apply_delta(
-        self, previous: memoryview, base: Base, buffer: bytearray | None
-    ) -> bytearray | None:
+        self, previous: memoryview, base: Base, buffer: Buffer | None
+    ) -> Buffer | None:
         """Download the delta from the previous version and add it; None if that does not work.
 
         ``base`` describes the new version. The protocol calls a delta a *step*: ``base.step`` is
@@ -106,7 +105,7 @@ class ModelDownloader:
             file = apply_step(layout, previous, memoryview(delta), buffer)
         except InvalidHeaderError:
             file = None
-        if file is None or xxhash.xxh3_128_hexdigest(file) != base.id:
+        if file is None or checksum_buffer(memoryview(file)) != base.id:
             log_event("step_unusable", version=base.version)
             return None
         return file

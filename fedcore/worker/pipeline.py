@@ -27,6 +27,7 @@ from fedcore.worker.assembly import refuse_conflicts
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
+    from fedcore._util.files.scratch import Buffer
     from fedcore.client.activity import Activity
     from fedcore.client.transport.observer import Observer
     from fedcore.protocol.messages import Order
@@ -89,6 +90,7 @@ class OrderPipeline:
         self._baselines = assembly.baselines
         self._saved_work = assembly.saved_work
         self._options_in_effect = assembly.options_in_effect
+        self._allocate_model = assembly.allocate_model
         self._gate = gate
         self._session = session
         self._downloader = downloader
@@ -210,11 +212,14 @@ class OrderPipeline:
     def _download(self, order: Order) -> WeightsFile | None:
         """Download the global model of an order; None if the order has none."""
         buffer = self._release_model()
-        if order.base is not None:
-            self._model = WeightsFile(self._downloader.fetch(order.base, buffer))
+        if order.base is None:
+            return None
+        if buffer is None:
+            buffer = self._allocate_model(order.base.bytes)
+        self._model = WeightsFile(self._downloader.fetch(order.base, buffer))
         return self._model
 
-    def _release_model(self) -> bytearray | None:
+    def _release_model(self) -> Buffer | None:
         """Drop the previous model, and return its memory unless the task still refers to it."""
         # The last update was written over that model.
         self._protection.forget()

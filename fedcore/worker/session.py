@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from contextlib import AbstractContextManager
 
+    from fedcore._util.files.scratch import Buffer
     from fedcore.client.lifecycle import Contribution
     from fedcore.client.options import WorkerOptions
     from fedcore.worker.gate import Gate
@@ -207,7 +208,7 @@ class Session:
             self._stopping.wait(_MIN_POLL_SECONDS - (time.monotonic() - began))
         return order
 
-    def download(self, base: Base, buffer: bytearray | None = None) -> bytearray:
+    def download(self, base: Base, buffer: Buffer | None = None) -> Buffer:
         """Download a global model, reusing ``buffer`` if it has the right size.
 
         No request is made if the model came with the order.

@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
 
+    from fedcore._util.files.scratch import Buffer
+
 
 _ANSWER_SECONDS = 30.0
 """Response timeout, in addition to the time that a long poll may take."""
@@ -64,16 +66,15 @@ class Download:
 
     size: int
     """Length of the file, as the coordinator announces it."""
-    buffer: bytearray
+    buffer: Buffer
     """Grows as data arrives, unless it was preallocated with the file's size."""
     received: int = 0
 
     def read_from(self, response: http.client.HTTPResponse) -> int:
         """Read the next bytes; return their number."""
         if self.received == len(self.buffer):
-            # Grow by an eighth, so that a large file is not copied too often.
-            growth = max(_GROWTH_BYTES, self.received // 8)
-            self.buffer += bytes(min(growth, self.size - self.received))
+            assert isinstance(self.buffer, bytearray)
+            self.buffer += bytes(min(_GROWTH_BYTES, self.size - self.received))
         with memoryview(self.buffer) as view:
             count = response.readinto(view[self.received : self.received + LONG_PIECE_BYTES])
         self.received += count

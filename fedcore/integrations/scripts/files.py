@@ -2,8 +2,9 @@
 script.
 
 They are written from the arrays' own memory, and mapped or read straight into the model, so neither
-process makes a copy. A file is never modified: it is replaced or deleted, which leaves the arrays
-that map it intact.
+process makes a copy. A large global model is not even written: the script reads the file into which
+the worker has downloaded it. The worker overwrites that file after the round, so a script must not
+keep its arrays. No other file is ever modified.
 
 Weights are in a file only until the other process has opened it. A file with client state is named
 after its checksum, and the worker's snapshots (`fedcore.client.state`) hold that name. So rolling
@@ -15,26 +16,58 @@ from __future__ import annotations
 import hashlib
 import mmap
 import os
-from typing import TYPE_CHECKING, BinaryIO
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import numpy as np
 from xxhash import xxh3_128
 
+from fedcore._util.files.scratch import FileBuffer, find_map, reserve_space
 from fedcore._util.files.sync import sync_directory, write_and_close, write_atomically
 from fedcore.aggregation.tensors.dtypes import DTYPES
 from fedcore.aggregation.tensors.errors import WeightsMismatchError
 from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
-from fedcore.aggregation.tensors.weights_file import encode_header
+from fedcore.aggregation.tensors.weights_file import WeightsFile, encode_header
 from fedcore.tasks.errors import TaskSetupError
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Callable, Collection, Iterator
     from pathlib import Path
 
     from fedcore.aggregation.tensors.weights_file import Array
     from fedcore.tasks.task import Weights
 
 _SUFFIX = ".safetensors"
+
+
+@dataclass(frozen=True, slots=True)
+class DeferredArray:
+    """Stands for an array that has to be copied to be written, for example from a GPU.
+
+    The functions of this module read it only for a moment, so only one copy exists at a time.
+    """
+
+    shape: tuple[int, ...]
+    dtype: np.dtype[Any]
+    read: Callable[[], Array]
+
+    def __array__(self, *_args: Any, **_kwargs: Any) -> Array:
+        return self.read()
+
+
+@dataclass(frozen=True, slots=True)
+class Shard:
+    """The part of a tensor that one of a script's processes has."""
+
+    shape: tuple[int, ...]
+    """The shape of the whole tensor."""
+    region: tuple[slice, ...]
+    values: DeferredArray
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The dtype of the values."""
+        return self.values.dtype
 
 
 class ScriptFiles:
@@ -48,8 +81,32 @@ class ScriptFiles:
     def write_weights(self, weights: Weights) -> None:
         """Write arrays of any shape and supported dtype to `weights`."""
         self.weights.unlink(missing_ok=True)
+        source = _find_file_of(weights)
+        if source is not None and source.link(self.weights):
+            return
         with self.weights.open("wb") as file:
             file.writelines(_pieces(weights))
+
+    def write_shards(self, weights: Weights, *, is_first: bool) -> None:
+        """Write one process's part of `weights`, from arrays of any shape and supported dtype.
+
+        All processes write their `Shard` entries at the same time, and the first one also writes
+        everything else. The file must not be left from an earlier model.
+        """
+        layout, header = _encode_header(weights)
+        descriptor = os.open(self.weights, os.O_RDWR | os.O_CREAT, 0o600)
+        with os.fdopen(descriptor, "r+b") as file:
+            reserve_space(file, len(header) + layout.data_bytes)
+            if is_first:
+                file.write(header)
+            for tensor in layout.tensors:
+                entry = weights[tensor.name]
+                offset = len(header) + tensor.offset
+                if isinstance(entry, Shard):
+                    _write_shard(file, offset, entry)
+                elif is_first:
+                    file.seek(offset)
+                    file.write(raw_bytes(entry))
 
     def read_weights(self, targets: Weights) -> Weights:
         """Return the arrays of `weights`, with the shapes and dtypes that were written.
@@ -140,6 +197,45 @@ def map_arrays(file: BinaryIO) -> Weights:
     return arrays
 
 
+def _find_file_of(weights: Weights) -> FileBuffer | None:
+    """Return the file whose tensors these arrays are, if there is one."""
+    buffer = find_map(next(iter(weights.values()), None))
+    if not isinstance(buffer, FileBuffer):
+        return None
+    stored = WeightsFile(buffer).tensors()
+    if list(stored) != list(weights):
+        return None
+    # The interface has an array's address, shape, strides and dtype.
+    are_views = all(
+        array.size == 0 or array.__array_interface__ == weights[name].__array_interface__
+        for name, array in stored.items()
+    )
+    return buffer if are_views else None
+
+
+def _write_shard(file: BinaryIO, offset: int, shard: Shard) -> None:
+    """Write a shard to its region of the tensor that begins at byte ``offset`` of a file."""
+    values = shard.values.read()
+    if not values.size:
+        return
+    # Whole rows are consecutive in the file.
+    if values.shape[1:] == shard.shape[1:]:
+        row_bytes = values.nbytes // len(values)
+        file.seek(offset + shard.region[0].start * row_bytes)
+        file.write(raw_bytes(values))
+        return
+    file.flush()
+    np.memmap(file, shard.dtype, "r+", offset, shard.shape)[shard.region] = values
+
+
+def name_state(arrays: Weights) -> str:
+    """Return the name that `ScriptFiles.write_state` gives to arrays of any shape and dtype."""
+    checksum = xxh3_128()
+    for piece in _pieces(arrays):
+        checksum.update(piece)
+    return f"{checksum.hexdigest()}{_SUFFIX}"
+
+
 def _fits_into(array: Array, target: Array) -> bool:
     return target.shape == array.shape and target.dtype == array.dtype and target.flags.carray
 
@@ -154,11 +250,15 @@ def raw_bytes(array: Array) -> memoryview:
     return np.ascontiguousarray(array).reshape(-1).view(np.uint8).data
 
 
-def _pieces(arrays: Weights) -> Iterator[bytes | memoryview]:
+def _encode_header(arrays: Weights) -> tuple[Layout, bytes]:
     try:
-        layout, header = encode_header(arrays)
+        return encode_header(arrays)
     except WeightsMismatchError as error:
         raise TaskSetupError(str(error)) from None
+
+
+def _pieces(arrays: Weights) -> Iterator[bytes | memoryview]:
+    layout, header = _encode_header(arrays)
     yield header
     for tensor in layout.tensors:
         yield raw_bytes(arrays[tensor.name])

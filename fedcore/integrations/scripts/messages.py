@@ -65,7 +65,7 @@ class ScriptCommand(Enum):
     TRAIN = auto()
     # Run the rest of the paused epoch; whether the job is over. Answered with the client state.
     RESUME = auto()
-    # Answered with a `ScriptSnapshot`; the first process writes the file of weights.
+    # Answered with a `ScriptSnapshot`; the script writes the file of weights.
     COLLECT = auto()
     EVALUATE = auto()
     FINISH = auto()  # leave the loop
@@ -90,7 +90,7 @@ class ScriptCheckpoint(NamedTuple):
     round_state: bytes
     """What the round has collected so far, such as its metrics, as a pickle."""
     model_file: str
-    """The name of the file with the local model. Only the first process writes it."""
+    """The name of the file with the local model, or with this process's shards of it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,15 +7,16 @@ from __future__ import annotations
 import io
 import pickle
 import sys
+from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from fedcore.integrations.scripts.placement import reduce_placed
+from fedcore.integrations.scripts.files import DeferredArray, name_state
+from fedcore.integrations.scripts.placement import place_tensor, reduce_placed
 
 if TYPE_CHECKING:
-    from numpy.typing import NDArray
-
     from fedcore.integrations.scripts.files import ScriptFiles
     from fedcore.tasks.task import Weights
 
@@ -24,25 +25,58 @@ _MIN_BYTES = 16 << 10
 need no file."""
 
 
-def dump_state(state: object, files: ScriptFiles) -> bytes:
+@dataclass(slots=True)
+class LatestArrays:
+    """The script's own arrays and tensors in the state that was written last.
+
+    Loading that state hands them back, unless they have changed. That saves reading the file, and
+    holding the state twice.
+    """
+
+    file_name: str = ""
+    values: dict[str, Any] = field(default_factory=dict)
+    """By their names in the file."""
+
+    def forget(self) -> None:
+        """Drop the values, which training is about to change or replace."""
+        self.file_name = ""
+        self.values = {}
+
+    def are_in(self, file_name: str) -> bool:
+        """Return whether the values still have the bytes of this file."""
+        if not file_name or file_name != self.file_name:
+            return False
+        is_intact = all(map(_is_large, self.values.values()))
+        return is_intact and name_state(_to_arrays(self.values)) == file_name
+
+
+def dump_state(state: object, files: ScriptFiles, latest: LatestArrays | None = None) -> bytes:
     """Return a line with the name of the file of large arrays, followed by the pickle.
 
-    The line is empty if there are no such arrays.
+    The line is empty if there are no such arrays. They are also put into ``latest``.
     """
     stream = io.BytesIO()
     pickler = _StatePickler(stream)
     pickler.dump(state)
     name = ""
-    if pickler.arrays:
-        name = files.write_state(pickler.arrays)
+    if pickler.values:
+        name = files.write_state(_to_arrays(pickler.values))
+    if latest is not None:
+        latest.file_name = name
+        latest.values = pickler.values
     return name.encode() + b"\n" + stream.getvalue()
 
 
-def load_state(saved: bytes, files: ScriptFiles) -> Any:
+def load_state(saved: bytes, files: ScriptFiles, latest: LatestArrays | None = None) -> Any:
     """Return the state that `dump_state` has saved. Raises like `ScriptFiles.map_state`."""
-    name, _, pickled = saved.partition(b"\n")
-    arrays = files.map_state(name.decode()) if name else {}
-    return _StateUnpickler(io.BytesIO(pickled), arrays).load()
+    name = state_file(saved)
+    pickled = io.BytesIO(saved[len(name) + 1 :])
+    if latest is not None and latest.are_in(name):
+        return _StateUnpickler(pickled, arrays={}, loaded=latest.values).load()
+    if latest is not None:
+        latest.forget()
+    arrays = files.map_state(name) if name else {}
+    return _StateUnpickler(pickled, arrays, loaded={}).load()
 
 
 def state_file(saved: bytes) -> str:
@@ -51,18 +85,21 @@ def state_file(saved: bytes) -> str:
 
 
 class _Stored(NamedTuple):
-    """What the pickle has in place of an array, or of a tensor on the CPU."""
+    """What the pickle has in place of a large array or tensor."""
 
     name: str
     dtype: Any
     shape: tuple[int, ...]
+    device: str | None
+    """None for an array."""
 
 
 class _StatePickler(pickle.Pickler):
     def __init__(self, stream: io.BytesIO) -> None:
         super().__init__(stream)
-        self.arrays: Weights = {}
-        self._seen: dict[int, tuple[_Stored, object]] = {}
+        self.values: dict[str, Any] = {}
+        """The large arrays and tensors, by their names in the file."""
+        self._seen: dict[int, _Stored] = {}
         """By the ID of a value, which stays valid because the value is kept too."""
 
     def reducer_override(self, value: Any) -> Any:
@@ -70,23 +107,23 @@ class _StatePickler(pickle.Pickler):
 
     def persistent_id(self, value: Any) -> _Stored | None:
         if id(value) in self._seen:
-            stored, _ = self._seen[id(value)]
-            return stored
-        data = _large_bytes(value)
-        if data is None:
+            return self._seen[id(value)]
+        if not _is_large(value):
             return None
-        stored = _Stored(str(len(self.arrays)), value.dtype, tuple(value.shape))
-        # Items of the original width keep the data aligned in the file.
-        self.arrays[stored.name] = data.view(f"u{min(value.itemsize, 8)}")
-        self._seen[id(value)] = stored, value
+        device = None if isinstance(value, np.ndarray) else str(value.device)
+        stored = _Stored(str(len(self.values)), value.dtype, tuple(value.shape), device)
+        self.values[stored.name] = value
+        self._seen[id(value)] = stored
         return stored
 
 
 class _StateUnpickler(pickle.Unpickler):
-    def __init__(self, stream: io.BytesIO, arrays: Weights) -> None:
+    """Takes each large value from ``loaded``, or else rebuilds it from the ``arrays`` of a file."""
+
+    def __init__(self, stream: io.BytesIO, arrays: Weights, loaded: dict[str, Any]) -> None:
         super().__init__(stream)
         self._arrays = arrays
-        self._loaded: dict[str, Any] = {}
+        self._loaded = loaded
 
     def persistent_load(self, stored: _Stored) -> Any:
         if stored.name not in self._loaded:
@@ -95,30 +132,43 @@ class _StateUnpickler(pickle.Unpickler):
 
     def _rebuild(self, stored: _Stored) -> Any:
         data = self._arrays[stored.name].view(np.uint8)
-        if isinstance(stored.dtype, np.dtype):
+        if stored.device is None:
             return data.view(stored.dtype).reshape(stored.shape)
         tensor = sys.modules["torch"].from_numpy(data)
         # Its `data` does not count as a view. fastai detaches gradients, which fails for one.
-        return tensor.view(stored.dtype).reshape(stored.shape).data
+        tensor = tensor.view(stored.dtype).reshape(stored.shape).data
+        return place_tensor(tensor, stored.device, requires_grad=False)
 
 
-def _large_bytes(value: Any) -> NDArray[np.uint8] | None:
-    """Return the memory of a large, contiguous array or tensor.
+def _is_large(value: Any) -> bool:
+    """Return whether a value is a large, contiguous array or tensor that its bytes describe.
 
-    Return None for any value that these bytes would not describe, such as one of a subclass.
+    One of a subclass, for example, has more than its bytes.
     """
     if type(value) is np.ndarray:
         is_plain = value.dtype.kind in "biufc" and value.flags.c_contiguous
-        if is_plain and value.nbytes >= _MIN_BYTES:
-            return value.reshape(-1).view(np.uint8)
+        return is_plain and value.nbytes >= _MIN_BYTES
     torch = sys.modules.get("torch")
     if torch is None or type(value) is not torch.Tensor or value.layout is not torch.strided:
-        return None
-    # `reduce_placed` hands over a copy on the CPU.
-    if not value.is_cpu or value.nbytes < _MIN_BYTES or not value.is_contiguous():
-        return None
+        return False
+    if value.is_meta or value.nbytes < _MIN_BYTES or not value.is_contiguous():
+        return False
     # These have more than their values: a flag, scales, or attributes of the script's.
-    if value.requires_grad or value.is_quantized or vars(value):
-        return None
-    data: NDArray[np.uint8] = value.reshape(-1).view(torch.uint8).numpy()
-    return data
+    return not (value.requires_grad or value.is_quantized or vars(value))
+
+
+def _to_arrays(values: dict[str, Any]) -> dict[str, Any]:
+    """Return the bytes of large values, as vectors of unsigned integers."""
+    arrays = {}
+    for name, value in values.items():
+        # Items of the original width keep the data aligned in the file.
+        dtype = np.dtype(f"u{min(value.itemsize, 8)}")
+        shape = (value.nbytes // dtype.itemsize,)
+        arrays[name] = DeferredArray(shape, dtype, partial(_read_bits, value, dtype))
+    return arrays
+
+
+def _read_bits(value: Any, dtype: np.dtype[Any]) -> Any:
+    if not isinstance(value, np.ndarray):
+        value = value.cpu().reshape(-1).view(sys.modules["torch"].uint8).numpy()
+    return value.reshape(-1).view(np.uint8).view(dtype)

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from fedcore.integrations.scripts.script_side.loaders import is_torch
+from fedcore.tasks.errors import TaskRefusedError
 
 
 def reduce_placed(value: Any) -> Any:
@@ -57,13 +58,19 @@ def place_like(state: Any, current: Any) -> Any:
 
 
 def _reduce_tensor(tensor: Any) -> Any:
+    from fedcore.tasks.torch.shards import is_sharded, own_shard
+
+    if is_sharded(tensor):
+        mesh = _describe_mesh(tensor.device_mesh)
+        description = (mesh, tensor.placements, tensor.shape, tensor.stride())
+        return _join_shard, (own_shard(tensor), *description, tensor.requires_grad)
     torch = sys.modules["torch"]
     is_dense = tensor.layout is torch.strided
     # A parameter is pickled as its data, which then comes here.
     if is_dense and (tensor.is_cpu or tensor.is_meta or type(tensor) is torch.nn.Parameter):
         return NotImplemented
     if is_dense and type(tensor) is torch.Tensor and not vars(tensor):
-        return _place_tensor, (tensor.detach().cpu(), str(tensor.device), tensor.requires_grad)
+        return place_tensor, (tensor.detach().cpu(), str(tensor.device), tensor.requires_grad)
     # Also on the CPU: PyTorch would keep each sparse tensor that `pickle` loads until the next
     # `torch.load`.
     stream = io.BytesIO()
@@ -71,8 +78,42 @@ def _reduce_tensor(tensor: Any) -> Any:
     return _load_tensor, (stream.getvalue(), str(tensor.device))
 
 
-def _place_tensor(values: Any, device: str, requires_grad: bool) -> Any:  # noqa: FBT001 - called by pickle
+def place_tensor(values: Any, device: str, requires_grad: bool) -> Any:  # noqa: FBT001 - called by pickle
+    """Move a tensor to a device, or to the best one that this machine has."""
     return values.to(_available_device(device)).requires_grad_(requires_grad)
+
+
+_MESHES: dict[str, Any] = {}
+"""The device meshes of the script's model, by their descriptions."""
+
+
+def register_mesh(mesh: Any) -> None:
+    """Let states with tensors that are sharded over this device mesh be loaded."""
+    _MESHES[_describe_mesh(mesh)] = mesh
+
+
+def _describe_mesh(mesh: Any) -> str:
+    """Return what stays the same in a new process. A mesh itself refers to its process groups."""
+    return str(mesh.mesh.tolist())
+
+
+def _join_shard(
+    shard: Any,
+    mesh: str,
+    placements: Any,
+    shape: Any,
+    stride: Any,
+    requires_grad: bool,  # noqa: FBT001 - called by pickle
+) -> Any:
+    """Return the ``DTensor`` of which this process has a shard."""
+    if mesh not in _MESHES:
+        raise TaskRefusedError(
+            "the script's state is sharded differently from its model; restore the earlier "
+            "device mesh, or start a new run"
+        )
+    dtensor = sys.modules["torch.distributed.tensor"].DTensor
+    tensor = dtensor.from_local(shard, _MESHES[mesh], placements, shape=shape, stride=stride)
+    return tensor.requires_grad_(requires_grad)
 
 
 def _load_tensor(saved: bytes, device: str) -> Any:

@@ -15,6 +15,7 @@ import xxhash
 from torch import Tensor, nn
 
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from fedcore.tasks.torch.shards import gather_shards, is_sharded, own_shard
 from fedcore.tasks.torch.state import (
     frozen_modules,
     hash_tensors,
@@ -134,15 +135,20 @@ class FrozenTensors:
         if names:
             _prevent_repacking(module)
         tensors = named_tensors(module) if names else {}
-        self._hashes = {name: hash_tensors({name: tensors[name]}) for name in names}
-        self._stamps = {name: _stamp(tensors[name]) for name in names}
+        self._hashes = {name: hash_tensors({name: own_shard(tensors[name])}) for name in names}
+        self._stamps = {name: _stamp(own_shard(tensors[name])) for name in names}
+        # Other workers may shard the tensors differently, so they compare hashes of the whole ones.
+        self._whole_hashes = dict(self._hashes)
+        for name in names:
+            if is_sharded(tensors[name]):
+                self._whole_hashes[name] = hash_tensors({name: gather_shards(tensors[name])})
 
     @property
     def fingerprint(self) -> str:
         """A hash of all the tensors; an empty string if there are none."""
         if not self._hashes:
             return ""
-        return xxhash.xxh3_128_hexdigest("".join(sorted(self._hashes.values())).encode())
+        return xxhash.xxh3_128_hexdigest("".join(sorted(self._whole_hashes.values())).encode())
 
     def check(self) -> None:
         """Raise `TaskRefusedError` with the names of the tensors that have changed, if any."""
@@ -154,12 +160,12 @@ class FrozenTensors:
             if name not in tensors:
                 changed.append(name)
                 continue
-            tensor = tensors[name]
+            tensor = own_shard(tensors[name])
             # The stamp is a cheap summary: the address, the number of writes, and a hash of a
             # sample of the values. The whole tensor is hashed only if the stamp differs.
             stamp = _stamp(tensor)
             # A tensor that has been unfrozen is always read, whatever its stamp says.
-            if stamp == self._stamps[name] and not tensor.requires_grad:
+            if stamp == self._stamps[name] and not tensors[name].requires_grad:
                 continue
             if hash_tensors({name: tensor}) == expected_hash:
                 self._stamps[name] = stamp  # it was only moved, or overwritten with equal values

@@ -7,7 +7,7 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.checksums import checksum_buffer, dump_checked, load_checked
-from fedcore._util.files.scratch import in_pieces
+from fedcore._util.files.scratch import in_pieces, view_file
 from fedcore._util.files.sync import write_atomically
 from fedcore.client.lifecycle import Contribution
 from fedcore.protocol.messages import UpdateReport
@@ -46,7 +46,7 @@ def read_answer(path: Path, key: str) -> Contribution | None:
         head = load_checked(file.readline())
         if head["key"] != key:
             return None
-        body = memoryview(file.read())
+        body = view_file(path)[file.tell() :]
     if checksum_buffer(body) != head["body"]:
         raise ValueError("the checksum does not match")
     report = UpdateReport.model_validate(head["report"])

@@ -436,8 +436,8 @@ def test_the_result_names_a_replaced_buffer(tmp_path, job):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # about a single process
-@pytest.mark.parametrize("kind", ["fully_shard", "FullyShardedDataParallel", "tensor parallel"])
-def test_a_sharded_model_is_refused_by_name(kind, request):
+@pytest.mark.parametrize("kind", ["FullyShardedDataParallel", "tensor parallelism"])
+def test_sharding_other_than_fsdp2_is_refused_by_name(kind, request):
     from torch import distributed
     from torch.distributed import fsdp
     from torch.distributed.tensor import parallel
@@ -446,11 +446,9 @@ def test_a_sharded_model_is_refused_by_name(kind, request):
     request.addfinalizer(distributed.destroy_process_group)
     mesh = distributed.init_device_mesh("cpu", (1,))
     layer = torch.nn.Linear(4, 4)
-    if kind == "fully_shard":
-        fsdp.fully_shard(layer, mesh=mesh)
-    elif kind == "tensor parallel":
+    if kind == "tensor parallelism":
         parallel.parallelize_module(layer, mesh, parallel.ColwiseParallel())
     else:
         layer = fsdp.FullyShardedDataParallel(layer, device_id=torch.device("cpu"))
-    with pytest.raises(TaskRefusedError, match="FSDP, DTensor"):
+    with pytest.raises(TaskRefusedError, match=f"{kind}.*fully_shard"):
         wrap_model(torch.nn.Sequential(layer), None, [])

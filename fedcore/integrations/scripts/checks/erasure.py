@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.torch.shards import own_shard
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -169,11 +170,15 @@ def _trusts_last_gradient(optimizer: Optimizer) -> bool:
 
 
 def sample_values(tensors: Iterable[Tensor]) -> Tensor:
-    """Return a copy of evenly spaced values of tensors of any shape, as a float32 CPU vector."""
+    """Return a copy of evenly spaced values of tensors of any shape, as a float32 CPU vector.
+
+    Of a sharded tensor, they come from this process's shard.
+    """
     parts = [torch.zeros(0, dtype=torch.float32, device="cpu")]
     for tensor in tensors:
-        stride = tensor.numel() // _SAMPLED_VALUES + 1
-        parts.append(tensor.detach().flatten()[::stride].real.to("cpu", torch.float32, copy=True))
+        values = own_shard(tensor).flatten()
+        stride = len(values) // _SAMPLED_VALUES + 1
+        parts.append(values[::stride].real.to("cpu", torch.float32, copy=True))
     return torch.cat(parts)
 
 

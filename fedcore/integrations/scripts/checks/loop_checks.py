@@ -21,6 +21,7 @@ from fedcore.integrations.scripts.checks.moving_average import MovingAverageChec
 from fedcore.integrations.scripts.script_side.schedules import scheduled_optimizers
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.stall_clock_reset import report_progress
+from fedcore.tasks.torch.shards import own_shard
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -135,7 +136,7 @@ class LoopChecks:
     def _note_gradients(self) -> None:
         """Record which parameters have a gradient. Frozen layers and unused heads have none."""
         norms = {
-            name: float(parameter.grad.detach().norm())
+            name: float(own_shard(parameter.grad).norm())
             for name, parameter in self._trained.items()
             if parameter.grad is not None
         }

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from xxhash import xxh3_128
 
 from fedcore._util.process.memory import release_freed_memory
-from fedcore.integrations.scripts.files import ScriptFiles, raw_bytes
+from fedcore.integrations.scripts.files import ScriptFiles, Shard, raw_bytes
 from fedcore.integrations.scripts.opacus import History, OpacusTraining
 from fedcore.integrations.scripts.script_side.state import ClientState
 from fedcore.tasks.seeds import draws_privacy_noise, reseed
@@ -99,27 +99,43 @@ class Handover:
     def write_model(self, extra: Weights) -> str:
         """Write the model and ``extra`` arrays, of any shape and dtype, to the worker's file.
 
-        Of several processes, only the first writes. Each returns a hash of its own model, so that
-        the worker can compare them. A single process returns an empty string.
+        Of several processes, only the first writes, unless each has a shard. Each returns a hash of
+        what should be the same in all, so that the worker can compare them. A single process
+        returns an empty string.
         """
         weights = self._model.weights()
-        is_only_process = self._job.processes == 1
-        if self._is_first_process():
+        if self._model.is_sharded:
+            self._files.write_shards(weights | extra, is_first=self._is_first_process())
+        elif self._is_first_process():
             self._files.write_weights(weights | extra)
-        return "" if is_only_process else self._hash(weights)
+        if self._job.processes == 1:
+            return ""
+        whole = {name: entry for name, entry in weights.items() if not isinstance(entry, Shard)}
+        return self._hash(whole)
 
     def store_model(self) -> str:
-        """In the first process, store the local model durably, and return its file's name."""
-        if not self._is_first_process():
+        """Store this process's local model durably, and return its file's name.
+
+        Return an empty string if the first process stores the same.
+        """
+        if not self._is_first_process() and not self._model.is_sharded:
             return ""
-        return self._files.write_state(self._model.weights())
+        return self._files.write_state(self._own_weights())
+
+    def _own_weights(self) -> dict[str, Any]:
+        """Return the arrays of the model, or this process's shards of them."""
+        weights: dict[str, Any] = self._model.weights()
+        return {
+            name: entry.values if isinstance(entry, Shard) else entry
+            for name, entry in weights.items()
+        }
 
     def _is_first_process(self) -> bool:
         return self._job.processes == 1 or os.environ["RANK"] == "0"
 
     def hash_model(self) -> str:
         """Return a hash of the model's trained tensors."""
-        return self._hash(self._model.weights())
+        return self._hash(self._own_weights())
 
     def _hash(self, weights: Weights) -> str:
         """Hash the trained tensors. Buffers may differ by process, or change in validation."""

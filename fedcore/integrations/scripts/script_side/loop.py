@@ -356,6 +356,7 @@ class Loop:
     def begin_round(self, order: ScriptWork) -> None:
         """Prepare the training from the global model that has been loaded."""
         self._check_script_has_steps_left()
+        self.handover.state.latest_arrays.forget()
         extra = self.handover.read_arrays() if order.has_extra else {}
         work = self._link.rebuild_work(order, extra, self)
         rules = self.model.gradient_rules(work, self.job.proximal_mu, self._rule_state)
@@ -423,6 +424,8 @@ class Loop:
         except OSError as error:
             log_event("checkpoint_not_written", at="warning", why=error.strerror)
             return None
+        finally:
+            self.handover.state.latest_arrays.forget()
 
     def _load_checkpoint(self, checkpoint: ScriptCheckpoint) -> None:
         """Go on with a round that an earlier process has begun."""
@@ -447,6 +450,7 @@ class Loop:
 
     def _serve(self, reply: object) -> None:
         """Answer the last command, and carry out further ones until one needs the script's code."""
+        self.model.reshard()
         self._saved_models.scan()
         self.stage = LoopStage.WAITING
         while self.stage is LoopStage.WAITING:

@@ -27,6 +27,8 @@ class ScriptModel:
     """What the script has passed as its model."""
     loads_in_place = True
     """Whether `load` changes the object that the script holds, instead of replacing `value`."""
+    is_sharded = False
+    """Whether each of the worker's processes has only a part of the model."""
     has_personal_head = False
     """Whether the last layer stays at the worker, so that each site may have its own classes."""
     personal: Sequence[str] = ()
@@ -91,7 +93,9 @@ class ScriptModel:
         """Copy arrays with the names, shapes and dtypes of `weights` into the model."""
         state = self.value.state_dict()
         check_shapes(named_leaves(state), weights)
-        self.value.load_state_dict(map_leaves(lambda name, _array: weights[name], state))
+        # The model may keep the arrays, whose file the worker will overwrite.
+        copies = map_leaves(lambda name, _array: np.array(weights[name]), state)
+        self.value.load_state_dict(copies)
 
     def before_send(self) -> list[str]:
         """Check a round's training, and return the names of the tensors that should change."""
@@ -147,6 +151,9 @@ class ScriptModel:
         They keep their shapes and dtypes.
         """
         return {}
+
+    def reshard(self) -> None:
+        """Let a sharded model drop the parameters that it has gathered."""
 
     def drop_gradients(self) -> None:
         """Free the gradients, if the model has any."""

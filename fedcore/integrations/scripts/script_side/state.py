@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from fedcore.integrations.scripts.opacus import OpacusState, is_from_opacus
-from fedcore.integrations.scripts.pickling import dump_state, load_state
+from fedcore.integrations.scripts.pickling import LatestArrays, dump_state, load_state
 from fedcore.integrations.scripts.placement import place_like, torch_accelerators
 from fedcore.integrations.scripts.script_side.loaders import (
     is_fastai_loader,
@@ -44,9 +44,7 @@ def wrap_model(model: Any, share: Share | None, objects: Sequence[Any]) -> Scrip
     raise `TaskSetupError`.
     """
     if is_torch(model, "nn.Module"):
-        from fedcore.integrations.scripts.script_side.torch_model import TorchModel
-
-        return TorchModel(model, share, objects)
+        return _wrap_module(model, share, objects)
     if share not in (None, "all"):
         raise TaskSetupError("share needs a PyTorch model; all arrays of other models are sent")
     if hasattr(model, "load_state_dict"):
@@ -56,6 +54,16 @@ def wrap_model(model: Any, share: Share | None, objects: Sequence[Any]) -> Scrip
     raise TaskRefusedError(
         f"the model must be a torch.nn.Module or a tree of arrays, not {type(model).__name__}"
     )
+
+
+def _wrap_module(module: Any, share: Share | None, objects: Sequence[Any]) -> ScriptModel:
+    from fedcore.integrations.scripts.script_side.torch_model import TorchModel, uses_fsdp2
+
+    if not uses_fsdp2(module):
+        return TorchModel(module, share, objects)
+    from fedcore.integrations.scripts.script_side.sharded_model import ShardedModel
+
+    return ShardedModel(module, share, objects)
 
 
 def has_state(value: Any) -> bool:
@@ -93,6 +101,7 @@ class ClientState:
 
     def __init__(self, objects: Sequence[Any], files: ScriptFiles) -> None:
         self._files = files
+        self.latest_arrays = LatestArrays()
         # The modules of the global generators have the same accessors as a generator.
         self._parts = _parts_of_all([*objects, random, np.random])
         # The parts are restored in this order; see `_Kind`.
@@ -113,11 +122,12 @@ class ClientState:
             for number, part in enumerate(self._parts)
             if not (is_within_pass and part.kind is _Kind.POSITION)
         }
-        return dump_state((self._accelerators, len(self._parts), values), self._files)
+        state = (self._accelerators, len(self._parts), values)
+        return dump_state(state, self._files, self.latest_arrays)
 
     def load(self, saved: bytes) -> None:
         """Restore what `save` has returned, also on a machine with other devices."""
-        accelerators, part_count, values = load_state(saved, self._files)
+        accelerators, part_count, values = load_state(saved, self._files, self.latest_arrays)
         if part_count != len(self._parts):
             raise TaskSetupError(
                 "the script passes different objects to its loop than in earlier rounds; undo "

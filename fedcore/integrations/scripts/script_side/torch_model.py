@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -11,6 +12,7 @@ from torch import nn
 
 from fedcore.integrations.scripts.checks.loop_checks import LoopChecks, find_optimizers
 from fedcore.integrations.scripts.checks.saved_models import MARKER_VALUES, choose_marker_tensor
+from fedcore.integrations.scripts.files import DeferredArray
 from fedcore.integrations.scripts.opacus import is_from_opacus
 from fedcore.integrations.scripts.script_side import step_hooks
 from fedcore.integrations.scripts.script_side.model import ScriptModel
@@ -20,6 +22,7 @@ from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.torch.fedprox import ProximalTerm
 from fedcore.tasks.torch.precision import half_precision_parameters
 from fedcore.tasks.torch.scaffold import ControlVariates, has_control_variates
+from fedcore.tasks.torch.shards import own_shard
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing, default_share
 from fedcore.tasks.torch.state import list_names, named_tensors, tensor_roles, to_array, to_state
 
@@ -31,7 +34,9 @@ if TYPE_CHECKING:
     from fedcore.tasks.local_round import GradientRule, LocalRound
     from fedcore.tasks.task import Weights, Work
 
-_SHARDING_CLASSES = {"FullyShardedDataParallel", "FSDPModule", "DTensor", "ShardedTensor"}
+_MIN_FROZEN_BYTES = 4 * 2**20
+_MIN_FROZEN_SHARE = 0.75
+"""A frozen base below this size, or this share of an update, is not worth a warning."""
 
 
 class TorchModel(ScriptModel):
@@ -42,7 +47,7 @@ class TorchModel(ScriptModel):
 
     def __init__(self, module: nn.Module, share: Share | None, objects: Sequence[Any]) -> None:
         self.value = module
-        _refuse_sharding(module)
+        _refuse_other_sharding(module)
         self._module = _unwrap(module)
         _refuse_lazy_layers(self._module)
         self._sort_tensors(share, objects)
@@ -53,6 +58,7 @@ class TorchModel(ScriptModel):
         module = self._module
         tensors = named_tensors(module)
         self._names = set(tensors)
+        self._has_default_share = share is None
         if share is None:
             share = default_share(module)
         self._sharing = TensorSharing(module, share, frozen_parts_train=True)
@@ -133,9 +139,21 @@ class TorchModel(ScriptModel):
 
     def warnings(self) -> set[ModelWarning]:
         """Return what is wrong with the model before any training."""
+        warnings = set()
         if half_precision_parameters(self._module):
-            return {ModelWarning.HALF_PRECISION}
-        return set()
+            warnings.add(ModelWarning.HALF_PRECISION)
+        if self._has_default_share and self._is_mostly_frozen():
+            warnings.add(ModelWarning.FROZEN_BASE)
+        return warnings
+
+    def _is_mostly_frozen(self) -> bool:
+        """Return whether an update mostly consists of parameters that no optimizer holds."""
+        tensors = named_tensors(self._module)
+        sizes = {
+            name: tensors[name].numel() * tensors[name].itemsize for name in self._sharing.sent
+        }
+        frozen_bytes = sum(sizes[name] for name, role in self.roles.items() if role == "constant")
+        return frozen_bytes >= max(_MIN_FROZEN_BYTES, _MIN_FROZEN_SHARE * sum(sizes.values()))
 
     def must_change(self, rounds: int) -> bool:  # noqa: ARG002 - a warm-up may start at a rate of 0
         """Return whether an optimizer has stepped parameters that the script has not passed."""
@@ -144,7 +162,7 @@ class TorchModel(ScriptModel):
     def weights(self) -> Weights:
         """Return the tensors that are sent, with their shapes and dtypes; bfloat16 becomes float32.
 
-        They may share the module's memory.
+        They share the module's memory, or else are a `DeferredArray`.
 
         Raises
         ------
@@ -159,7 +177,12 @@ class TorchModel(ScriptModel):
                 f"{list_names(added_or_removed)}; do that before the loop"
             )
         self._frozen.check()
-        return self._arrays(self._sharing.sent)
+        tensors = named_tensors(self._module)
+        return {name: self._lend(tensors[name]) for name in self._sharing.sent}
+
+    def _lend(self, tensor: torch.Tensor) -> Any:
+        """Return a tensor as an entry of `weights`."""
+        return to_array(tensor) if _is_numpy_compatible(tensor) else defer(tensor)
 
     def load(self, weights: Weights) -> None:
         """Copy arrays with the names, shapes and dtypes of `weights` into the module."""
@@ -226,7 +249,7 @@ class TorchModel(ScriptModel):
         tensors = {
             name: tensor
             for name, tensor in named_tensors(self._module).items()
-            if tensor.is_cpu and tensor.dtype != torch.bfloat16
+            if _is_numpy_compatible(tensor)
         }
         return {name: to_array(tensors[name]) for name in self._sharing.sent if name in tensors}
 
@@ -269,12 +292,15 @@ class TorchModel(ScriptModel):
             groups.load_state_dict(saved)
         self._gradients.load_state_dict(state["gradients"])
         if state["personal"]:
-            to_state(self._module, state["personal"], partial=True)
+            self._load_personal(state["personal"])
+
+    def _load_personal(self, arrays: Weights) -> None:
+        to_state(self._module, arrays, partial=True)
 
     def _arrays(self, names: Sequence[str]) -> Weights:
-        """Return the module's tensors of these names as arrays."""
+        """Return the module's tensors of these names as arrays, or its shards of them."""
         tensors = named_tensors(self._module) if names else {}
-        return {name: to_array(tensors[name]) for name in names}
+        return {name: to_array(own_shard(tensors[name])) for name in names}
 
 
 def _find_scalers(objects: Sequence[Any]) -> list[Any]:
@@ -285,19 +311,46 @@ def _find_scalers(objects: Sequence[Any]) -> list[Any]:
 
 def _marker(tensor: torch.Tensor) -> bytes:
     """Return the raw bytes of a tensor's first values."""
-    values = tensor.detach().flatten()[:MARKER_VALUES]
+    values = own_shard(tensor).flatten()[:MARKER_VALUES]
     return values.cpu().contiguous().view(torch.uint8).numpy().tobytes()
 
 
-def _refuse_sharding(module: nn.Module) -> None:
-    """Raise `TaskRefusedError` if each process holds only a part of the module."""
+def _is_numpy_compatible(tensor: torch.Tensor) -> bool:
+    return tensor.is_cpu and tensor.dtype != torch.bfloat16
+
+
+def defer(tensor: torch.Tensor) -> DeferredArray:
+    """Return what stands for a tensor's array, of the same shape; bfloat16 becomes float32."""
+    dtype = to_array(torch.empty(0, dtype=tensor.dtype, device="cpu")).dtype
+    return DeferredArray(tuple(tensor.shape), dtype, partial(to_array, tensor))
+
+
+def _class_names(module: nn.Module) -> set[str]:
+    """Return the names of the classes of all parts and parameters, and of their base classes."""
     classes = {type(part) for part in (*module.modules(), *module.parameters())}
-    names = {base.__name__ for own in classes for base in own.__mro__}
-    if names & _SHARDING_CLASSES:
-        raise TaskRefusedError(
-            "a sharded model (FSDP, DTensor) cannot be used in a federated job: each process must "
-            "hold the whole model; use DistributedDataParallel"
-        )
+    return {base.__name__ for own in classes for base in own.__mro__}
+
+
+def uses_fsdp2(module: nn.Module) -> bool:
+    """Return whether ``fully_shard`` was applied to a module, or to a part of it."""
+    return "FSDPModule" in _class_names(module)
+
+
+def _refuse_other_sharding(module: nn.Module) -> None:
+    """Raise `TaskRefusedError` if anything but FSDP2 has divided a module among processes."""
+    names = _class_names(module)
+    if names & {"FullyShardedDataParallel", "ShardedTensor"}:
+        problem = "FullyShardedDataParallel (FSDP1)"
+    elif "DeepSpeedEngine" in names:
+        problem = "DeepSpeed"
+    elif "DTensor" in names and "FSDPModule" not in names:
+        problem = "tensor parallelism"
+    else:
+        return
+    raise TaskRefusedError(
+        f"{problem} cannot be used in a federated job; shard the model with fully_shard (FSDP2), "
+        "as in docs/guides/large-models.md"
+    )
 
 
 def _refuse_lazy_layers(module: nn.Module) -> None:

@@ -45,6 +45,7 @@ from fedcore.tasks import Evaluated
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+_STRATEGIES = ("SingleDeviceStrategy", "DDPStrategy", "ModelParallelStrategy")
 _REFUSED_CALLBACKS = {
     "EarlyStopping": EARLY_STOPPING,
     "Timer": "the job decides how long to train; remove it, or max_time",
@@ -73,11 +74,12 @@ def federate(trainer: Any, package: str, options: dict[str, Any]) -> None:
 
 
 def _check_strategy(strategy: Any) -> None:
-    """Refuse a strategy that divides the model, or that spawns or forks processes."""
-    holds_whole_model = type(strategy).__name__ in ("SingleDeviceStrategy", "DDPStrategy")
+    """Refuse a strategy that spawns or forks processes, or shards other than with FSDP2."""
+    is_supported = type(strategy).__name__ in _STRATEGIES
     # Unlike "ddp", these start their own processes even under torchrun.
     spawns_or_forks = getattr(strategy, "_start_method", "popen") != "popen"
-    refuse(spawns_or_forks or not holds_whole_model, "this strategy", 'use "auto" or "ddp"')
+    remedy = 'use "auto" or "ddp", or ModelParallelStrategy with fully_shard'
+    refuse(spawns_or_forks or not is_supported, "this strategy", remedy)
 
 
 def _write_to_worker_folder(trainer: Any) -> None:

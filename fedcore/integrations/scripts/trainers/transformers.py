@@ -92,11 +92,10 @@ def _check_options(trainer: Any, resume_from_checkpoint: Any) -> None:
         "auto_find_batch_size",
         "it restarts training; set per_device_train_batch_size",
     )
-    refusals.add(
-        trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled,
-        "DeepSpeed or FSDP",
-        "each process must hold the whole model",
-    )
+    use_fsdp2 = 'use fsdp_config={"version": 2}'
+    refusals.add(trainer.is_deepspeed_enabled, "DeepSpeed", use_fsdp2)
+    uses_fsdp1 = trainer.is_fsdp_enabled and not trainer.accelerator.is_fsdp2
+    refusals.add(uses_fsdp1, "FSDP1", use_fsdp2)
     refusals.check()
 
 

@@ -21,8 +21,6 @@ if TYPE_CHECKING:
     from fedcore.tasks.checkpoints import Checkpoints
     from fedcore.tasks.task import Weights
 
-_MODEL_FILE = "model-file"
-
 
 class RoundCheckpoints:
     """Saves and finds the checkpoint of one round, as a list by rank.
@@ -83,20 +81,23 @@ def _file_names(saved: Sequence[ScriptCheckpoint]) -> set[str]:
 
 def _to_arrays(saved: Sequence[ScriptCheckpoint]) -> Weights:
     """Return the checkpoints as vectors of bytes."""
-    parts = {_MODEL_FILE: saved[0].model_file.encode()}
+    parts = {}
     for rank, checkpoint in enumerate(saved):
+        # A process without a file of its own has the same model as the first.
+        parts[f"model-{rank}"] = (checkpoint.model_file or saved[0].model_file).encode()
         parts[f"state-{rank}"] = checkpoint.state
         parts[f"round-{rank}"] = checkpoint.round_state
     return {name: np.frombuffer(part, np.uint8) for name, part in parts.items()}
 
 
 def _from_arrays(arrays: Weights, processes: int) -> list[ScriptCheckpoint]:
-    """Undo `_to_arrays`. All processes get the model file of the first."""
+    """Undo `_to_arrays`."""
     if not arrays:
         return []
     parts = {name: array.tobytes() for name, array in arrays.items()}
-    model_file = parts[_MODEL_FILE].decode()
     return [
-        ScriptCheckpoint(parts[f"state-{rank}"], parts[f"round-{rank}"], model_file)
+        ScriptCheckpoint(
+            parts[f"state-{rank}"], parts[f"round-{rank}"], parts[f"model-{rank}"].decode()
+        )
         for rank in range(processes)
     ]

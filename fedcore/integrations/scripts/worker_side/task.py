@@ -73,6 +73,7 @@ class ScriptTask:
     # The script refuses the job if it cannot heed these.
     counts_steps = True
     adds_proximal_term = True
+    fedcore_relays_weights = True
 
     def __init__(
         self, folder: Path, path: str, context: Context, *, export_to: Sequence[str] = ()
@@ -98,7 +99,7 @@ class ScriptTask:
         self._unchanged: list[str] | None = None
         """The tensors that should train, but that no round has changed. None before the first."""
         # Run the script up to its loop, and keep the state and the model with which it gets there.
-        self._script: ScriptProcesses | None = ScriptProcesses(self._folder, self._job)
+        self._script: ScriptProcesses | None = self._start_script()
         self._description = self._script.descriptions[0]
         states = [description.snapshot.state for description in self._script.descriptions]
         self._states.save(states, is_paused=False)
@@ -112,6 +113,11 @@ class ScriptTask:
         for warning in self._description.known_faults:
             context.log(f"warning: {warning}")
             self._warn([ModelWarning.KNOWN_FAULT])
+        self._warn(self._description.snapshot.warnings)
+
+    def _start_script(self) -> ScriptProcesses:
+        self._files.weights.unlink(missing_ok=True)  # sharded processes write into the same file
+        return ScriptProcesses(self._folder, self._job)
 
     @property
     def claimed_epsilon(self) -> float:
@@ -159,6 +165,7 @@ class ScriptTask:
             return Trained(weights, 1)
 
         # 2. Fetch the result.
+        self._files.weights.unlink(missing_ok=True)  # the extra arrays
         snapshots: list[ScriptSnapshot] = script.ask(ScriptCommand.COLLECT)
         script.states = _states(snapshots)
         reply = self._files.read_weights({})
@@ -364,7 +371,7 @@ class ScriptTask:
                 f"{len(states)} in earlier rounds"
             )
         if self._script is None:
-            self._script = ScriptProcesses(self._folder, self._job)
+            self._script = self._start_script()
         # Only the process that has paused can run the rest of its epoch.
         can_resume = self._script.place is WaitingPlace.IN_SYNC and self._script.states == states
         skipped_rest = self._states.is_mid_epoch() and not can_resume
@@ -389,7 +396,7 @@ def _check_training(snapshots: Sequence[ScriptSnapshot], base: Weights, trained:
     if len({snapshot.digest for snapshot in snapshots}) > 1:
         raise TaskSetupError(
             "the script's processes trained different models; wrap the model in "
-            "DistributedDataParallel"
+            "DistributedDataParallel, or apply fully_shard to all of it"
         )
     if snapshots[0].must_change and _find_unchanged(trained, base, trained) == list(trained):
         raise TaskRefusedError(

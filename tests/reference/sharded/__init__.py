@@ -1,0 +1,1 @@
+"""A site that shards its model with FSDP2, against the same job without sharding."""
