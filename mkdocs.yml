@@ -39,6 +39,7 @@ nav:
           - Federate a training script: guides/scripts.md
           - Recipes for other training loops: guides/recipes.md
           - Fine-tune a language model with LoRA: guides/lora.md
+          - Train a large model: guides/large-models.md
           - Export a script's model: guides/export.md
           - Train on a GPU: guides/gpus.md
           - Run a Flower app: guides/flower.md

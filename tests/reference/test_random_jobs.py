@@ -176,7 +176,7 @@ def test_diloco_with_int8_clipping_and_baselines_is_exact_after_the_coordinator_
     killed_at,
 ):
     options = {
-        "strategy.entrypoint": "fedcore.cli.templates.diloco.task:DiLoCo",
+        "strategy.entrypoint": "support.nesterov_strategy:DiLoCo",
         "rounds": 5,
         "transport.compression": True,
         "aggregation.clipNorm": 0.4,

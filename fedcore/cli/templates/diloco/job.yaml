@@ -5,14 +5,13 @@ metadata:
   name: diloco
 spec:
   rounds: 10
-  strategy:
-    entrypoint: task:DiLoCo        # the outer step
   task:
-    entrypoint: task:task          # the inner steps
+    script:
+      path: train.py               # the inner steps; it also runs alone: python train.py
+      args: [--site, "{index}", --sites, "4", --steps, "{steps}"]
+  aggregation:
+    serverOptimizer: nesterov      # the outer step
   workload:
-    policy: fixed
-    epochs: 2                      # 40 inner steps; the paper takes 500
-  quorum:
-    roundTimeoutSeconds: 60
+    steps: 30                      # inner steps in a round; the paper takes 500
   workers:
-    replicas: 3
+    replicas: 4
