@@ -34,7 +34,7 @@ from fedcore.protocol.reasons import Phase
 from fedcore.spec import API_VERSION, KIND
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
 ROOT = Path(__file__).parents[2]
 ECHO = "bench.harness.echo:EchoTask"
@@ -214,9 +214,12 @@ class CoordinatorProcess:
 
 @contextlib.contextmanager
 def start_coordinator(
-    spec: dict[str, Any], certificate: RunCredentials | None = None
+    spec: dict[str, Any], certificate: RunCredentials | None = None, *, launcher: Sequence[str] = ()
 ) -> Iterator[CoordinatorProcess]:
-    """Run a coordinator on a free port inside a ``with`` block."""
+    """Run a coordinator on a free port inside a ``with`` block.
+
+    The words of ``launcher`` precede its command.
+    """
     with temporary_folder() as run_dir, contextlib.ExitStack() as stack:
         credentials = RunCredentials(run_dir)
         credentials.make_key()
@@ -239,7 +242,7 @@ def start_coordinator(
             fcntl.fcntl(reading, fcntl.F_SETPIPE_SZ, 2**20)
         with (run_dir / "coordinator.log").open("wb") as log:
             process = subprocess.Popen(
-                [*FEDCORE, "coordinator", *options],
+                [*launcher, *FEDCORE, "coordinator", *options],
                 stdout=log,
                 stderr=log,
                 env={**os.environ, "FEDCORE_EVENTS_FD": str(writing)},

@@ -19,6 +19,10 @@ Seeds = Annotated[int, typer.Option(min=1, help="Number of runs, with seeds 0, 1
 Seed = Annotated[int, typer.Option(min=0, help="Random seed.")]
 Tls = Annotated[bool, typer.Option("--tls", help="Use TLS.")]
 Secure = Annotated[bool, typer.Option("--secure/--plain", help="Use secure aggregation.")]
+OtherCheckout = Annotated[
+    Path | None,
+    typer.Option(exists=True, file_okay=False, help="Compare with another checkout of FedCore."),
+]
 HeartFolder = Annotated[
     Path,
     typer.Argument(

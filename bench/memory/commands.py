@@ -7,6 +7,8 @@ import typer
 from bench.harness.figures import report
 from bench.harness.options import (
     Megabytes,
+    OtherCheckout,
+    Repeats,
     Workers,
 )
 
@@ -19,6 +21,40 @@ def memory(workers: Workers = 4, mb: Megabytes = 100) -> None:
     from bench.memory.coordinator import measure_memory
 
     report(measure_memory(workers, mb))
+
+
+@app.command()
+def large_model(
+    kind: Annotated[
+        Literal["plain", "masked", "compressed", "fedadam", "private"],
+        typer.Argument(help="The options of the job."),
+    ] = "plain",
+    workers: Workers = 2,
+    mb: Megabytes = 4000,
+    limit_mb: Annotated[
+        int,
+        typer.Option(min=0, help="The coordinator's memory. 0 sets no limit, and needs no root."),
+    ] = 500,
+    checkout: OtherCheckout = None,
+) -> None:
+    """Run two rounds of a large model, with a coordinator that has little memory."""
+    from bench.memory.large_model import measure_large_model
+
+    report(measure_large_model(kind, workers, mb, limit_mb, checkout))
+
+
+@app.command()
+def standstill(
+    *,
+    mb: Megabytes = 400,
+    repeats: Repeats = 3,
+    checkout: OtherCheckout = None,
+    evaluate: Annotated[bool, typer.Option(help="Evaluate in each round.")] = False,
+) -> None:
+    """Time how long a script with AdamW waits between two rounds, and measure its worker."""
+    from bench.memory.standstill import measure_standstill
+
+    report(measure_standstill(mb, repeats, checkout, evaluates=evaluate))
 
 
 @app.command()

@@ -94,3 +94,15 @@ def compression(
     from bench.network.compression import measure_compression
 
     report(measure_compression(case, seeds))
+
+
+@app.command()
+def diloco(
+    rounds: Annotated[
+        int | None, typer.Option(min=1, help="Number of rounds.", show_default="the template's")
+    ] = None,
+) -> None:
+    """Compare DiLoCo's loss and traffic with one worker and with data-parallel training."""
+    from bench.network.diloco import measure_diloco
+
+    report(measure_diloco(rounds))

@@ -3,7 +3,7 @@
 import sys
 import time
 
-import lightning
+import lightning  # type: ignore[import-not-found]
 import numpy as np
 import torch
 from torch import nn
@@ -15,7 +15,7 @@ table = torch.from_numpy(np.loadtxt(sys.argv[1], np.float32, delimiter=",", skip
 step_seconds = float(sys.argv[2])
 
 
-class Classifier(lightning.LightningModule):
+class Classifier(lightning.LightningModule):  # type: ignore[misc]  # it is not installed for the type checker
     def __init__(self) -> None:
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(1, 16), nn.Tanh(), nn.Dropout(0.1), nn.Linear(16, 1))

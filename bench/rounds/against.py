@@ -6,11 +6,10 @@ the installed packages are the same for both.
 
 from __future__ import annotations
 
-import os
 import tempfile
 from typing import TYPE_CHECKING, Any
-from unittest.mock import patch
 
+from bench.harness.checkouts import using_checkout
 from bench.harness.figures import summarize, tell
 from bench.harness.job import ROOT, make_certificate
 from bench.rounds.overhead import rounds_for, run_rounds
@@ -23,14 +22,10 @@ def measure_against(
     other: Path, workers: int, megabytes: float, *, tls: bool, rounds: int | None, repeats: int
 ) -> dict[str, Any]:
     """Alternate between the checkouts, and return the ratios of this one to the other."""
-    # Without its kernels, the control would be slow, and every ratio too good.
-    if not any((other / "fedcore").rglob("_kernels.so")):
-        raise SystemExit(f"{other} has no compiled kernels; run `make .venv/.base` there")
     count = rounds or rounds_for(megabytes)
 
     def run(checkout: Path) -> dict[str, float]:
-        path = os.pathsep.join([str(checkout.resolve()), str(checkout.resolve() / "operator")])
-        with tempfile.TemporaryDirectory() as folder, patch.dict(os.environ, PYTHONPATH=path):
+        with tempfile.TemporaryDirectory() as folder, using_checkout(checkout):
             certificate = make_certificate(folder) if tls else None
             return run_rounds(workers, megabytes, count, certificate)
 

@@ -124,10 +124,31 @@ def test_a_breaking_link_or_a_proxy_s_limit_costs_at_most_a_tenth_more_bytes(opt
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", [2, 17], ids=["real workers", "simulated workers"])
-def test_memory_costs_two_models(workers):
+def test_memory_costs_at_most_two_models(workers):
     found = bench("memory", "--workers", workers, "--mb", 20)
-    assert found["models"] > 1.5, "the accumulator alone has eight bytes for four of the model's"
-    assert found["peak_mb"] < found["base_mb"] + 2 * 20 + 64
+    assert found["base_mb"] < found["peak_mb"] < found["base_mb"] + 2 * 20 + 64
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["plain", "masked"])
+def test_the_coordinator_holds_no_large_model(kind):
+    found = bench("large-model", kind, "--workers", 6, "--mb", 200, "--limit-mb", 0)
+    assert found["peak_mb"] < 350, "the sums alone have 400 MB"
+
+
+@pytest.mark.long
+@pytest.mark.torch
+def test_a_worker_holds_no_model_for_its_script():
+    found = bench("standstill", "--mb", 100, "--repeats", 1, "--evaluate")
+    assert found["standstill_s"] > 0
+    assert found["worker_models"] < 0.3
+
+
+@pytest.mark.long
+def test_outages_leave_the_model_as_it_is():
+    found = bench("outages", "--seeds", 1, timeout=1200)
+    assert found["same_model"]
+    assert found["wasted"] < 0.05
 
 
 @pytest.mark.slow
