@@ -31,7 +31,7 @@ _CGROUPS = Path("/sys/fs/cgroup")
 KINDS: dict[str, dict[str, Any]] = {
     "plain": {},
     "masked": SECURE,
-    "compressed": {"transport": {"compression": "int8"}},
+    "compressed": {"transport": {"compression": True}},
     "fedadam": {"aggregation": {"serverOptimizer": "fedadam"}},
     "private": {"privacy": {"unit": "client", "epsilon": 8, "delta": 1e-5, "clip": 1}},
 }

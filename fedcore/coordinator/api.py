@@ -27,7 +27,7 @@ from fedcore.coordinator.server.application import (
     UploadHeaders,
     UploadRefusal,
 )
-from fedcore.coordinator.storage.room import free_disk, initial_formats
+from fedcore.coordinator.storage.room import initial_formats
 from fedcore.coordinator.storage.spool import IncomingUpload, Upload, UploadIdentity
 from fedcore.coordinator.upload_checksums import check_checksum_headers, checksum_mismatch
 from fedcore.engine import inputs_and_effects as msg
@@ -434,7 +434,7 @@ class Api:
         runtime.partial_uploads.drop(identity.worker)  # a worker has one upload at a time
 
         if identity.round == _INITIAL_ROUND:
-            formats = initial_formats(spec, free_disk(runtime.spool.folder))
+            formats = initial_formats(spec, runtime.free_disk_bytes())
         else:
             formats = runtime.aggregator.plan.formats
         reply_format = formats.get(identity.compression)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+import shutil
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -19,7 +20,7 @@ from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
 from fedcore.coordinator.assembly import model_selection, workers_with_state
 from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.coordinator.input_files import copy_with_layout, merge_layouts
-from fedcore.coordinator.storage.room import check_room, free_disk
+from fedcore.coordinator.storage.room import check_room
 from fedcore.coordinator.storage.spool import PartialUploads, PendingUploads, SpoolFile
 from fedcore.coordinator.strategy import StrategyAggregator
 from fedcore.coordinator.time_left import run_seconds_left
@@ -364,12 +365,16 @@ class Runtime:
             source = await self._with_layout(source, layout)
         return await self.aggregator.adopt(source, state)
 
+    def free_disk_bytes(self) -> int:
+        """Return the free space of the run directory."""
+        return shutil.disk_usage(self.spool.folder.parent).free
+
     def _check_room(self, upload: Upload | None) -> None:
         """Raise like `check_room`, now that the model is known. A strategy may create its own."""
         model = self._start_file or upload
         if model is None:
             return
-        free_bytes = free_disk(self.spool.folder)
+        free_bytes = self.free_disk_bytes()
         # The file of this upload will be used for later ones, which the estimate includes.
         if upload is not None and isinstance(upload.file, SpoolFile):
             free_bytes += upload.size_bytes

@@ -63,3 +63,20 @@ def test_a_copy_of_the_weights_may_be_changed_and_kept(keeps):
     assert file.use_copy(spoil) == "result"
     file.tensors()["w"] *= 2
     assert (file.tensors()["w"].tolist(), kept[0].tolist()) == ([0, 2, 4, 6, 8], [1, 2, 3, 4, 5])
+
+
+@pytest.mark.parametrize("size_bytes", [0, 5, 16, 37])
+def test_memory_is_allocated_in_pieces(monkeypatch, size_bytes):
+    monkeypatch.setattr(scratch, "_GROWTH_BYTES", 16)
+    assert scratch.allocate(size_bytes) == bytearray(size_bytes)
+
+
+@pytest.mark.linux
+def test_a_buffer_in_a_file_is_reused_only_without_views(tmp_path, monkeypatch):
+    monkeypatch.setattr(scratch, "MAX_IN_MEMORY_BYTES", 10)
+    assert scratch.allocate_in_file(10, tmp_path / "small") is None
+    assert scratch.allocate_in_file(2**60, tmp_path / "huge") is None
+    buffer = scratch.allocate_in_file(100, tmp_path / "buffer")
+    with memoryview(buffer):
+        assert not scratch.is_unused(buffer)
+    assert scratch.is_unused(buffer)

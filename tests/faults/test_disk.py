@@ -70,8 +70,19 @@ def assert_failed_with_the_last_version_intact(done, rounds):
     assert (done.run_dir / "model.safetensors").read_bytes() == weights
 
 
+@pytest.mark.parametrize("size_bytes", [700_000, 1_500_000])
+def test_a_disk_that_would_fill_up_is_refused_before_round_1(runs, disk, size_bytes):
+    disk(runs.run_dir, size_bytes)  # the model has 200 kB, and the optimizer's state 400 kB
+    done = runs.run({"spec.aggregation.serverOptimizer": "fedadam"})
+    assert (done.exit_code, done.summary["rounds_completed"]) == (1, 0)
+    assert "volumeClaimTemplate" in done.summary["message"]
+    assert "round_opened" not in {event["event"] for event in done.events}
+
+
 def test_no_room_for_the_next_version(runs, disk):
-    disk(runs.run_dir, 700_000)  # versions of 200 kB each, one after the other kept
+    runs.run_dir.mkdir()
+    (runs.run_dir / "runner.lock").touch()  # else a directory that holds no run
+    disk(runs.run_dir / "versions", 700_000)  # versions of 200 kB each, one after the other kept
     done = runs.run()
     assert_failed_with_the_last_version_intact(done, done.summary["rounds_completed"])
     assert done.summary == json.loads(done.stdout)

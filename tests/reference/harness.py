@@ -692,6 +692,10 @@ def run_job(scenario, folder: Path) -> Record:
     with ExitStack() as stack:
         stack.callback(loop.close)
         stack.enter_context(patch.object(Aggregator, "finish", close_round))
+        # Every other job is treated like one with a large model, whose sums are partly in a file.
+        if scenario.seed % 2:
+            limits = {"SUM_MEMORY_BYTES": 600, "MAX_WAITING_UPDATES": 1, "_WORTH_A_THREAD_BYTES": 0}
+            stack.enter_context(patch.multiple("fedcore.coordinator.aggregator", **limits))
         stack.enter_context(
             patch("fedcore.coordinator.start_or_resume.StrategyProcess", InlineStrategy)
         )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -159,11 +158,6 @@ def _sum_bytes(spec: Spec, layout: Layout) -> int:
         for tensor in layout.tensors
     )
     return max(running_bytes - SUM_MEMORY_BYTES, 0)
-
-
-def free_disk(folder: Path) -> int:
-    """Return the free bytes of a folder's file system."""
-    return shutil.disk_usage(folder).free
 
 
 def memory_limit() -> int:

@@ -7,9 +7,13 @@ import ml_dtypes
 import numpy as np
 import pytest
 
+from fedcore._util.files import scratch
+from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.integrations.scripts.files import ScriptFiles
-from fedcore.integrations.scripts.pickling import dump_state, load_state, state_file
+from fedcore.integrations.scripts.pickling import LatestArrays, dump_state, load_state, state_file
+from fedcore.integrations.scripts.script_side.state import wrap_model
 from fedcore.integrations.scripts.worker_side.task import load_script
+from fedcore.protocol.reasons import ModelWarning
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskSetupError
 from tests.reference.harness import run_job
@@ -166,3 +170,118 @@ def test_a_large_tensor_does_not_come_back_as_a_view(tmp_path):
     files, gradient = ScriptFiles(tmp_path), torch.ones(100, 100)
     restored = load_state(dump_state(gradient, files), files)
     assert restored.detach_().equal(gradient)  # which a view refuses
+
+
+def test_a_state_that_the_process_still_has_is_not_read_back(tmp_path):
+    files, latest, moments = ScriptFiles(tmp_path), LatestArrays(), np.arange(5000.0)
+    earlier = dump_state(moments + 1, files, latest)
+    saved = dump_state(moments, files, latest)
+    assert load_state(saved, files, latest) is moments
+
+    moments[-1] = 0  # as an evaluation might
+    assert load_state(saved, files, latest).tolist() == list(range(5000))
+    dump_state(moments, files, latest)
+    assert load_state(earlier, files, latest).tolist() == list(range(1, 5001))
+
+
+def test_a_global_model_in_a_file_is_handed_over_without_a_copy(tmp_path, monkeypatch):
+    monkeypatch.setattr(scratch, "MAX_IN_MEMORY_BYTES", 0)
+    files, buffer_file = ScriptFiles(tmp_path), tmp_path / "buffer"
+    model = WeightsFile.encode(
+        {"w": np.arange(6.0), "v": np.ones(6), "none": np.ones(0)},
+        allocate=lambda size: scratch.allocate_in_file(size, buffer_file),
+    )
+    views = model.tensors()
+    files.write_weights(views)
+    assert files.weights.samefile(buffer_file)
+    assert described(files.read_weights({})) == described(views)
+
+    # Anything but the file's own tensors is written.
+    for weights in (views | {"v": views["w"]}, views | {"v": views["v"][:3]}, {"w": views["w"]}):
+        files.write_weights(weights)
+        assert described(files.read_weights({})) == described(weights)
+    scratch.allocate_in_file(10, buffer_file)  # another file has taken its name
+    files.write_weights(views)
+    assert described(files.read_weights({})) == described(views)
+
+
+KEEPS_GLOBAL_MODELS = """
+import numpy as np
+import fedcore
+
+class Model:
+    loaded = [np.zeros(1)]
+
+    def state_dict(self):
+        return {"w": self.loaded[-1]}
+
+    def load_state_dict(self, state):
+        self.loaded.append(state["w"])
+
+model = Model()
+for epoch in fedcore.epochs(3, model, samples=1):
+    model.loaded.append(sum(model.loaded) + 1)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("text", [MOMENTUM, KEEPS_GLOBAL_MODELS], ids=["state", "aliases"])
+def test_a_job_does_not_depend_on_where_its_worker_keeps_the_model(tmp_path, monkeypatch, text):
+    def run(name):
+        (tmp_path / name).mkdir()
+        spec = {"rounds": 3, "workers.replicas": 2, "task.script.path": "train.py"}
+        return run_job(Scenario(0, spec, Faults()), tmp_path / name).model["w"].item()
+
+    (tmp_path / "train.py").write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    in_memory = run("memory")
+    monkeypatch.setattr(scratch, "MAX_IN_MEMORY_BYTES", 0)
+    assert run("file") == in_memory
+    assert not list(tmp_path.rglob("model-buffer"))
+
+
+@pytest.mark.slow
+def test_a_full_disk_while_the_state_is_written_is_named_and_changes_nothing(tmp_path):
+    fills_disk = """
+    if os.path.exists("full"):
+        signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (50_000, 50_000))
+"""
+    (tmp_path / "train.py").write_text(f"import os, resource, signal{MOMENTUM}{fills_disk}")
+    context = Context(0, 1, 0, state_dir=tmp_path / "state")
+    task = load_script("train.py", tmp_path)(context)
+    task.train({"w": np.zeros(1)}, Work(1, 0, 1))
+    counted = dict(context.state)
+
+    (tmp_path / "full").touch()
+    with pytest.raises(TaskSetupError, match="disk is full"):
+        task.train({"w": np.zeros(1)}, Work(1, 0, 2))
+    (tmp_path / "full").unlink()
+    task = load_script("train.py", tmp_path)(context)
+    context.state.update(counted)
+    assert task.train({"w": np.zeros(1)}, Work(1, 0, 2)).weights["w"].item() == 4
+
+
+@pytest.mark.torch
+@pytest.mark.fresh_process
+@pytest.mark.parametrize(
+    ("width", "share", "optimizes_base", "warns"),
+    [
+        (1100, None, False, True),
+        (100, None, False, False),
+        (1100, "all", False, False),
+        (1100, "trainable", False, False),
+        (1100, None, True, False),
+    ],
+)
+def test_a_large_frozen_base_that_is_sent_by_default_gets_a_warning(
+    width, share, optimizes_base, warns
+):
+    import torch
+
+    base = torch.nn.Linear(width, width).requires_grad_(requires_grad=False)
+    module = torch.nn.Sequential(base, torch.nn.Linear(width, 2))
+    trained = module if optimizes_base else module[1]
+    model = wrap_model(module, share, [torch.optim.SGD(trained.parameters())])
+    model.release()
+    assert model.warnings() == ({ModelWarning.FROZEN_BASE} if warns else set())

@@ -11,6 +11,7 @@ import traceback
 from multiprocessing.connection import Client
 from pathlib import Path
 
+from fedcore._util.files.sync import NO_SPACE
 from fedcore.integrations.scripts.messages import (
     JOB_VARIABLE,
     ScriptEnd,
@@ -76,6 +77,8 @@ def _describe_failure(error: BaseException, job: ScriptJob) -> ScriptFailure:
         is_refusal = isinstance(error, TaskRefusedError)
         return ScriptFailure(error.message, error.detail, is_refusal=is_refusal)
     message = describe_error(error)
+    if isinstance(error, OSError) and error.errno in NO_SPACE:
+        message += ": the worker's disk is full; free some space, or enlarge its volume"
     if job.writable:
         message += explain_denial(error, is_export=job.is_export)
     if isinstance(error, ModuleNotFoundError):
