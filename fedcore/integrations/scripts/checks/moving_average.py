@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from fedcore.integrations.scripts.checks.erasure import sample_values
+from fedcore.tasks.torch.shards import is_sharded, own_shard
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -57,8 +58,10 @@ class MovingAverageCheck:
 
 def _find_copies(probe: Tensor) -> list[Tensor]:
     """Return all tensors of this process that equal the probe, and have its shape."""
+    # The plain tensors of a sharded model are FSDP's own, and no copies that the script has made.
+    kinds = (type(probe),) if is_sharded(probe) else (Tensor, nn.Parameter)
     # `isinstance` would wake up the lazy proxies of other libraries.
-    tensors = [value for value in gc.get_objects() if type(value) in (Tensor, nn.Parameter)]
+    tensors = [value for value in gc.get_objects() if type(value) in kinds]
     return [
         tensor
         for tensor in tensors
@@ -68,7 +71,10 @@ def _find_copies(probe: Tensor) -> list[Tensor]:
 
 def _is_dense(tensor: Tensor) -> bool:
     is_special = tensor.is_meta or tensor.is_nested or tensor.is_quantized
-    return tensor.layout is torch.strided and not is_special
+    if is_special or tensor.layout is not torch.strided:
+        return False
+    # FSDP frees the memory of a parameter that it has gathered, but keeps the tensor.
+    return own_shard(tensor).untyped_storage().nbytes() > 0
 
 
 def _is_constant(tensor: Tensor) -> bool:

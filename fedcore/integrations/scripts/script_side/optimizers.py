@@ -93,4 +93,8 @@ def _pending(gradient: Tensor | None) -> Tensor | None:
 
 
 def _version(tensor: Tensor) -> int:
-    return tensor._version  # noqa: SLF001 - autograd's counter of writes has no public name
+    """Return autograd's count of the writes to a tensor, which has no public name."""
+    writes = tensor._version  # noqa: SLF001
+    # FSDP adds gradients straight to the shard, which has a counter of its own.
+    shard = getattr(tensor, "_local_tensor", None)
+    return writes if shard is None else writes + _version(shard)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
-from torch.distributed.fsdp import FSDPModule
+from torch.distributed.fsdp import FSDPModule, fully_shard
 
 from fedcore.integrations.scripts.files import Shard
 from fedcore.integrations.scripts.opacus import is_from_opacus
@@ -140,8 +140,16 @@ class ShardedModel(TorchModel):
         )
 
     def state_dict(self) -> object:
-        """Return what `TorchModel.state_dict` does, with this process's shards."""
+        """Return what `TorchModel.state_dict` does, with this process's shards.
+
+        Raises `TaskRefusedError` if FSDP holds gradients that the state would lack.
+        """
         self.reshard()
+        if any(map(_holds_back_gradients, self._sharded_parts)):
+            raise TaskRefusedError(
+                "the epoch ends with gradients that FSDP has not yet averaged, and a restart would "
+                "lose them; step at the end of each epoch, or remove set_requires_gradient_sync"
+            )
         return super().state_dict()
 
     def load_state_dict(self, state: Any) -> None:
@@ -161,6 +169,20 @@ def _check_options(module: nn.Module, objects: Sequence[Any]) -> None:
             "the model's parameters are on the meta device; before the loop, call to_empty, and "
             "initialize or load them"
         )
+
+
+def _holds_back_gradients(part: FSDPModule) -> bool:
+    """Return whether gradients were accumulated without being averaged across the processes."""
+    # They belong to the gathered parameters, which no public call returns between two passes.
+    state: Any = fully_shard.state(part)
+    # Older versions of PyTorch have at most one group.
+    groups = getattr(state, "_fsdp_param_groups", None) or [state._fsdp_param_group]  # noqa: SLF001
+    for group in filter(None, groups):
+        for parameter in group.fsdp_params:
+            gathered = getattr(parameter, "_unsharded_param", None)
+            if gathered is not None and gathered.grad is not None:
+                return True
+    return False
 
 
 def _locate_shards(module: nn.Module) -> dict[int, tuple[slice, ...]]:
