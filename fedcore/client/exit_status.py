@@ -53,7 +53,7 @@ class PublicCause(StrEnum):
     POLICY = "the policy of its site does not allow what the job asks for"
     VIOLATION = "secure aggregation refused a request of the coordinator"
     ROLLBACK = "its site has to approve that rounds are repeated"
-    FAILURES = "its site has to approve going on after three failed requests"
+    FAILURES = "three requests have failed, so its steward has to approve going on"
     CHANGED_TERMS = "the coordinator changed the job after this worker had joined it"
     VERSION = "it has another version of secure aggregation"
     NO_DATA = "it has no training samples"
@@ -68,6 +68,7 @@ class PublicCause(StrEnum):
     SANDBOX = "it has no working sandbox for code"
     LINK = "its dataset has a link that confined code cannot follow"
     LIMIT = "the job's code has exceeded a limit of the site"
+    GPU_MEMORY = "its GPU has run out of memory; the organizer has to use smaller batches or models"
     INVALID = "its settings or its task do not fit the job; see its own log"
     FAILED = "it failed; see its own log"
 
@@ -92,6 +93,7 @@ _CAUSES_IN_THE_TASK = {
     PublicCause.DATA,
     PublicCause.STATE,
     PublicCause.LIMIT,
+    PublicCause.GPU_MEMORY,
 }
 
 

@@ -42,7 +42,12 @@ from fedcore.tasks.checkpoints import Checkpoints, StateGetter
 from fedcore.tasks.client_methods import call_method, find_methods
 from fedcore.tasks.context import Context, creating_task
 from fedcore.tasks.disclosure_thresholds import DatasetRules
-from fedcore.tasks.errors import DeclinedError, EntrypointError, describe_error
+from fedcore.tasks.errors import (
+    DeclinedError,
+    EntrypointError,
+    describe_error,
+    is_out_of_device_memory,
+)
 from fedcore.tasks.private_steps import PrivateSteps
 from fedcore.tasks.seeds import current_secret, restore_secret_seed, seeded_like
 from fedcore.tasks.stall_clock_reset import on_progress
@@ -300,6 +305,8 @@ class TaskServer:
             )
             if isinstance(origin, EntrypointError):
                 failure.cause = PublicCause.IMPORT
+            elif is_out_of_device_memory(origin):
+                failure.cause = PublicCause.GPU_MEMORY
             elif isinstance(origin, ModuleNotFoundError):
                 failure.missing_module = origin.name or "a module"
             elif is_unreadable and method == "create":

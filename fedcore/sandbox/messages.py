@@ -66,7 +66,10 @@ class TaskFailure(_ChildMessage):
     is_refusal: bool = False
     message: _Text
     detail: _Text = ""
-    cause: Literal[PublicCause.PARAMETER, PublicCause.IMPORT, PublicCause.DATA] | None = None
+    cause: (
+        Literal[PublicCause.PARAMETER, PublicCause.IMPORT, PublicCause.DATA, PublicCause.GPU_MEMORY]
+        | None
+    ) = None
     """Only causes that the gate counts as a failed request."""
     missing_module: _Text | None = None
     is_not_implemented: bool = False

@@ -127,6 +127,16 @@ def missing_requirements(requirements: Sequence[str]) -> list[str]:
         raise ProjectError(f"invalid requirement: {error}") from error
 
 
+def installed_versions(requirements: Sequence[str]) -> dict[str, str]:
+    """Return the version of each required package that is installed, by the package's name."""
+    versions = {}
+    for text in requirements:
+        with suppress(InvalidRequirement, metadata.PackageNotFoundError):
+            name = Requirement(text).name
+            versions[name] = metadata.version(name)
+    return versions
+
+
 def _is_satisfied(requirement: Requirement, extra: str, seen: set[tuple[str, str]]) -> bool:
     """Return whether a requirement is installed, with the packages of the extras that it names.
 

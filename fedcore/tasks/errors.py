@@ -6,6 +6,7 @@ Exception
 ├── MnistFilesError            the files of the full MNIST dataset are missing or damaged
 ├── MnistDownloadError         the full MNIST dataset could not be downloaded; a retry may succeed
 ├── NotPrivateError            a model cannot be trained with differential privacy
+├── OutOfMemoryError           a script's accelerator has run out of memory
 └── ValueError
     ├── TaskSetupError         a model or dataset does not fit FedCore's task classes
     │   ├── TaskRefusedError   a task or script does something that a job cannot support
@@ -21,6 +22,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+_OUT_OF_MEMORY = ("MPS backend out of memory", "CUDA error: out of memory", "RESOURCE_EXHAUSTED")
+
 
 class DeclinedError(Exception):
     """Raise this in a method that a strategy calls, to refuse the request.
@@ -30,6 +33,10 @@ class DeclinedError(Exception):
     If the round needs this client, the job ends and names it. A site keeps the message in its own
     log; other workers send it too.
     """
+
+
+class OutOfMemoryError(Exception):
+    """Stands for the error of a library in a script's process; see `is_out_of_device_memory`."""
 
 
 class EntrypointError(Exception):
@@ -174,6 +181,15 @@ def locate_frame(stack: traceback.StackSummary) -> traceback.FrameSummary | None
         if not frame.filename.startswith(_LIBRARY_FOLDERS):
             return frame
     return frames[-1] if frames else None
+
+
+def is_out_of_device_memory(error: BaseException) -> bool:
+    """Return whether PyTorch, TensorFlow, JAX or CuPy has found no room on an accelerator."""
+    name = type(error).__name__
+    if name in {"OutOfMemoryError", "ResourceExhaustedError"}:
+        return True
+    # Apple's backend, CUDA's runtime and JAX have no class of their own for it.
+    return isinstance(error, RuntimeError) and any(text in str(error) for text in _OUT_OF_MEMORY)
 
 
 def describe_error(error: BaseException) -> str:

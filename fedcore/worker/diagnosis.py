@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from fedcore._util.files.sync import NO_SPACE
 from fedcore.client.exit_status import ExitReason, PublicCause
 from fedcore.privacy.errors import AccountingError
-from fedcore.tasks.errors import EntrypointError
+from fedcore.tasks.errors import EntrypointError, is_out_of_device_memory
 
 if TYPE_CHECKING:
     from fedcore.client.exit_status import ExitStatus
@@ -71,6 +71,8 @@ def _find_cause(
     os_errors = [error for error in chain if isinstance(error, OSError)]
     if any(isinstance(error, EntrypointError) for error in chain):
         return PublicCause.IMPORT
+    if any(map(is_out_of_device_memory, chain)):
+        return PublicCause.GPU_MEMORY
     # An `AccountingError` points to the privacy ledger's file only if an `OSError` comes with it.
     # On its own, it means that the privacy budget does not fit.
     if os_errors and any(isinstance(error, AccountingError) for error in chain):

@@ -147,7 +147,7 @@ POLICY_HOLES = {
         "boosting",
         "answer to .*: eval_samples",
         [
-            (_GATE, "self._count(_EVALUATION, report.eval_samples)", "report.eval_samples"),
+            (_GATE, "self._public_count(_EVALUATION, report.eval_samples)", "report.eval_samples"),
             (
                 "analyses/boosting/task.py",
                 "rows.target, rows.margins)",

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+import os
+from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 if TYPE_CHECKING:
-    from pathlib import Path
+    from collections.abc import Iterable, Iterator
 
     from fedcore._util.files.guarded_path import GuardedPath
 
@@ -43,3 +46,22 @@ def hash_file(path: Path | GuardedPath) -> str:
     """Return the SHA-256 of a file in hex."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def hash_listing(paths: Iterable[Path]) -> str:
+    """Return a checksum of the names and sizes of all files at or below these paths."""
+    digest = hashlib.sha256()
+    for path in paths:
+        for file in _list_files(path):
+            with suppress(OSError):  # it is gone, or cannot be read
+                digest.update(os.fsencode(f"{file.relative_to(path)}\0{file.stat().st_size}\0"))
+    return digest.hexdigest()
+
+
+def _list_files(path: Path) -> Iterator[Path]:
+    if path.is_file():
+        yield path
+    for folder, subfolders, names in os.walk(path):
+        subfolders.sort()  # this decides the order of the walk
+        for name in sorted(names):
+            yield Path(folder, name)

@@ -69,6 +69,7 @@ class CauseKind(StrEnum):
     TRYING = auto()
     BAD_DATA = auto()
     MISMATCH = auto()
+    PACKAGE_MISSING = auto()
     TRIAL_FAILED = auto()
     THRESHOLD = auto()
     SIMILAR_PEOPLE = auto()
@@ -197,7 +198,7 @@ _MEANINGS = {
         "three times, this site could not answer the organizer as expected. Even that can reveal "
         "something about the data, so the job is on hold. Before you approve it again, ask your "
         "administrator to look up the causes in the audit log",
-        _IS_CHECKING,
+        PublicCause.FAILURES,
     ),
     CauseKind.BUDGET_WASTED: _waits_for(
         "approval",
@@ -208,6 +209,11 @@ _MEANINGS = {
     CauseKind.TRYING: _waits_for("trial", "its trial is running", _IS_CHECKING),
     CauseKind.BAD_DATA: _waits_for("repair", "{detail}", _IS_CHECKING),
     CauseKind.MISMATCH: _waits_for("repair", "the table does not fit the codebook", "{public}"),
+    CauseKind.PACKAGE_MISSING: _waits_for(
+        "repair",
+        "it requires packages that are not installed",
+        "it lacks a package that the job requires, which its administrator has to install",
+    ),
     CauseKind.TRIAL_FAILED: _waits_for("repair", "its trial has failed", _IS_CHECKING),
     CauseKind.THRESHOLD: _openly("refused", "{public}"),
     CauseKind.SIMILAR_PEOPLE: _waits_for(
@@ -219,6 +225,10 @@ _MEANINGS = {
     CauseKind.FAULT: _Meaning("paused", None, "{detail}", "{public}"),
     CauseKind.BUSY: _openly("approved", "it is waiting for the site's other jobs to end"),
 }
+
+
+_KNOWN_WITHOUT_THE_DATA = {CauseKind.PACKAGE_MISSING, CauseKind.FAILED_REQUESTS}
+"""Waits that no record can cause, or whose cause the organizer has seen already."""
 
 
 class VerdictCause(NamedTuple):
@@ -244,6 +254,11 @@ class VerdictCause(NamedTuple):
     def is_final(self) -> bool:
         """Whether the organizer should change the job instead of waiting."""
         return self.kind in {CauseKind.EXCEEDS_TERMS, CauseKind.THRESHOLD, CauseKind.TOO_COSTLY}
+
+    @property
+    def may_be_named(self) -> bool:
+        """Whether the organizer may tell this wait from a wait for the steward."""
+        return bool(self.public) or self.kind in _KNOWN_WITHOUT_THE_DATA
 
     @property
     def for_site(self) -> str:

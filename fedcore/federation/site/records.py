@@ -33,7 +33,7 @@ MAX_MESSAGE_CHARS = 1500
 
 
 class TrialOutcome(StoredModel):
-    """The outcome of a trial on the site's data. Only ``cause`` may leave the site."""
+    """A trial's outcome on the site's data. Only ``cause`` and ``lacks_packages`` may leave."""
 
     state: Literal["running", "passed", "failed"]
     errors: tuple[Finding, ...] = ()
@@ -44,6 +44,8 @@ class TrialOutcome(StoredModel):
     """What a built-in analysis makes of the table's rows, in exact numbers."""
     is_sandbox_failure: bool = False
     """Whether the sandbox or one of its limits has stopped the code."""
+    lacks_packages: bool = False
+    """Whether a declared requirement is missing, so that no code has seen the data."""
     metrics: tuple[str, ...] = ()
     """Names of the metrics that the task has reported."""
     cause: str = ""
@@ -166,7 +168,7 @@ class OfferRecord(StoredModel):
             return ""
         cause = self.causes[0]
         # Naming the approval of a single job would show that a longer wait is due to the data.
-        if self.offer.study.terms is None and cause.state == "waiting" and not cause.public:
+        if self.offer.study.terms is None and cause.state == "waiting" and not cause.may_be_named:
             return AWAITS_APPROVAL
         return printable(cause.for_hub)[:MAX_REASON_CHARS]
 

@@ -144,6 +144,7 @@ class _SiteTrial:
         if project is not None and not is_built_in:
             missing = missing_requirements(project.requirements)
             if missing:
+                self._outcome.lacks_packages = True
                 yield _lacks_packages(missing)
 
     def _welcome(self) -> Welcome:

@@ -53,6 +53,8 @@ class ApprovedJob(Model):
     privacy: PrivacyPlan | None = None
     replicas: int = 0
     code_sha256: str = ""
+    requirements: tuple[str, ...] = ()
+    """Those of the job's project."""
     sandbox: SandboxSettings | None = None
     """Set if the code comes from a hub."""
     pretrained_models: tuple[str, ...] = ()
@@ -305,6 +307,7 @@ def narrow(policy: SitePolicy, grant: Grant, offer: Offer, reveal: Reveal) -> Wo
             privacy=offer.privacy,
             replicas=offer.replicas,
             code_sha256=offer.code_sha256,
+            requirements=tuple(offer.project.requirements) if offer.project else (),
             sandbox=policy.sandbox if find_source(offer.entrypoint) == "hub" else None,
             pretrained_models=offer.study.pretrained_models,
         ),

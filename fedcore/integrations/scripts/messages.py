@@ -160,6 +160,7 @@ class ScriptFailure:
     """Whether it was a `TaskRefusedError`."""
     missing_module: str | None = None
     """For a `ModuleNotFoundError`: the module's name, or empty if the error has none."""
+    is_out_of_device_memory: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,10 +82,7 @@ class Explanation:
         return tuple(instructions)
 
 
-ASK_SITES = (
-    "ask a site that stays missing what `fedcore site jobs` shows; it reconnects automatically "
-    "once the cause is fixed"
-)
+ASK_SITES = "if a site stays missing, ask its steward what `fedcore site jobs` shows"
 _LOGS = AdvisedCommand.WORKER_LOGS
 """The logs of the affected processes, which are the workers unless it is the coordinator."""
 _RETRIED = "correct the job and apply it again; there is no need to delete it"

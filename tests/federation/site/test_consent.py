@@ -249,6 +249,8 @@ def test_a_missing_package_is_named_and_not_installed(site, is_declared):
         "pip install 'absent_package>=2'" if is_declared else "install that package"
     ) in error.remedy
     assert not site.started
+    # Code can choose by the data what it imports, but the declared packages are checked before.
+    assert ("its administrator has to install" in site.look().told) == is_declared
 
 
 # -- code from the hub -----------------------------------------------------------------------------

@@ -9,7 +9,8 @@ import pytest
 
 from fedcore.client import task_runner
 from fedcore.client.exit_status import PublicCause
-from fedcore.protocol.messages import UpdateReport
+from fedcore.federation.offers import list_settings
+from fedcore.protocol.messages import UpdateReport, Welcome
 from fedcore.worker import allowlist
 from tests.federation.site.organizer import (
     DECLINES,
@@ -217,6 +218,62 @@ def test_registering_again_and_again_is_no_way_to_ask_for_counts(lead, changes):
         lead.ask()
         counts.append(lead.hello["samples"])
     assert (np.count_nonzero(counts), lead.status.cause) == (4, PublicCause.FAILURES)
+
+
+def count_files(lead, folder):
+    """Give the site a folder of images, and a task that counts them and ``lead.extra``."""
+    folder.mkdir()
+    lead.dataset |= {"path": str(folder)}
+    lead.extra = 0
+
+    class Images(Clinic):
+        def samples(self):
+            return 40 + len(list(folder.rglob("*.png"))) + lead.extra
+
+    lead.task = Images
+
+
+def test_new_files_are_no_failure_but_other_counts_of_the_same_files_are(lead, tmp_path):
+    count_files(lead, tmp_path / "images")
+    for week in range(5):
+        (tmp_path / f"images/{week}").mkdir()
+        (tmp_path / f"images/{week}/scan.png").touch()
+        lead.ask()
+        assert lead.hello["samples"] == 41 + week
+    assert not lead.audit("failed")
+
+    lead.extra = 1
+    lead.ask()
+    assert len(lead.audit("failed")) == 1
+
+
+def test_the_audit_log_has_the_versions_of_the_required_packages(lead):
+    lead.approved |= {
+        "settings": list_settings(Welcome.model_validate(lead.welcome)),
+        "replicas": 3,
+        "requirements": ["numpy>=1", "absent-package; os_name == 'other'"],
+    }
+    lead.ask()
+    assert lead.audit("joined")[0]["requirements"] == {"numpy": np.__version__}
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        type("OutOfMemoryError", (RuntimeError,), {})("Ann"),
+        RuntimeError("RESOURCE_EXHAUSTED: Ann"),
+        RuntimeError("MPS backend out of memory: Ann"),
+    ],
+)
+def test_the_organizer_is_told_of_a_full_gpu_and_that_counts_as_a_failure(lead, error):
+    class TooLarge(Clinic):
+        def train(self, _weights, _work):
+            raise error
+
+    lead.task = TooLarge
+    lead.ask(lead.order("train", 1))
+    assert lead.told.endswith(PublicCause.GPU_MEMORY)
+    assert len(lead.audit("failed")) == 1
 
 
 def cancel_each_training(lead):

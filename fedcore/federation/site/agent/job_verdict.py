@@ -349,6 +349,8 @@ class _AdmittedJob:
             return []
         if trial.state == "running":
             return [VerdictCause(CauseKind.TRYING)]
+        if trial.lacks_packages:
+            return [VerdictCause(CauseKind.PACKAGE_MISSING)]
         if not trial.is_sandbox_failure:
             self._count_refusal()
         return self._find_threshold_refusal() or [VerdictCause(CauseKind.TRIAL_FAILED)]

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from fedcore.federation.site.agent.plan import SitePlan
     from fedcore.federation.site.policy import HubAddress
     from fedcore.federation.site.records import OfferRecord, TrialOutcome
+    from fedcore.supervision.supervisor import Exited
 
 ENDED = {Phase.SUCCEEDED, Phase.FAILED}
 MAX_CHANGES_PER_DAY = 1000
@@ -144,28 +145,49 @@ def _take_exit(plan: SitePlan, job: JobRecord, event: SiteWorkerEnded) -> None:
     if job.end is not None:
         return
 
-    # `exited.approval` is a token with which the slot's next worker may go on, once a steward has
-    # lifted the hold. A coordinator that has deviated from its offer forfeits all such tokens.
-    cause = None
-    if exited.reason == ExitReason.INVALID and exited.deviated:
-        job.rollbacks = {}
-        job.failed_requests = {}
-        cause = VerdictCause(CauseKind.DEVIATED)
-    elif exited.cause == PublicCause.ROLLBACK.name:
-        job.rollbacks = job.rollbacks | {event.slot: exited.approval}
-        cause = VerdictCause(CauseKind.ROLLBACK, str(exited.first_repeated_round))
-    elif exited.cause == PublicCause.FAILURES.name:
-        job.failed_requests = job.failed_requests | {event.slot: exited.approval}
-        cause = VerdictCause(CauseKind.FAILED_REQUESTS)
-    elif event.failure is not None:
-        error = ": ".join(filter(None, [exited.message, exited.detail]))
-        job.error = error[:MAX_MESSAGE_CHARS] or f"exit code {exited.exit_code}"
-        if event.attempts >= _PRIVATE_ATTEMPTS:
-            cause = VerdictCause(CauseKind.BUDGET_WASTED, printable(str(event.failure)))
+    _keep_approval_tokens(job, event)
+    cause = _find_hold_cause(event)
     if cause is not None:
         # One approval covers all slots, so the steward has to see all of their reasons.
         others = [hold for hold in job.holds if hold.cause != cause]
         job.holds = (*others, Hold(cause=cause, after=plan.sequence))
+
+    # A worker that has stopped only to ask the steward has no error to show.
+    is_question = cause is not None and cause.kind is not CauseKind.BUDGET_WASTED
+    if event.failure is not None and not is_question:
+        error = ": ".join(filter(None, [exited.message, exited.detail]))
+        job.error = error[:MAX_MESSAGE_CHARS] or f"exit code {exited.exit_code}"
+
+
+def _has_deviated(exited: Exited) -> bool:
+    """Return whether a worker has stopped because its coordinator did not keep to the offer."""
+    return exited.reason == ExitReason.INVALID and exited.deviated
+
+
+def _keep_approval_tokens(job: JobRecord, event: SiteWorkerEnded) -> None:
+    """Keep the token with which the slot's next worker may go on, once the steward has agreed."""
+    exited = event.exited
+    if _has_deviated(exited):  # this forfeits all tokens
+        job.rollbacks = {}
+        job.failed_requests = {}
+    elif exited.cause == PublicCause.ROLLBACK.name:
+        job.rollbacks = job.rollbacks | {event.slot: exited.approval}
+    elif exited.cause == PublicCause.FAILURES.name:
+        job.failed_requests = job.failed_requests | {event.slot: exited.approval}
+
+
+def _find_hold_cause(event: SiteWorkerEnded) -> VerdictCause | None:
+    """Return why a worker must not be restarted before a steward has decided, or None."""
+    exited = event.exited
+    if _has_deviated(exited):
+        return VerdictCause(CauseKind.DEVIATED)
+    if exited.cause == PublicCause.ROLLBACK.name:
+        return VerdictCause(CauseKind.ROLLBACK, str(exited.first_repeated_round))
+    if exited.cause == PublicCause.FAILURES.name:
+        return VerdictCause(CauseKind.FAILED_REQUESTS)
+    if event.failure is not None and event.attempts >= _PRIVATE_ATTEMPTS:
+        return VerdictCause(CauseKind.BUDGET_WASTED, printable(str(event.failure)))
+    return None
 
 
 # -- what the hubs say -----------------------------------------------------------------------------

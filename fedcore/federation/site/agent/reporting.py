@@ -12,6 +12,7 @@ from fedcore.federation.offers import (
     UnreadableOffer,
     qualify_study,
 )
+from fedcore.federation.site.causes import CauseKind
 from fedcore.federation.site.gate.hub_watcher import WantedFile
 from fedcore.federation.site.records import MAX_MESSAGE_CHARS, JobRecord
 
@@ -73,7 +74,9 @@ def _list_questions(record: OfferRecord, study: str) -> Iterator[str]:
         yield f"{subject} needs an approval."
     if "review" in needs:
         yield f"The code of the study {study} needs a review."
-    if "repair" in needs:
+    if any(cause.kind is CauseKind.PACKAGE_MISSING for cause in record.causes):
+        yield f"{subject} requires packages that are not installed."
+    elif "repair" in needs:
         yield f"{subject} does not work with the site's data."
     if record.state == "refused" and record.verdict.differences:
         yield f"{subject} exceeds the terms of the study {study}."

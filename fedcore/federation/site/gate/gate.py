@@ -3,6 +3,9 @@
 Each request is *charged* to the approval before the task runs. A `Ticket` identifies it, and
 `RequestCounts.latest` has the last ticket that was charged for each kind of request. The order to
 finish may ask for a *baseline*: a model that the site trains alone, to compare with the global one.
+
+Whatever the organizer can see and no mask hides may carry information about the records: a crash, a
+refusal, a count that changes. Each such event is a *failure*, and `MAX_FAILURES` stop the worker.
 """
 
 from __future__ import annotations
@@ -10,9 +13,10 @@ from __future__ import annotations
 import hashlib
 import json
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.files.fingerprint import hash_listing
 from fedcore._util.process.log import log_event
 from fedcore._util.text import count
 from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, header_size
@@ -24,6 +28,7 @@ from fedcore.client.exit_status import (
     ExitStatus,
     PublicCause,
     needs_rollback,
+    rollback_approval,
 )
 from fedcore.client.lifecycle import Contribution
 from fedcore.federation.site.gate.audit import (
@@ -39,6 +44,7 @@ from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.metrics.pooling import without_histograms
 from fedcore.protocol.causes import is_permanently_declined
 from fedcore.protocol.messages import OrderKind, UpdateReport
+from fedcore.shipping.requirements import installed_versions
 from fedcore.worker import allowlist
 from fedcore.worker.gate import Gate
 
@@ -67,6 +73,19 @@ _EVALUATION = "(evaluation)"
 """A key that no method can have as its name."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Request:
+    """The request that the gate has admitted last."""
+
+    ticket: Ticket
+    is_training: bool = False
+    """Whether it is answered with an update, by ``train`` or by a method that a strategy calls."""
+    method: str = "train"
+    """The task's method that a training calls."""
+    evaluates: bool = False
+    """Whether its answer may have validation metrics."""
+
+
 class PolicyGate(Gate):
     """Enforces a site's policy, whatever the coordinator says, and writes the audit log."""
 
@@ -78,11 +97,7 @@ class PolicyGate(Gate):
         self._unrounded_samples = 0
         self._has_run_task = False
         self._last_sum: object = None
-
-        # The admitted request. Only a request to train has a method.
-        self._method = ""
-        self._evaluates = False
-        self._ticket = Ticket(0)
+        self._request = _Request(Ticket(0))
 
     # -- the job -----------------------------------------------------------------------------------
 
@@ -121,6 +136,7 @@ class PolicyGate(Gate):
                 raise self._refusal(
                     f"the task would get the index {index}, but this is slot {options.index}"
                 )
+        self._data_dir = options.data_dir
         sandbox = self._policy.approved.sandbox
         self._log(
             "joined",
@@ -128,31 +144,44 @@ class PolicyGate(Gate):
             dataset=grant.name,
             disclosure=grant.disclosure.level,
             columns=grant.disclosure.columns,
+            requirements=installed_versions(self._policy.approved.requirements) or None,
             terms=welcome.model_dump(mode="json", exclude_none=True, exclude={"session"}),
         )
         return welcome, options
 
     def open(self, protection: Protection) -> None:
-        """Read what earlier processes of this slot have been asked."""
+        """Go on from the record that earlier processes of this slot have left."""
         super().open(protection)
         self._record = RequestRecord(self._state_dir / f".{self._options.display_name}.requests")
-        counts = self._counts = self._record.counts
-        # Failures cannot be approved in advance.
+        self._counts = self._record.counts
+        self._take_approval_of_failures()
+        self._compare_terms()
+        self._files_at_start = self._hash_data_files()  # before the task reads them
+
+    def _take_approval_of_failures(self) -> None:
+        """Forgive the failures that a person has looked at, but none that are yet to happen."""
+        counts = self._counts
         approved = min(self._options.approve_failures, counts.failures)
         counts.approved_failures = max(counts.approved_failures, approved)
 
-        terms = [
-            self._grant.name,
-            {name: value for name, value in self._welcome.terms.items() if name != "run_id"},
-        ]
-        # An answer under other terms may lack a protection that applies now.
-        if counts.shown.get("terms") != _digest(terms):
-            for kind in counts.latest:
-                counts.forbid_repeat(kind)
+    def _compare_terms(self) -> None:
+        """Count a failure if the job's terms are not those that the last process was given."""
+        job_terms = {name: value for name, value in self._welcome.terms.items() if name != "run_id"}
+        terms = [self._grant.name, job_terms]
+        # A stored answer may lack a protection that the new terms require, so none is sent again.
+        has_same_terms = self._counts.shown.get("terms") == _digest(terms)
+        if not has_same_terms:
+            for kind in self._counts.latest:
+                self._counts.forbid_repeat(kind)
         self._count_failure_if_changed("terms", terms, "the job's terms have changed")
         self._count_failure_if_changed(
             "replicas", self._welcome.replicas, "the job's number of workers has changed"
         )
+
+    def _hash_data_files(self) -> str:
+        """Return a checksum of the names and sizes of the dataset's files."""
+        folders = [self._data_dir, *self._grant.dataset.link_targets]
+        return hash_listing([folder for folder in folders if folder is not None])
 
     def identify_code(self) -> object:
         """Return the checksum of the approved code, so that this process need not parse it."""
@@ -175,12 +204,20 @@ class PolicyGate(Gate):
             samples=self.rounded(abilities.samples),
             eval_samples=self.rounded(abilities.eval_samples),
         )
-        self._count_failure_if_changed(
-            "samples",
-            [self._registered.samples, self._registered.eval_samples],
-            "the sample counts have changed",
-        )
+        self._compare_samples([self._registered.samples, self._registered.eval_samples])
         return self._registered
+
+    def _compare_samples(self, sample_counts: list[int]) -> None:
+        """Count a failure if the task counts other samples than last time, in the same files."""
+        shown = self._counts.shown
+        if shown.get("samples") != _digest(sample_counts):
+            # Files may also have arrived while the task was being created.
+            listings = {shown.get("files"), self._files_at_start, self._hash_data_files()}
+            has_other_files = len(listings) > 1
+            if has_other_files:
+                shown["samples"] = _digest(sample_counts)
+        shown["files"] = self._files_at_start
+        self._count_failure_if_changed("samples", sample_counts, "the sample counts have changed")
 
     # -- requests ----------------------------------------------------------------------------------
 
@@ -198,29 +235,33 @@ class PolicyGate(Gate):
         """
         kind = order.kind
         model_facts = describe_bytes(model)
-        self._method = ""
-        if kind is OrderKind.TRAIN:
-            self._method = "train" if request is None else request.call.method
+
+        # 1. Check it against the limits.
         model_bytes = model_facts.get("bytes", 0)
         self._refuse(self._policy.check_request(self._grant, order, request, model_bytes))
+        ticket = self._make_ticket(order, model_facts.get("sha256"))
+        method = "train" if request is None else request.call.method
+        self._request = _Request(ticket, is_training=kind is OrderKind.TRAIN, method=method)
 
-        # Charge the request, unless its answer is stored. An order to finish always reaches the
-        # task, so that the site gets the model.
-        self._ticket = self._make_ticket(order, model_facts.get("sha256"))
-        is_repeated = self._ticket == self._counts.latest.get(kind) and kind is not OrderKind.FINISH
+        # 2. Charge it, unless its answer is stored. An order to finish always reaches the task, so
+        #    that the site gets the model.
+        is_repeated = ticket == self._counts.latest.get(kind) and kind is not OrderKind.FINISH
         stored = self._record.recall(kind, self._answer_key) if is_repeated else None
         if stored is None:
             order = self._charge(order)
             order = self._require_rows(order)
 
-        # Record it in the audit log.
+        # 3. Record it in the audit log.
         asked = model_facts | self._describe_request(order, request)
         asked |= {"repeated": True} if is_repeated else describe_arrays(model)
         self._log("asked", sync=False, kind=kind, round=order.round, **asked)
-
         if stored is not None:
             return order, stored
-        self._evaluates = kind is OrderKind.EVALUATE or (kind is OrderKind.TRAIN and order.evaluate)
+
+        # 4. Let the task carry out what is left of it after the charge.
+        evaluates_first = self._request.is_training and order.evaluate
+        evaluates = kind is OrderKind.EVALUATE or evaluates_first
+        self._request = replace(self._request, evaluates=evaluates)
         self._has_run_task = True
         return order, None
 
@@ -236,8 +277,8 @@ class PolicyGate(Gate):
         fields = order.model_dump(
             mode="json", exclude_defaults=True, exclude={"kind", "round", "base", "sum"}
         )
-        if self._method:
-            fields["method"] = self._method
+        if self._request.is_training:
+            fields["method"] = self._request.method
             if request is not None and len(json.dumps(request.call.config)) <= SMALL_BYTES:
                 fields["config"] = request.call.config
         return fields
@@ -245,7 +286,7 @@ class PolicyGate(Gate):
     def _charge(self, order: Order) -> Order:
         """Charge a request durably. Return it without an evaluation or baseline that is used up."""
         kind = order.kind
-        ticket = self._ticket
+        ticket = self._request.ticket
         counts = self._counts
 
         # 1. Stop the worker if the request is not allowed. It may always take the final model.
@@ -288,21 +329,23 @@ class PolicyGate(Gate):
 
     def _find_row_minimum(self, samples: int) -> RowMinimum:
         # Private training draws batches of random size, whose rows the noise protects.
-        needed = 1 if self._registered.private else self._grant.min_rows(self._method)
+        needed = 1 if self._registered.private else self._grant.min_rows(self._request.method)
         return RowMinimum(needed, samples, self._registered.batch_size, self._welcome.local_steps)
 
     def _roll_back_or_stop(self, order: Order) -> None:
         """Allow earlier rounds once more if a person has approved that, or else stop the worker."""
+        # An evaluation names a version of the model, and round r starts from version r - 1.
         first_round = order.round + 1 if order.kind is OrderKind.EVALUATE else order.round
+        # Each rollback has a higher number than the last, so that no approval serves twice.
         rollbacks = max(order.rollbacks or 0, self._counts.rollbacks + 1)
-        if self._options.approve_rollback != f"{rollbacks}:{first_round}":
+        if self._options.approve_rollback != rollback_approval(rollbacks, first_round):
             self._log("refused", problem=f"a second request to {order.kind} in round {order.round}")
             raise WorkerExitError(needs_rollback(rollbacks, first_round))
         self._counts.roll_back(first_round, rollbacks)
 
     def _charge_evaluation(self, order: Order) -> Order:
         """Charge the evaluation of the model that a training starts from, or else leave it out."""
-        evaluation = self._ticket._replace(number=order.round - 1)
+        evaluation = self._request.ticket._replace(number=order.round - 1)
         if not self._counts.allows(OrderKind.EVALUATE, evaluation):
             return order.model_copy(update={"evaluate": False})
         self._counts.latest[OrderKind.EVALUATE] = evaluation
@@ -310,7 +353,7 @@ class PolicyGate(Gate):
 
     def _is_first_final_model(self) -> bool:
         # All orders to finish have the same number, so none replaces the ticket of the first.
-        return self._ticket == self._counts.latest[OrderKind.FINISH]
+        return self._request.ticket == self._counts.latest[OrderKind.FINISH]
 
     def _has_answered(self, kind: OrderKind) -> bool:
         return self._record.recall(kind, self._answer_key) is not None
@@ -322,13 +365,13 @@ class PolicyGate(Gate):
         """
         # Attempts are limited, because even a canceled one can show by its duration whether the
         # task fails on a chosen model.
-        has_attempts_left = self._counts.baselines.count(self._ticket.number) < MAX_FAILURES
+        has_attempts_left = self._counts.baselines.count(self._request.ticket.number) < MAX_FAILURES
         if (
             self._is_first_final_model()
             and has_attempts_left
             and not self._has_answered(order.kind)
         ):
-            self._counts.baselines.append(self._ticket.number)
+            self._counts.baselines.append(self._request.ticket.number)
             return order
         why = "the policy allows one comparison for its number of rounds"
         log_event("baseline_skipped", at="warning", why=why)
@@ -343,7 +386,7 @@ class PolicyGate(Gate):
         """
         samples = self._registered.samples, self._registered.eval_samples
         code = self._policy.approved.code_sha256
-        return json.dumps([self._ticket, self._counts.rollbacks, code, samples])
+        return json.dumps([self._request.ticket, self._counts.rollbacks, code, samples])
 
     # -- answers -----------------------------------------------------------------------------------
 
@@ -354,16 +397,18 @@ class PolicyGate(Gate):
 
     def as_reported(self, report: UpdateReport) -> UpdateReport:
         """Use the registered count, since the task's own could depend on the model."""
-        samples = self._count(self._method, report.samples)
+        samples = self._public_count(self._request.method, report.samples)
         return _with_rounded_fraction(report).model_copy(update={"samples": samples})
 
-    def _count(self, method: str, samples: int) -> int:
-        """Return the sample count that leaves the site in place of the task's."""
-        if method == _EVALUATION and not self._registered.eval_samples_unknown:
-            return self._registered.eval_samples
-        if method != _EVALUATION and not self._registered.samples_unknown:
-            return self._registered.samples
-        # Masks do not hide the count, so the first one stands for all later ones.
+    def _public_count(self, method: str, samples: int) -> int:
+        """Return the count that leaves the site in place of the one that a method reports."""
+        registered = self._registered
+        if method == _EVALUATION and not registered.eval_samples_unknown:
+            return registered.eval_samples
+        if method != _EVALUATION and not registered.samples_unknown:
+            return registered.samples
+        # The task learns its count only by working. Masks do not hide the count, so with them, the
+        # first one stands for all later ones.
         if self._protection.hides_metrics:
             return self._counts.samples.setdefault(method, self.rounded(max(samples, 1)))
         return self.rounded(samples)
@@ -410,15 +455,21 @@ class PolicyGate(Gate):
         Return the reason for declining that the coordinator gets, or an empty string.
         """
         report = answer.report
-        has_trained = bool(self._method) and not report.declined
-        if has_trained:
-            self._refuse(self._policy.limits.check_reply(self._method, _data_bytes(answer.weights)))
+        # 1. An update has to be small enough, and to rest on enough data.
+        has_update = self._request.is_training and not report.declined
+        if has_update:
+            reply_bytes = _data_bytes(answer.weights)
+            self._refuse(self._policy.limits.check_reply(self._request.method, reply_bytes))
             problem = self._check_samples(report.samples) or self._check_rows(order, answer)
             if problem:
                 log_event("declined", at="warning", round=order.round, reason=problem)
                 self._count_failure(problem)
                 return REFUSED
-        failure = report.rejection or (report.declined if is_permanently_declined(report) else "")
+
+        # 2. The task has failed if its update is invalid, or if it has refused the request.
+        failure = report.rejection
+        if not failure and is_permanently_declined(report):
+            failure = report.declined
         if failure:
             self._count_failure(failure)
         return report.declined
@@ -431,19 +482,23 @@ class PolicyGate(Gate):
 
     def _check_samples(self, samples: int) -> str:
         """Return why a reply with this many samples may not leave, or an empty string."""
-        shortage = self._describe_shortage(self._method, samples)
+        method = self._request.method
+        shortage = self._describe_shortage(method, samples)
         if shortage:
             return shortage
-        # A fixed count leaves in place of the task's. Only plain training tolerates a difference.
-        weight = self._count(self._method, samples)
-        if weight != self.rounded(samples):
-            if self._method != "train":  # the strategy relies on this weight
-                return (
-                    f"{self._method}() reported {count(samples, 'sample')} instead of {weight}; "
-                    "return other counts as arrays"
-                )
-            log_event("samples_replaced", at="warning", reported=samples, sent=weight)
-        return ""
+        sent = self._public_count(method, samples)
+        if sent == self.rounded(samples):
+            return ""
+
+        # Another count will leave than the task has reported. That only changes the weight of a
+        # plain update, but a strategy may compute with the count that its own method reports.
+        if method == "train":
+            log_event("samples_replaced", at="warning", reported=samples, sent=sent)
+            return ""
+        return (
+            f"{method}() reported {count(samples, 'sample')} instead of {sent}; return other "
+            "counts as arrays"
+        )
 
     def _check_rows(self, order: Order, answer: Contribution) -> str:
         """Return why the work that the task has done is too little, or an empty string."""
@@ -459,26 +514,31 @@ class PolicyGate(Gate):
     def _apply_thresholds(self, report: UpdateReport) -> UpdateReport:
         """Replace the task's counts, and remove the metrics of too few samples."""
         needed = self._grant.dataset.rules.min_count
-        changes: dict[str, Any] = {
-            "samples": self.as_reported(report).samples
-            if self._method
-            else self._registered.samples,
-            "eval_samples": self._count(_EVALUATION, report.eval_samples) if self._evaluates else 0,
-            "scores": tuple(
-                score.model_copy(update={"samples": self._count(_EVALUATION, score.samples)})
-                for score in report.scores
-                if score.samples >= needed
-            ),
-        }
-        if report.eval_samples < needed or not self._evaluates:
-            changes |= {"metrics": {}, "statistics": {}, "intervals": {}, "failed_metrics": ()}
-            if report.metrics or report.statistics:
-                log_event(
-                    "metrics_withheld",
-                    why=f"there are fewer than {needed} validation samples (minCount)",
-                )
+        request = self._request
+        changes: dict[str, Any] = {"samples": self._registered.samples, "eval_samples": 0}
+
+        # 1. The training.
+        if request.is_training:
+            changes["samples"] = self._public_count(request.method, report.samples)
         if report.samples < needed:
             changes |= {"train_loss": None, "train_metrics": {}, "train_failed_metrics": ()}
+
+        # 2. The evaluation of the global model.
+        if request.evaluates:
+            changes["eval_samples"] = self._public_count(_EVALUATION, report.eval_samples)
+        may_send_metrics = request.evaluates and report.eval_samples >= needed
+        if not may_send_metrics:
+            changes |= {"metrics": {}, "statistics": {}, "intervals": {}, "failed_metrics": ()}
+            if report.metrics or report.statistics:
+                why = f"there are fewer than {needed} validation samples (minCount)"
+                log_event("metrics_withheld", why=why)
+
+        # 3. The comparison with a baseline.
+        changes["scores"] = tuple(
+            score.model_copy(update={"samples": self._public_count(_EVALUATION, score.samples)})
+            for score in report.scores
+            if score.samples >= needed
+        )
         return report.model_copy(update=changes)
 
     def _check_failures(self) -> None:
@@ -496,11 +556,14 @@ class PolicyGate(Gate):
             )
 
     def _count_failure_if_changed(self, subject: str, value: object, problem: str) -> None:
-        """Count it as a failure if something that no mask hides differs from last time."""
+        """Remember a value that the organizer will see, and count a failure if it has changed."""
+        shown = self._counts.shown
         digest = _digest(value)
-        if self._counts.shown.setdefault(subject, digest) != digest:
-            self._check_failures()
-            self._counts.shown[subject] = digest
+        has_changed = subject in shown and shown[subject] != digest
+        if has_changed:
+            self._check_failures()  # first, so that a worker without failures left shows no more
+        shown[subject] = digest
+        if has_changed:
             self._count_failure(problem)
         self._record.save()
 
@@ -521,10 +584,11 @@ class PolicyGate(Gate):
         return hello
 
     def clear_progress(self, done: float) -> float:
-        """Report only that of a training, in tenths, because the exact fraction shows the number of
-        batches.
+        """Report the progress of a training in tenths, and no other progress.
+
+        The exact fraction would show the number of batches.
         """
-        return round(done, _FRACTION_DIGITS) if self._method else 0.0
+        return round(done, _FRACTION_DIGITS) if self._request.is_training else 0.0
 
     def clear_report(self, order: Order, answer: Contribution) -> UpdateReport:
         """Return the listed fields of a report, once the audit log has them on disk."""
@@ -552,9 +616,14 @@ class PolicyGate(Gate):
 
         Masks hide the values of the metrics, but not which of them there are.
         """
-        if report.sum is None or report.sum.offer is None or self._registered.private:
+        # A reply with an offer of keys is the one that names the metrics.
+        if report.sum is None or report.sum.offer is None:
             return
-        kind_of_reply = f"{self._method} {bool(report.eval_samples)}"
+        # A private task always sends the metrics that the job has declared.
+        if self._registered.private:
+            return
+        request = self._request
+        kind_of_reply = f"{request.is_training} {request.method} {bool(report.eval_samples)}"
         visible = [*report.sum.metric_weights, report.has_state]
         self._count_failure_if_changed(
             kind_of_reply, visible, "different metrics than before are missing or not finite"

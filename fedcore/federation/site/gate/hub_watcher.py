@@ -61,40 +61,59 @@ class WantedFile(NamedTuple):
     """Whether to ask every second, because the coordinator is about to exit."""
 
 
+class PollResult(NamedTuple):
+    """What has come of a poll."""
+
+    offers: tuple[ReceivedOffer, ...] | None
+    """None if it has failed."""
+    error: str = ""
+
+
 class HubWatcher(threading.Thread):
     """Polls a hub for the jobs of the site whose private key is in the file ``key``.
 
-    It calls ``wake`` from its thread when `answer`, `downloaded` or `has_reached` has changed.
+    The site's loop calls `update`, and reads `answer`, `downloaded` and `has_reached`. Whenever one
+    of those three has changed, the watcher calls ``wake`` from one of its threads.
     """
 
     def __init__(self, hub: HubAddress, key: Path, wake: Callable[[], None]) -> None:
         super().__init__(name="hub", daemon=True)
         self.hub = hub
-        self.answer: tuple[tuple[ReceivedOffer, ...] | None, str] = (None, "")
-        """(offers, "") after a successful poll, and (None, error) after a failed one."""
-        self.report = SiteReport()
-        self.wanted: Sequence[WantedFile] = ()
-        self.downloaded: deque[tuple[WantedFile, bytes | None]] = deque()
-        """Archives that nobody has checked yet. None stands for one that the server refuses to
-        give."""
-        self._refusals: Counter[tuple[str, str]] = Counter()
-        self._contested: dict[str, int] = {}
-        """`Offer.contested` by the UID of each job whose coordinator has had a report."""
-        self._offers_digest = ""
-        """The digest of the last offers; empty after a failed poll."""
-        self._news = threading.Event()
-        self._stopped = threading.Event()
         self._wake = wake
         self._site = key.stem
         self._key = hub.site_key or key
         self._ca_file = hub.ca_file
-        self._lock = threading.RLock()
-        """Guards `answer`, and keeps `update` and `stop` from missing a new client."""
+
+        # From the site's loop.
+        self.report = SiteReport()
+        self.wanted: Sequence[WantedFile] = ()
+        self._has_report = False
+        self._news = threading.Event()
+        """Set when there is a reason to poll at once."""
+        self._stopped = threading.Event()
+
+        # For the site's loop.
+        self.answer = PollResult(offers=None)
+        self.downloaded: deque[tuple[WantedFile, bytes | None]] = deque()
+        """Archives that nobody has checked yet. None stands for one that the server refuses to
+        give."""
+
+        # The polls of the hub.
         self._client = HttpClient(hub.url + HUB_PATH, self._ca_file)
+        self._offers_digest = ""
+        """The digest of the last offers; empty after a failed poll."""
+
+        # The calls to the coordinators of its jobs.
         self._job_clients: set[HttpClient] = set()
         self._callers: dict[str, threading.Thread] = {}
         """By namespace, the thread that calls its coordinators."""
-        self._has_report = False
+        self._refusals: Counter[tuple[str, str]] = Counter()
+        """By job and kind of file, how often in a row a download was refused."""
+        self._contested: dict[str, int] = {}
+        """`Offer.contested` by the UID of each job whose coordinator has had a report."""
+
+        self._lock = threading.RLock()
+        """Guards `answer`, and keeps `update` and `stop` from missing a new client."""
 
     def update(self, report: SiteReport, wanted: Sequence[WantedFile]) -> None:
         """Set what to report and to download, and poll at once if there is anything new."""
@@ -230,8 +249,9 @@ class HubWatcher(threading.Thread):
         with self._lock:
             if offers is not None:
                 offers = tuple(map(self._with_contested, offers))
-            if self.answer != (offers, error):
-                self.answer = (offers, error)
+            result = PollResult(offers, error)
+            if result != self.answer:
+                self.answer = result
                 self._wake()
 
     def _with_contested(self, offer: ReceivedOffer) -> ReceivedOffer:

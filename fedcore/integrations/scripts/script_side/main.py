@@ -22,7 +22,12 @@ from fedcore.integrations.scripts.messages import (
 from fedcore.integrations.scripts.project_copy import confine, explain_denial
 from fedcore.integrations.scripts.script_side import link, loop
 from fedcore.integrations.scripts.torchrun import reporting_refused_children
-from fedcore.tasks.errors import TaskRefusedError, TaskSetupError, describe_error
+from fedcore.tasks.errors import (
+    TaskRefusedError,
+    TaskSetupError,
+    describe_error,
+    is_out_of_device_memory,
+)
 from fedcore.tasks.seeds import SeedSecret, seeded
 
 
@@ -83,7 +88,9 @@ def _describe_failure(error: BaseException, job: ScriptJob) -> ScriptFailure:
         message += explain_denial(error, is_export=job.is_export)
     if isinstance(error, ModuleNotFoundError):
         return ScriptFailure(message, str(error), missing_module=error.name or "")
-    return ScriptFailure(message, str(error))
+    return ScriptFailure(
+        message, str(error), is_out_of_device_memory=is_out_of_device_memory(error)
+    )
 
 
 def _end_with_worker() -> None:

@@ -29,7 +29,7 @@ from fedcore.integrations.scripts.messages import (
     WaitingPlace,
 )
 from fedcore.integrations.scripts.torchrun import launcher_arguments, launcher_variables
-from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from fedcore.tasks.errors import OutOfMemoryError, TaskRefusedError, TaskSetupError
 from fedcore.tasks.stall_clock_reset import report_progress
 
 if TYPE_CHECKING:
@@ -240,6 +240,8 @@ def _rebuild_error(failure: ScriptFailure) -> TaskSetupError:
     # A site's trial looks among the causes for a module that has to be installed.
     if failure.missing_module is not None:
         error.__cause__ = ModuleNotFoundError(failure.detail, name=failure.missing_module)
+    if failure.is_out_of_device_memory:
+        error.__cause__ = OutOfMemoryError()
     return error
 
 
