@@ -90,7 +90,8 @@ app.add_typer(site.app, name="site")
 
 def main() -> None:
     """Run the command ``fedcore``."""
-    if os.environ.pop("FEDCORE_TETHER", ""):
+    # `unpack` replaces itself by another command, and leaves the tether to that.
+    if sys.argv[1:2] != ["unpack"] and os.environ.pop("FEDCORE_TETHER", ""):
         from fedcore.supervision.tether import tether_this_process
 
         tether_this_process()

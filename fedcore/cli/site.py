@@ -392,16 +392,6 @@ def trial(
     os._exit(exit_code)  # the task may have left threads behind
 
 
-@app.command(hidden=True)
-def tether(
-    command: Annotated[list[str], typer.Argument(help="Any program and its arguments.")],
-) -> None:
-    """Run a command that must not outlive fedcore site run."""
-    from fedcore.supervision.tether import run_tethered
-
-    raise typer.Exit(run_tethered(command))
-
-
 @_command("unit --key hospital-a.key > fedcore-site.service")
 def unit(
     *,

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Self
+from contextlib import suppress
+from typing import TYPE_CHECKING, Self, TypeVar
 
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+_Result = TypeVar("_Result")
 
 
 class WorkerExitError(Exception):
@@ -25,3 +31,17 @@ class EmptyClientError(WorkerExitError):
 
     This ends a worker, but only excludes a simulated client.
     """
+
+
+class TaskInterruptedError(Exception):
+    """A scheduler has taken away the process of the task, which is no failure.
+
+    The worker takes its order again, and goes on from the checkpoint as it would after a restart.
+    """
+
+
+def until_uninterrupted(call: Callable[[], _Result]) -> _Result:
+    """Repeat a call to the task that no coordinator would order again."""
+    while True:
+        with suppress(TaskInterruptedError):
+            return call()

@@ -66,6 +66,8 @@ class PublicCause(StrEnum):
     PARAMETER = "its task does not accept a parameter of the job"
     ROLES = "its task and the global model differ in which tensors are trained"
     SANDBOX = "it has no working sandbox for code"
+    LAUNCHER = "it cannot start the training on its cluster; its administrator has to fix that"
+    NO_PROGRESS = "its time on its cluster ends before it can save any work; its steward has to act"
     LINK = "its dataset has a link that confined code cannot follow"
     LIMIT = "the job's code has exceeded a limit of the site"
     GPU_MEMORY = "its GPU has run out of memory; the organizer has to use smaller batches or models"
@@ -94,6 +96,7 @@ _CAUSES_IN_THE_TASK = {
     PublicCause.STATE,
     PublicCause.LIMIT,
     PublicCause.GPU_MEMORY,
+    PublicCause.NO_PROGRESS,
 }
 
 

@@ -21,7 +21,7 @@ from fedcore.aggregation.tensors.roles import TensorRole
 from fedcore.aggregation.tensors.update import is_trained
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
-from fedcore.client.errors import EmptyClientError, WorkerExitError
+from fedcore.client.errors import EmptyClientError, TaskInterruptedError, WorkerExitError
 from fedcore.client.exit_status import (
     CREATING_TASK,
     ExitReason,
@@ -192,6 +192,14 @@ class TaskRunner:
         if not self._relays_weights:
             return None
         return allocate_in_file(size_bytes, self._model_buffer_file)
+
+    def await_process(self, order: Order, activity: Activity) -> None:
+        """Wait until a task that runs on another machine has a process, if an order needs one."""
+        needs_task = order.kind is not OrderKind.FINISH or "finish" in self._methods
+        wait = getattr(self._task, "fedcore_await_process", None)
+        if needs_task and wait is not None:
+            with self._user_code(CREATING_TASK):
+                wait(activity)
 
     # -- creating the task -------------------------------------------------------------------------
 
@@ -585,6 +593,8 @@ class TaskRunner:
             # Report after each call: one order may make many, for simulated clients, for a
             # baseline, or to evaluate and then train.
             report_progress()
+        except TaskInterruptedError:
+            raise
         except BaseException as error:
             raise WorkerExitError(explain_failure(action, error, self._parameters)) from error
 

@@ -109,7 +109,7 @@ class Dispatcher:
             case msg.LeaveJob():
                 self._leave(event, now)
             case msg.ReportSite():
-                self.sessions.note_site(event)
+                self.sessions.note_site(event, now)
             case msg.ModelCommitted():
                 self._on_model_committed(event)
             case msg.SumIsDurable():
@@ -406,9 +406,12 @@ class Dispatcher:
 
     def _note_sign_of_life(self, sign: msg.SignOfLife, now: float) -> None:
         worker = self.sessions.hear_from(sign.session, now)
-        if worker is not None and sign.is_transfer:
+        if worker is None:
+            return
+        # A new process that is queued has no order yet, so it sends no heartbeats.
+        if sign.is_transfer or self._state.queues.is_awaited(worker.index, now):
             self.training.extend_deadline(worker, now)
-            self._extend_stage(worker, now, is_transfer=True)
+            self._extend_stage(worker, now, is_transfer=sign.is_transfer)
 
     def _extend_stage(self, worker: Worker, now: float, *, is_transfer: bool) -> None:
         """Restart the default time limit of a stage outside the rounds, for a busy worker."""
@@ -424,7 +427,7 @@ class Dispatcher:
         longest_seconds = MAX_SECONDS
         if not is_transfer:
             longest_seconds = max(_BUSY_SECONDS, state.patience.usual_round_seconds(state.spec))
-        if now - state.entered_at < longest_seconds:
+        if now < state.queues.limit_of(worker.index, state.entered_at, longest_seconds):
             state.timer_started_at = now
 
     # -- uploads and reports -----------------------------------------------------------------------

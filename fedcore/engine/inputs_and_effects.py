@@ -186,6 +186,8 @@ class ReportSite:
     note: str = ""
     has_withdrawn: bool = False
     """Whether a person there has declined or paused the job, so that no round waits for it."""
+    is_queued: bool = False
+    """Whether its training waits in the queue of a cluster; see `fedcore.engine.queues`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -79,6 +79,8 @@ def find_missing(state: SharedState, dispatcher: Dispatcher) -> list[Missing]:
         elif index in exchange_reasons:
             busy[_without_plural(exchange_reasons[index])].append(name)
         elif (work := _describe_work(state, dispatcher, worker)) is not None:
+            if site is not None and state.queues.is_queued(index):
+                work = _quoted(dispatcher.sessions.site_reports[site.name].reason)
             busy[work].append(name)
 
     groups = [*absent.items(), *busy.items()]

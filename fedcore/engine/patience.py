@@ -77,10 +77,17 @@ class Patience:
         self.note_lost(index, now)
         self._losses[index].is_same_process = False
 
-    def note_loading(self, spec: Spec, worker: Worker, now: float) -> None:
+    def note_loading(
+        self, spec: Spec, worker: Worker, now: float, *, is_queued: bool = False
+    ) -> None:
         """Note a sign of life from a new process that is still loading its data."""
-        if self.is_in_time(spec, worker.index, now):
-            self._losses[worker.index].loading_until = worker.silence_deadline
+        if not self.is_in_time(spec, worker.index, now):
+            return
+        loss = self._losses[worker.index]
+        loss.loading_until = worker.silence_deadline
+        # A wait in the queue of a cluster uses up no patience.
+        if is_queued:
+            loss.at = worker.silence_deadline
 
     def note_live(self, worker: Worker) -> None:
         """Note that a worker can take orders."""

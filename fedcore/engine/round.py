@@ -48,6 +48,8 @@ class Participant:
     """When the order was last sent; None before that, and after a restart of the coordinator."""
     is_order_repeated: bool = False
     """Whether it may have had the order before, from this coordinator or the last one."""
+    was_queued: bool = False
+    """Whether ``trip_seconds`` may include a wait in the queue of a cluster."""
     done: float = 0.0
     """Fraction of the order that is done, as last reported."""
     rate: ProgressRate = field(default_factory=ProgressRate)

@@ -211,7 +211,8 @@ class Sessions:
         if was_lost:
             self._note_live(worker, "reconnect")
         if worker.preparing:
-            state.patience.note_loading(state.spec, worker, now)
+            is_queued = state.queues.is_awaited(worker.index, now)
+            state.patience.note_loading(state.spec, worker, now, is_queued=is_queued)
         state.rejoin.hear_from(worker)
         return worker
 
@@ -232,7 +233,7 @@ class Sessions:
         if worker.trains:
             self._state.patience.note_lost(worker.index, now)
 
-    def note_site(self, report: msg.ReportSite) -> None:
+    def note_site(self, report: msg.ReportSite, now: float) -> None:
         """Record what a site says, if that has changed."""
         previous = self.site_reports.get(report.site, msg.ReportSite(report.site, reason=""))
         if report != previous:
@@ -245,6 +246,21 @@ class Sessions:
             for index, site in sites_by_slot(self._state.spec).items()
             if site.name in self.site_reports and self.site_reports[site.name].has_withdrawn
         }
+        for index, site in sites_by_slot(self._state.spec).items():
+            if site.name == report.site:
+                self._note_queue(index, now, is_queued=report.is_queued)
+
+    def _note_queue(self, index: int, now: float, *, is_queued: bool) -> None:
+        """Keep a worker's time in a queue out of its pace, and out of the usual round."""
+        state = self._state
+        has_changed = state.queues.note(index, now, state.loss_grace_seconds, is_queued=is_queued)
+        current = state.open_round
+        if not has_changed or current is None:
+            return
+        state.patience.round_length.is_disturbed = True
+        current.idle_extension_seconds = 0.0
+        if index in current.participants:
+            current.participants[index].was_queued = True
 
     def apply_spec(self, old: Spec, now: float) -> None:
         """Remove the workers for which the changed spec no longer has a slot."""

@@ -54,16 +54,18 @@ class Startup:
         longest_wait = (
             quorum.timeout_seconds if quorum.grace_seconds is None else quorum.grace_seconds
         )
-        loaded_by = min(self._loading_until, self._quorum_since + longest_wait)
+        loaded_by = self._loading_until(self._quorum_since, longest_wait)
         begins_at = max(self._quorum_since + wait_seconds, loaded_by)
         return begins_at if self.deadline is None else min(begins_at, self.deadline)
 
-    @property
-    def _loading_until(self) -> float:
-        """When the last worker that is loading its training data will count as lost, if silent."""
-        workers = self._state.members.registered()
-        loading = [worker for worker in workers if worker.trains and worker.preparing]
-        return max((worker.silence_deadline for worker in loading), default=-math.inf)
+    def _loading_until(self, since: float, longest_wait: float) -> float:
+        """Return until when to wait for the workers that are loading their training data."""
+        deadlines = [-math.inf]
+        for worker in self._state.members.registered():
+            if worker.trains and worker.preparing:
+                limit = self._state.queues.limit_of(worker.index, since, longest_wait)
+                deadlines.append(min(worker.silence_deadline, limit))
+        return max(deadlines)
 
     @property
     def _is_ready(self) -> bool:

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.membership import Members, silence_seconds
 from fedcore.engine.patience import Patience
+from fedcore.engine.queues import Queues
 from fedcore.engine.quorum import QuorumState
 from fedcore.engine.rejoin import Rejoin
 from fedcore.engine.repeated_failures import Failures
@@ -151,6 +152,7 @@ class SharedState:
         self.trips = RoundTripTimer()
         self.quorum = QuorumState()
         self.patience = Patience()
+        self.queues = Queues()
         self.rejoin = Rejoin(until=now, latest=now)
         self.timer_started_at: float | None = None
         """When the time limit of the current stage started; None if it has none."""

@@ -223,6 +223,8 @@ class TrainingRounds:
         number = self._round.number
         checkpoint = Mark(number, min(max(0.0, saved), participant.done))
         patience.note_progress(worker.index, Mark(number, participant.done), checkpoint)
+        if participant.was_queued or self._state.queues.is_queued(worker.index):
+            return  # its time so far says nothing about a round
         began_at = self._round.opened_at if participant.sent_at is None else participant.sent_at
         expected_seconds = participant.rate.seconds_for_all
         patience.round_length.note_progress(worker.index, now - began_at, expected_seconds)
@@ -247,7 +249,7 @@ class TrainingRounds:
     def extend_deadline(self, worker: Worker, now: float) -> None:
         """Restart the round's time limit, if it is about to cut off this busy worker."""
         state = self._state
-        if state.round_open and self._may_extend(now) and self._needs_extension(worker):
+        if state.round_open and self._may_extend(now) and self._needs_extension(worker, now):
             self._restart_timer(now)
 
     def _may_extend(self, now: float) -> bool:
@@ -266,7 +268,7 @@ class TrainingRounds:
         self._round.idle_extension_seconds += added_seconds
         state.timer_started_at = now
 
-    def _needs_extension(self, worker: Worker) -> bool:
+    def _needs_extension(self, worker: Worker, now: float) -> bool:
         """Return whether the round's time limit starts again for a worker that is busy.
 
         No default suits every epoch. If the training hangs, the worker's watchdog restarts it.
@@ -276,7 +278,10 @@ class TrainingRounds:
         # A task that has hung may well hang again.
         if worker.index in current.stalled:
             return False
-        if current.idle_extension_seconds > _MAX_EXTENSION_SECONDS:
+        if state.queues.is_queued(worker.index):
+            if not state.queues.is_awaited(worker.index, now):
+                return False
+        elif current.idle_extension_seconds > _MAX_EXTENSION_SECONDS:
             return False
         # Without a quorum, the round needs every worker that trains.
         if current.quorum_at is None:

@@ -17,6 +17,7 @@ from fedcore._util.process.log import log_event
 from fedcore._util.text import one_line
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.federation.final_model import FinalModel
+from fedcore.federation.offers import IN_QUEUE
 from fedcore.federation.site_endpoint import SiteCaller, SiteEndpoint
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.events import (
@@ -247,7 +248,11 @@ class SiteApi(SiteEndpoint):
         log_event("site", name=site, version=report.version, refuses=reason or None)
         # A hub keeps the notes itself, because all users of its machine can read our progress.
         note = self._entry(report.notes) if self._promises_results else ""
-        self._runtime.handle(msg.ReportSite(site, reason, note, has_withdrawn=state in _WITHDRAWN))
+        self._runtime.handle(
+            msg.ReportSite(
+                site, reason, note, has_withdrawn=state in _WITHDRAWN, is_queued=reason == IN_QUEUE
+            )
+        )
         if state == "ready":
             ready = SiteReady(
                 site=site, fedcore=one_line(report.version), data=self._entry(report.data)

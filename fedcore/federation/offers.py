@@ -58,6 +58,8 @@ QUEUED = "Queued"
 worker."""
 DELIVERING = "Delivering"
 """`Offer.phase` of a job that has succeeded, for a site that still lacks its final model."""
+IN_QUEUE = "it is queued on its cluster, and goes on by itself when its turn comes"
+"""The reason that a site reports while its training waits for an allocation."""
 SiteState: TypeAlias = Literal["waiting", "ready", "paused", "declined", "refused", "done"]
 """What a site tells the hub about a job. ``waiting`` covers its trial too, whatever the outcome. A
 steward declines, and a policy refuses. ``done`` means that the job has ended, and that the site

@@ -17,7 +17,7 @@ from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout,
 from fedcore.aggregation.tensors.weights_file import encode_header
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Iterator, Mapping
 
     from pydantic import BaseModel
 
@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 ArrayGroups: TypeAlias = "Mapping[str, Weights]"
 """Arrays of any shape by group, such as ``weights`` or ``state``, and by name."""
+
+Reader: TypeAlias = "Callable[[memoryview], int]"
+"""Fills a buffer as far as it can, and returns the number of bytes; 0 at the end."""
 
 MAX_JSON_BYTES = 2**23
 _BUFFER_BYTES = 2**21
@@ -41,6 +44,15 @@ def send(connection: socket.socket, message: BaseModel, groups: ArrayGroups) -> 
     OSError
         The peer has gone.
     """
+    pieces = encode(message, groups)
+    if any(groups.values()):
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
+    for piece in pieces:
+        connection.sendall(piece)
+
+
+def encode(message: BaseModel, groups: ArrayGroups) -> Iterator[bytes | memoryview]:
+    """Yield the bytes of a message in pieces: all but the arrays, and then one for each array."""
     text = message.model_dump_json().encode()
     head = len(text).to_bytes(PREFIX_BYTES, "little") + text
     arrays = {
@@ -49,13 +61,12 @@ def send(connection: socket.socket, message: BaseModel, groups: ArrayGroups) -> 
         for name, array in members.items()
     }
     if not arrays:
-        connection.sendall(head + bytes(PREFIX_BYTES))
+        yield head + bytes(PREFIX_BYTES)
         return
     layout, header = encode_header(arrays)
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
-    connection.sendall(head + header)
+    yield head + header
     for tensor in layout.tensors:
-        connection.sendall(_bytes_of(np.ascontiguousarray(arrays[tensor.name])))
+        yield _bytes_of(np.ascontiguousarray(arrays[tensor.name]))
 
 
 def receive(
@@ -76,18 +87,17 @@ def receive(
     OSError
         The peer has gone.
     """
-    text_bytes = int.from_bytes(_read(connection, PREFIX_BYTES), "little")
-    if text_bytes > max_json_bytes:
-        raise ValueError("the message is too long")
-    text = _read(connection, text_bytes)
+    return decode(_reader(connection), max_bytes, reusable, max_json_bytes)
 
+
+def decode(
+    read: Reader, max_bytes: float, reusable: Weights, max_json_bytes: float = MAX_JSON_BYTES
+) -> tuple[bytearray, ArrayGroups]:
+    """Do what `receive` does, with another source than a socket."""
+    text, _, layout = _read_head(read, max_bytes, max_json_bytes)
     groups: dict[str, Weights] = defaultdict(dict)
-    prefix = _read(connection, PREFIX_BYTES)
-    if not any(prefix):
+    if layout is None:
         return text, groups
-    layout = Layout.from_header(prefix + _read(connection, header_size(prefix) - PREFIX_BYTES))
-    if layout.data_bytes > max_bytes:
-        raise ValueError("its arrays are too large for sandbox.memoryGigabytes")
 
     # The header lists the arrays in the sender's order, but their bytes come sorted by dtype.
     arrays = {}
@@ -96,8 +106,44 @@ def receive(
         candidate = reusable.get(name) if group == "weights" else None
         arrays[key] = groups[group][name] = _allocate(layout.tensor(key), candidate)
     for tensor in layout.tensors:
-        _fill(connection, _bytes_of(arrays[tensor.name]))
+        _fill(read, _bytes_of(arrays[tensor.name]))
     return text, groups
+
+
+def read_pieces(connection: socket.socket, max_bytes: float) -> Iterator[bytes | memoryview]:
+    """Yield the bytes of the next message, each piece of which is valid until the next.
+
+    Raises what `receive` does.
+    """
+    read = _reader(connection)
+    text, header, layout = _read_head(read, max_bytes, MAX_JSON_BYTES)
+    yield len(text).to_bytes(PREFIX_BYTES, "little") + text + header
+    remaining = 0 if layout is None else layout.data_bytes
+    buffer = memoryview(bytearray(min(remaining, _BUFFER_BYTES)))
+    while remaining:
+        piece = buffer[:remaining]
+        _fill(read, piece)
+        yield piece
+        remaining -= len(piece)
+
+
+def _read_head(
+    read: Reader, max_bytes: float, max_json_bytes: float
+) -> tuple[bytearray, bytearray, Layout | None]:
+    """Return a message's JSON, the header of its arrays, and their layout if there are any."""
+    text_bytes = int.from_bytes(_read(read, PREFIX_BYTES), "little")
+    if text_bytes > max_json_bytes:
+        raise ValueError("the message is too long")
+    text = _read(read, text_bytes)
+
+    prefix = _read(read, PREFIX_BYTES)
+    if not any(prefix):
+        return text, prefix, None
+    header = prefix + _read(read, header_size(prefix) - PREFIX_BYTES)
+    layout = Layout.from_header(header)
+    if layout.data_bytes > max_bytes:
+        raise ValueError("its arrays are too large for sandbox.memoryGigabytes")
+    return text, header, layout
 
 
 def _allocate(tensor: Tensor, candidate: Array | None) -> Array:
@@ -115,15 +161,19 @@ def _bytes_of(array: Array) -> memoryview:
     return array.reshape(-1).view(np.uint8).data
 
 
-def _read(connection: socket.socket, size: int) -> bytearray:
+def _reader(connection: socket.socket) -> Reader:
+    return lambda target: connection.recv_into(target, 0, socket.MSG_WAITALL)
+
+
+def _read(read: Reader, size: int) -> bytearray:
     buffer = bytearray(size)
-    _fill(connection, memoryview(buffer))
+    _fill(read, memoryview(buffer))
     return buffer
 
 
-def _fill(connection: socket.socket, target: memoryview) -> None:
+def _fill(read: Reader, target: memoryview) -> None:
     while target.nbytes:
-        received = connection.recv_into(target, 0, socket.MSG_WAITALL)
+        received = read(target)
         if not received:
             raise ConnectionResetError("the peer closed the connection")
         target = target[received:]

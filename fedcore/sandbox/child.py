@@ -162,6 +162,7 @@ class TaskServer:
                 answer, arrays = getattr(self, f"_{call.method}")(arrays, **call.arguments)
             if isinstance(self._task, ScriptTask):
                 answer.notes = self._task.fedcore_notes
+                answer.is_paused = self._task.is_paused
                 answer.opacus_steps, answer.opacus_epsilon = self._task.ledger.spent
             channel.send(self._connection, answer, arrays)
         except BaseException as error:  # noqa: BLE001 - user code

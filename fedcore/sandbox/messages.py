@@ -95,6 +95,8 @@ class TaskAnswer(_ChildMessage):
 
     # A script.
     notes: ScriptNotes = NO_NOTES
+    is_paused: bool = False
+    """Whether it waits in `fedcore.sync`, so that no other process can end its epoch."""
     opacus_steps: list[tuple[_Amount, _Amount, _Count]] = Field([], fail_fast=True)
     opacus_epsilon: _Amount = 0.0
 

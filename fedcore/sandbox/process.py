@@ -10,23 +10,30 @@ import sys
 import threading
 import time
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING
+from pathlib import Path  # noqa: TC003 - pydantic reads the annotations at run time
+from typing import TYPE_CHECKING, Protocol
 
 import psutil
 
 from fedcore._util.files.guarded_path import GuardedPath
+from fedcore._util.files.strict_model import Model
 from fedcore._util.process.log import log_event
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
+from fedcore.sandbox import channel
 from fedcore.sandbox.bubblewrap import Confinement, clean_environment, find_sandbox_problem
 from fedcore.sandbox.keyrings import build_keyring_filter
 from fedcore.sandbox.limits import ResourceLimits
+from fedcore.sandbox.messages import MAX_TEXT_CHARS
+from fedcore.sandbox.settings import SandboxSettings  # noqa: TC001 - as above
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
-    from pathlib import Path
 
-    from fedcore.sandbox.settings import SandboxSettings
+    from pydantic import BaseModel
+
+    from fedcore.aggregation.tensors.weights_file import Weights
+    from fedcore.sandbox.channel import ArrayGroups
 
 MAX_LOG_BYTES = 2**26
 _MAX_LINE_BYTES = 4096
@@ -37,11 +44,48 @@ _PAUSE_PER_CHECK_TIME = 10
 _EXIT_SECONDS = 5.0
 
 
+class ChildSetup(Model):
+    """What a child may see and use; see `Confinement`."""
+
+    settings: SandboxSettings
+    readable: tuple[Path, ...] = ()
+    writable: tuple[Path, ...] = ()
+    hidden: tuple[Path, ...] = ()
+    models: tuple[str, ...] = ()
+
+
+class Child(Protocol):
+    """What a worker needs of its child, wherever that runs. `TaskProcess` describes the methods."""
+
+    def send(self, message: BaseModel, groups: ArrayGroups) -> None: ...  # noqa: D102
+    def receive(self, reusable: Weights) -> tuple[bytearray, ArrayGroups]: ...  # noqa: D102
+    def expect_progress(self) -> None: ...  # noqa: D102
+    def allow_rest(self) -> None: ...  # noqa: D102
+    def kill(self) -> None: ...  # noqa: D102
+    def close(self) -> None: ...  # noqa: D102
+
+
+class OutputLog:
+    """Quotes each line of a child in the worker's log, so that none can pass for its own."""
+
+    def __init__(self) -> None:
+        self._room = MAX_LOG_BYTES
+
+    def write(self, line: str) -> None:
+        """Log a line, unless the child has printed too much."""
+        if self._room <= 0:
+            return
+        log_event("code", at="error", said=line)
+        self._room -= len(line) + _LINE_OVERHEAD_BYTES
+        if self._room <= 0:
+            log_event("code_output_dropped", at="warning", after_bytes=MAX_LOG_BYTES)
+
+
 class TaskProcess:
     """A new Python that runs `fedcore.sandbox.child`. It is not forked, so it has no key in memory.
 
-    The child is killed when the thread that has created it ends. See `Confinement` for the
-    parameters; the content of ``private_folder`` is deleted.
+    The child is killed when the thread that has created it ends. The content of
+    ``private_folder`` is deleted. ``log_line`` gets the child's output in place of an `OutputLog`.
 
     Raises
     ------
@@ -51,13 +95,11 @@ class TaskProcess:
 
     def __init__(
         self,
-        settings: SandboxSettings,
+        setup: ChildSetup,
         private_folder: Path,
-        readable: Sequence[Path],
-        writable: Sequence[Path],
-        hidden: Sequence[Path],
-        models: Sequence[str],
+        log_line: Callable[[str], None] | None = None,
     ) -> None:
+        settings = setup.settings
         problem = find_sandbox_problem(settings)
         if problem:
             raise WorkerExitError.invalid(problem, PublicCause.SANDBOX)
@@ -66,10 +108,11 @@ class TaskProcess:
         self._private_folder = GuardedPath(private_folder.parent) / private_folder.name
         self._private_folder.discard()
         private_folder.mkdir(mode=0o700, parents=True)
-        self.limits = ResourceLimits(settings, [*writable, private_folder])
+        self.limits = ResourceLimits(settings, [*setup.writable, private_folder])
+        self.memory_bytes = self.limits.memory_bytes
         self._excess = self.limits.check_disk([])
         if self._excess:
-            raise self._blame_limit()
+            raise blame_limit(self._excess)
 
         self.connection, child_end = socket.socketpair()
         command = [sys.executable, "-Pum", "fedcore.sandbox.child", str(child_end.fileno())]
@@ -81,9 +124,14 @@ class TaskProcess:
             filter_path.write_bytes(build_keyring_filter())
             filter_file = inherited.enter_context(filter_path.open("rb"))
             descriptors.append(filter_file.fileno())
-            shared_bytes = self.limits.memory_bytes // 4
             view = Confinement(
-                settings, private_folder, readable, writable, hidden, shared_bytes, models
+                settings,
+                private_folder,
+                setup.readable,
+                setup.writable,
+                setup.hidden,
+                shared_memory_bytes=self.memory_bytes // 4,
+                models=setup.models,
             )
             command = view.wrap(command, ["--seccomp", str(filter_file.fileno())])
             environment = clean_environment()
@@ -103,11 +151,30 @@ class TaskProcess:
         self._stall_seconds = settings.stall_seconds
         self._deadline = math.inf
         self._closed = threading.Event()
+        self._log_line = log_line or OutputLog().write
         self._logger = threading.Thread(target=self._log_output, daemon=True)
         self._logger.start()
         # Each check has a thread, so that a slow one cannot delay the others.
         for check in self._check_progress, self.limits.check_memory, self.limits.check_disk:
             threading.Thread(target=self._watch, args=[check], daemon=True).start()
+
+    def send(self, message: BaseModel, groups: ArrayGroups) -> None:
+        """Send a message with its arrays. Raise `WorkerExitError` if the child has ended."""
+        try:
+            channel.send(self.connection, message, groups)
+        except OSError:
+            raise self.explain_end() from None
+
+    def receive(self, reusable: Weights) -> tuple[bytearray, ArrayGroups]:
+        """Return the child's next message, as `fedcore.sandbox.channel.receive` does.
+
+        Raise `WorkerExitError` if the child has ended.
+        """
+        try:
+            # A child cannot have computed more than fits in its memory.
+            return channel.receive(self.connection, self.memory_bytes, reusable)
+        except OSError:
+            raise self.explain_end() from None
 
     def expect_progress(self) -> None:
         """Start or restart the clock of ``sandbox.stallSeconds``."""
@@ -121,13 +188,13 @@ class TaskProcess:
         """Close a child that no longer answers, and return the worker's error."""
         self.close()
         if self._excess:
-            return self._blame_limit()
+            return blame_limit(self._excess)
         message = f"the job's code ended with exit code {self._process.returncode}"
         return WorkerExitError(ExitStatus(ExitReason.CRASHED, message))
 
     def close(self) -> None:
         """Give the child a moment to exit, and then kill it with all that it has started."""
-        self._hang_up()
+        self.hang_up()
         with suppress(subprocess.TimeoutExpired):
             self._process.wait(_EXIT_SECONDS)
         self._closed.set()
@@ -142,10 +209,10 @@ class TaskProcess:
         for process in self._list_processes():
             with suppress(psutil.Error):
                 process.kill()
-        self._hang_up()
+        self.hang_up()
 
-    def _hang_up(self) -> None:
-        # Unlike closing, this wakes the thread that waits for an answer.
+    def hang_up(self) -> None:
+        """End the connection. Unlike closing, this wakes the thread that waits for an answer."""
         with suppress(OSError):
             self.connection.shutdown(socket.SHUT_RDWR)
 
@@ -169,26 +236,32 @@ class TaskProcess:
     def _check_progress(self, _processes: Sequence[psutil.Process]) -> str:
         # A process that an unconfined child has forked may keep the connection open.
         if self._process.poll() is not None:
-            self._hang_up()
+            self.hang_up()
         elif time.monotonic() > self._deadline:
-            return f"it made no progress for {self._stall_seconds:g} s (sandbox.stallSeconds)"
+            return describe_stall(self._stall_seconds)
         return ""
 
-    def _blame_limit(self) -> WorkerExitError:
-        message = f"{PublicCause.LIMIT}: {self._excess}"
-        return WorkerExitError(
-            ExitStatus(ExitReason.CRASHED, message, cause=PublicCause.LIMIT, specifics=self._excess)
-        )
-
     def _log_output(self) -> None:
-        """Quote each line of the child, so that none can pass for the worker's own."""
         assert self._process.stdout is not None
-        room = MAX_LOG_BYTES
         with self._process.stdout as output:
             while line := output.readline(_MAX_LINE_BYTES):
-                if room <= 0:
-                    continue
-                log_event("code", at="error", said=line.decode(errors="replace").rstrip())
-                room -= len(line) + _LINE_OVERHEAD_BYTES
-                if room <= 0:
-                    log_event("code_output_dropped", at="warning", after_bytes=MAX_LOG_BYTES)
+                self._log_line(line.decode(errors="replace").rstrip())
+
+
+def describe_stall(stall_seconds: float) -> str:
+    """Return how a child has exceeded ``sandbox.stallSeconds``."""
+    return f"it made no progress for {stall_seconds:g} s (sandbox.stallSeconds)"
+
+
+def blame_limit(excess: str) -> WorkerExitError:
+    """Return the worker's error for a child that has exceeded a limit in this way."""
+    message = f"{PublicCause.LIMIT}: {excess}"
+    return WorkerExitError(
+        ExitStatus(ExitReason.CRASHED, message, cause=PublicCause.LIMIT, specifics=excess)
+    )
+
+
+def reject_reply(problem: str) -> WorkerExitError:
+    """Return the worker's error for a child that has broken the protocol."""
+    message = "the job's code sent an invalid reply"
+    return WorkerExitError(ExitStatus(ExitReason.CRASHED, message, detail=problem[:MAX_TEXT_CHARS]))

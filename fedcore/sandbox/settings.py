@@ -1,9 +1,11 @@
-"""The ``sandbox`` section of a site's policy."""
+"""The sections ``sandbox`` and ``launcher`` of a site's policy."""
 
 from pathlib import Path
+from typing import Annotated
 
 from pydantic import Field
 
+from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.files.strict_model import Model
 
 
@@ -23,3 +25,34 @@ class SandboxSettings(Model):
     """Size of the files that one worker's code may keep. If unset, half of the available space."""
     stall_seconds: float = Field(3600.0, gt=0)
     """How long the code may go without progress, whatever the job's ``task.stallSeconds``."""
+
+
+class LauncherSettings(Model):
+    """How code from a hub is started on another machine (docs/guides/slurm.md)."""
+
+    command: tuple[Annotated[str, Field(min_length=1)], ...] = Field(min_length=1)
+    """What is put before the command of the training process, such as ``[srun, --gpus=1]``."""
+    folder: Path
+    """A folder that the site and that machine have at the same path."""
+    idle_seconds: float = Field(300.0, ge=1)
+    """How long the training process may be idle before its allocation is given back."""
+
+
+class Launcher(Model):
+    """`LauncherSettings`, for one job of one site."""
+
+    command: tuple[str, ...]
+    idle_seconds: float
+    site_dir: Path
+    """The site's state directory, which is not shared."""
+    shared_dir: Path
+    """The site's own part of the shared folder. It is laid out like the state directory."""
+    job_id: str = "check"
+
+    def create_shared_dir(self) -> None:
+        """Create the site's part of the shared folder for its user only, or raise OSError."""
+        self.shared_dir.mkdir(mode=0o700, exist_ok=True)
+
+    def mirror(self, path: GuardedPath) -> GuardedPath:
+        """Return the place in the shared folder for a path below the state directory."""
+        return GuardedPath(self.shared_dir, path.names)

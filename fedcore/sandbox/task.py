@@ -10,19 +10,15 @@ from __future__ import annotations
 import weakref
 from dataclasses import fields, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from fedcore.client.errors import WorkerExitError
-from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
+from fedcore.client.exit_status import ExitReason, ExitStatus
 from fedcore.client.task_profile import NO_NOTES
-from fedcore.integrations.scripts.opacus import StepLedger
 from fedcore.metrics.gain_interval import is_keeping_samples
 from fedcore.metrics.registry import SampleTerms
 from fedcore.metrics.statistic import MAX_TERMS, Statistic
-from fedcore.sandbox import channel
-from fedcore.sandbox.dataset_links import find_broken_link
 from fedcore.sandbox.messages import (
-    MAX_TEXT_CHARS,
     REPLY,
     TaskAnswer,
     TaskCall,
@@ -30,76 +26,23 @@ from fedcore.sandbox.messages import (
     TaskFailure,
     TaskProgress,
 )
-from fedcore.sandbox.process import TaskProcess
+from fedcore.sandbox.process import Child, reject_reply
 from fedcore.tasks.errors import DeclinedError
 from fedcore.tasks.seeds import export_seed
 from fedcore.tasks.stall_clock_reset import report_progress
-from fedcore.tasks.task import Evaluated, Task, Trained, Weights, Work
+from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from pathlib import Path
+    from collections.abc import Callable
 
     from fedcore.aggregation.tensors.weights_file import Array
+    from fedcore.integrations.scripts.opacus import StepLedger
     from fedcore.sandbox.channel import ArrayGroups
-    from fedcore.sandbox.settings import SandboxSettings
     from fedcore.tasks.context import Context
 
-_NO_WORK = Work(epochs=0, seed=0, round=0)
+NO_WORK = Work(epochs=0, seed=0, round=0)
 _ORDER_FIELDS = ("epochs", "steps", "seed", "round", "config")
 _PRIVATE_FIELDS = ("samples", "batch_size", "sampling_rate", "steps", "clip", "noise_multiplier")
-
-
-def start_task(
-    entrypoint: str,
-    settings: SandboxSettings,
-    hidden: Sequence[Path],
-    context: Context,
-    models: Sequence[str] = (),
-    *,
-    link_targets: Sequence[Path] = (),
-) -> Task:
-    """Start a child, and let it import the entrypoint and create the task.
-
-    The child can write to ``context.job_dir``, which therefore has to be a copy of the project.
-    Of the cached pretrained models, it sees those that ``models`` names. ``link_targets`` are the
-    parts of the dataset outside its folder; `WorkerExitError` is raised if it links to others.
-    """
-    assert context.job_dir is not None
-    project = context.job_dir.resolve()
-    # The worker keeps its own records beside the child's folder.
-    records = context.state_dir.resolve() / ".fedcore"
-    state_dir = records.with_name("task")
-    state_dir.mkdir(mode=0o700, exist_ok=True)
-    data = context.data_dir and context.data_dir.resolve()
-    # A table needs its format and its types. If the data is missing, the task will say so.
-    candidates = []
-    if data is not None:
-        names = [data.name, f"{data.name}.format.yaml", f".{data.name}.typed"]
-        candidates = [data.with_name(name) for name in names]
-    readable = [path for path in candidates if path.exists()]
-
-    # Data is added while a study runs, so its links are checked at each start.
-    if data is not None and settings.enabled:
-        own_paths = {data, *(path.resolve() for path in link_targets)}
-        hidden = [path for path in hidden if path.resolve() not in own_paths]
-        broken = find_broken_link(data, link_targets, settings.read, hidden)
-        if broken is not None:
-            cause = PublicCause.LINK
-            message = f"{cause}: {broken}"
-            status = ExitStatus(ExitReason.INVALID, message, cause=cause, specifics=str(broken))
-            raise WorkerExitError(status)
-        present = [path for path in link_targets if path.exists()]
-        settings = settings.model_copy(update={"read": (*settings.read, *present)})
-
-    ledger = StepLedger(records / "opacus.json")
-    process = TaskProcess(
-        settings, records / "sandbox", readable, [state_dir, project], hidden, models
-    )
-    # The dataset's secret belongs to all jobs, so the child has to make its own.
-    rules = context.dataset and replace(context.dataset, secret_file=state_dir / ".secret")
-    context = replace(context, job_dir=project, state_dir=state_dir, data_dir=data, dataset=rules)
-    return cast("Task", IsolatedTask(process, entrypoint, context, ledger))
 
 
 class _InitialWeights(Weights):
@@ -118,7 +61,7 @@ class IsolatedTask:
     """
 
     def __init__(
-        self, process: TaskProcess, entrypoint: str, context: Context, ledger: StepLedger
+        self, process: Child, entrypoint: str, context: Context, ledger: StepLedger
     ) -> None:
         self._process = process
         weakref.finalize(self, process.close)
@@ -229,17 +172,20 @@ class IsolatedTask:
     # -- the exchange ------------------------------------------------------------------------------
 
     def _call(
-        self, method: Any, groups: ArrayGroups, work: Work = _NO_WORK, **arguments: Any
+        self, method: Any, groups: ArrayGroups, work: Work = NO_WORK, **arguments: Any
     ) -> tuple[TaskAnswer, ArrayGroups]:
         """Send a call with the client state, and return the answer."""
         call = TaskCall(method=method, arguments=arguments, seed=export_seed())
-        reusable = groups["weights"] if method == "train" else {}
+        return self._exchange(call, {**groups, "state": self._state}, work)
+
+    def _exchange(
+        self, call: TaskCall, groups: ArrayGroups, work: Work
+    ) -> tuple[TaskAnswer, ArrayGroups]:
+        reusable = groups["weights"] if call.method == "train" else {}
         self._process.expect_progress()
         try:
-            channel.send(self._process.connection, call, {**groups, "state": self._state})
+            self._process.send(call, groups)
             reply, arrays = self._await_result(work, reusable)
-        except OSError:
-            raise self._process.explain_end() from None
         except ValueError as error:
             self._reject(str(error))
         self._process.allow_rest()
@@ -251,36 +197,36 @@ class IsolatedTask:
     def _await_result(
         self, work: Work, reusable: Weights
     ) -> tuple[TaskAnswer | TaskFailure, ArrayGroups]:
-        connection = self._process.connection
-        # A child cannot have computed more than fits in its memory.
-        max_bytes = self._process.limits.memory_bytes
         while True:
-            text, arrays = channel.receive(connection, max_bytes, reusable)
+            text, arrays = self._process.receive(reusable)
             reply = REPLY.validate_json(text)
             if not isinstance(reply, TaskProgress):
                 return reply, arrays
             if arrays:
                 raise ValueError("a progress report has arrays")
-            if reply.done is not None:
-                work.report(reply.done)
-            is_superseded = work.superseded()
-            if reply.has_advanced:
-                report_progress()
-                # Work that nobody needs must come to an end.
-                if not is_superseded:
-                    self._process.expect_progress()
-            demand = TaskDemand(superseded=is_superseded)
-            if reply.can_stop and work.time_is_up is not None:
-                demand.time_is_up = work.time_is_up()
-            if reply.offers_checkpoint:
-                demand.has_saved = work.checkpoints.offer(self._fetch_checkpoint)
-            channel.send(connection, demand, {})
+            self._process.send(self._decide(reply, work), {})
+
+    def _decide(self, progress: TaskProgress, work: Work) -> TaskDemand:
+        """Pass a report on to the work, and return what the child has to do."""
+        if progress.done is not None:
+            work.report(progress.done)
+        is_superseded = work.superseded()
+        if progress.has_advanced:
+            report_progress()
+            # Work that nobody needs must come to an end.
+            if not is_superseded:
+                self._process.expect_progress()
+        demand = TaskDemand(superseded=is_superseded)
+        if progress.can_stop and work.time_is_up is not None:
+            demand.time_is_up = work.time_is_up()
+        if progress.offers_checkpoint:
+            demand.has_saved = work.checkpoints.offer(self._fetch_checkpoint)
+        return demand
 
     def _fetch_checkpoint(self) -> Weights:
         """Ask the child for the state that it has offered: arrays of any shape and dtype."""
-        connection = self._process.connection
-        channel.send(connection, TaskDemand(superseded=False, wants_checkpoint=True), {})
-        text, arrays = channel.receive(connection, self._process.limits.memory_bytes, {})
+        self._process.send(TaskDemand(superseded=False, wants_checkpoint=True), {})
+        text, arrays = self._process.receive({})
         reply = REPLY.validate_json(text)
         if isinstance(reply, TaskFailure):
             _raise_failure(reply)
@@ -290,9 +236,7 @@ class IsolatedTask:
 
     def _reject(self, problem: str) -> NoReturn:
         self._process.kill()
-        message = "the job's code sent an invalid reply"
-        status = ExitStatus(ExitReason.CRASHED, message, detail=problem[:MAX_TEXT_CHARS])
-        raise WorkerExitError(status) from None
+        raise reject_reply(problem) from None
 
 
 def _read_statistic(name: str, text: str, arrays: ArrayGroups) -> Statistic:

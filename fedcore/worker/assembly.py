@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from fedcore._util.files.scratch import Buffer
     from fedcore.aggregation.tensors.weights_file import WeightsFile
+    from fedcore.client.activity import Activity
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.capabilities import Option
     from fedcore.protocol.messages import Order, UpdateReport, Welcome
@@ -48,6 +49,8 @@ class WorkerAssembly:
     them."""
     allocate_model: Callable[[int], Buffer | None] = lambda _size_bytes: None
     """See `TaskRunner.allocate_model`."""
+    await_process: Callable[[Order, Activity], None] = lambda _order, _activity: None
+    """See `TaskRunner.await_process`."""
 
 
 def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
@@ -168,6 +171,7 @@ def assemble(
         saved_work,
         options_in_effect(welcome, options),
         runner.allocate_model,
+        runner.await_process,
     )
 
 

@@ -18,6 +18,7 @@ from fedcore.worker import allowlist
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from threading import Event
 
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.client.activity import Abilities
@@ -43,8 +44,11 @@ class Gate:
     def read_policy(self) -> None:
         """Read the worker's policy, before the job's code is imported."""
 
-    def isolate_code(self) -> Callable[[Context], Task] | None:
-        """Return what creates the task in a child process, or None if the worker may import it."""
+    def isolate_code(self, stopping: Event) -> Callable[[Context], Task] | None:  # noqa: ARG002 - for the subclass
+        """Return what creates the task in a child process, or None if the worker may import it.
+
+        ``stopping`` ends any wait for that process.
+        """
         return None
 
     def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:

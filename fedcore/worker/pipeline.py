@@ -91,6 +91,7 @@ class OrderPipeline:
         self._saved_work = assembly.saved_work
         self._options_in_effect = assembly.options_in_effect
         self._allocate_model = assembly.allocate_model
+        self._await_process = assembly.await_process
         self._gate = gate
         self._session = session
         self._downloader = downloader
@@ -115,7 +116,7 @@ class OrderPipeline:
         ------
         WorkerExitError
             The order is to stop, it is refused, or the task has failed.
-        SessionLostError, ModelGoneError
+        SessionLostError, ModelGoneError, TaskInterruptedError
             The worker has to ask for its next order.
         """
         # 1. Check the order by itself.
@@ -287,6 +288,8 @@ class OrderPipeline:
         activity: Activity,
     ) -> Contribution | None:
         """Let the client carry out an order. Return None if its work was cut short."""
+        # This comes first, so that time in a scheduler's queue does not count as work.
+        self._await_process(order, activity)
         # Only the order to create the initial weights comes without a model.
         if model is None:
             return self._client.initialize(order)

@@ -12,7 +12,7 @@ from fedcore._util.process.memory import keep_freed_memory
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Abilities
-from fedcore.client.errors import WorkerExitError
+from fedcore.client.errors import TaskInterruptedError, WorkerExitError, until_uninterrupted
 from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus, after_stop
 from fedcore.client.transport.observer import Observer
 from fedcore.protocol.messages import OrderKind
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from fedcore.client.options import WorkerOptions
-    from fedcore.protocol.messages import Welcome
+    from fedcore.protocol.messages import UpdateReport, Welcome
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
     from fedcore.worker.assembly import WorkerAssembly
@@ -157,7 +157,7 @@ class WorkerLoop:
         keep_freed_memory()
         self._session.load_certificates()
         self._gate.read_policy()
-        create_task = self._gate.isolate_code() or import_entrypoint(self._options)
+        create_task = self._gate.isolate_code(self._stopping) or import_entrypoint(self._options)
         if self._options.finish_only:
             self._finish_late_and_exit(create_task)
 
@@ -238,6 +238,8 @@ class WorkerLoop:
             # Do not renew the session yet. The next request for an order uses the lost session, so
             # that a worker that was scaled away is told to stop instead of registering again.
             return
+        except TaskInterruptedError:
+            return  # the coordinator repeats the order, if it still needs the answer
         except ModelGoneError:
             # Pause for a random time, so that the workers do not all ask again at once.
             self._stopping.wait(SystemRandom().uniform(0, _MODEL_GONE_SECONDS))
@@ -254,7 +256,13 @@ class WorkerLoop:
         assembly = self._admit_job(create_task, delivery.welcome, nullcontext())
         model = WeightsFile(delivery.file)
         order, _ = self._gate.admit(delivery.order, model.body, None)
-        report = assembly.client.finish(order, model)
+
+        def finish() -> UpdateReport:
+            if self._stopping.is_set():
+                raise WorkerExitError(ASKED_TO_STOP)
+            return assembly.client.finish(order, model)
+
+        report = until_uninterrupted(finish)
         if report.declined:
             log_event("finish_failed", at="warning", reason=report.declined)
         raise WorkerExitError(after_stop(delivery.end_reason))

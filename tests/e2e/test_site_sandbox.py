@@ -41,7 +41,7 @@ _WORKER = f"""{_TASK}
 import json, pathlib, tempfile
 from fedcore.federation.site.policy import SitePolicy
 from fedcore.sandbox.bubblewrap import find_sandbox_problem
-from fedcore.sandbox.task import start_task
+from fedcore.sandbox.start import start_task
 from fedcore.tasks import Context
 
 policy = SitePolicy.read(pathlib.Path(os.environ["FEDCORE_POLICY"]))

@@ -70,6 +70,7 @@ SHARDS = [
     Group("faults", "slow long", "faults/ runs/ supervision/", f"{_TRAINING} {_PROCESSES}"),
     Group("jobs", "slow long", "jobs/ cli/ reporting/ shipping/ integrations/", _PROCESSES),
     Group("studies", "slow long", "analyses/ federation/ sandbox/"),
+    Group("slurm", "long", "slurm/", "fedcore/sandbox/ fedcore/federation/site/ fedcore/worker/"),
     Group("docs", "slow long", "docs/ examples/", "README.md fedcore/cli/"),
     Group(
         "tools",

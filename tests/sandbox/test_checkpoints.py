@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from fedcore.sandbox.settings import SandboxSettings
-from fedcore.sandbox.task import start_task
+from fedcore.sandbox.start import start_task
 from support.programs import program
 
 pytest.importorskip("torch")

@@ -5,7 +5,7 @@ import pytest
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import PublicCause
 from fedcore.sandbox.settings import SandboxSettings
-from fedcore.sandbox.task import start_task
+from fedcore.sandbox.start import start_task
 from fedcore.tasks import Context
 from support.programs import program
 

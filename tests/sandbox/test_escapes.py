@@ -6,7 +6,7 @@ from support.escapes import check_escapes
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
-_TASK = """
+TASK = """
 import numpy as np
 from escape_attempts import try_all
 from fedcore.tasks import Trained
@@ -43,7 +43,7 @@ for epoch in fedcore.epochs(1, model, samples=120):
 def test_a_task_gets_out_only_without_the_sandbox(tmp_path, enabled):
     # The site's files must stay hidden even inside a folder that code may read.
     sandbox = {"enabled": enabled, "read": [str(tmp_path)]}
-    check_escapes(tmp_path, {}, {"task.py": _TASK}, sandbox)
+    check_escapes(tmp_path, {}, {"task.py": TASK}, sandbox)
 
 
 @pytest.mark.parametrize("enabled", [True, False])

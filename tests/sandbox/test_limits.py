@@ -11,7 +11,7 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import PublicCause
 from fedcore.sandbox import limits, process
 from fedcore.sandbox.settings import SandboxSettings
-from fedcore.sandbox.task import start_task
+from fedcore.sandbox.start import start_task
 from fedcore.tasks import Context, Work
 from support.programs import program
 

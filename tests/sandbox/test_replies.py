@@ -9,7 +9,6 @@ from collections import Counter
 from dataclasses import fields
 from pathlib import Path
 from random import Random
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -22,6 +21,7 @@ from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.task_profile import ScriptNotes
 from fedcore.integrations.scripts.opacus import StepLedger
 from fedcore.sandbox.messages import REPLY, TaskAnswer, TaskFailure, TaskProgress
+from fedcore.sandbox.process import TaskProcess
 from fedcore.sandbox.task import IsolatedTask
 from tests.federation.site.organizer import Organizer
 from tests.reference.jobs import nest
@@ -42,7 +42,9 @@ VALUES = [
 class RecordedChild:
     """Has said everything in advance, so that thousands of children need no process."""
 
-    limits = SimpleNamespace(memory_bytes=2**20)
+    memory_bytes = 2**20
+    send = TaskProcess.send
+    receive = TaskProcess.receive
 
     def __init__(self, output):
         self.connection, self._child_end = socket.socketpair()

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import socket
+import sys
 import tempfile
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -52,12 +53,27 @@ import sys
 if "fedcore.cli.main" in sys.orig_argv:
     print("marker:start:run_in_worker", flush=True)
 """
+# A site deletes the log of a trial, so this one copies it first.
+_KEEPS_LOGS = """
+import shutil, sys
+from fedcore.cli.main import main
+from fedcore.federation.site.trials import Trials
+take_exit = Trials.take_exit
+def keep_log(trials, job_id, exited):
+    shutil.copy(f"site/trials/{job_id}/trial.log", ".")
+    take_exit(trials, job_id, exited)
+Trials.take_exit = keep_log
+sys.argv[0] = "fedcore"
+main()
+"""
 
 
-def check_escapes(folder, spec, files, sandbox, *, trial_moments=("import", "training")):
+def check_escapes(
+    folder, spec, files, sandbox, *, trial_moments=("import", "training"), launcher=None
+):
     """Assert that every attempt fails with a sandbox, and that every one succeeds without.
 
-    ``sandbox`` is that section of the site's policy.
+    ``sandbox`` and ``launcher`` are those sections of the site's policy.
     """
     is_confined = sandbox.get("enabled", True)
     if is_confined:
@@ -66,7 +82,7 @@ def check_escapes(folder, spec, files, sandbox, *, trial_moments=("import", "tra
     with ExitStack() as stack:
         stack.callback(_kill_orphans, home)
         federation = stack.enter_context(closing(WarmFederation(folder, ["clinic"])))
-        _configure_site(home, sandbox)
+        _configure_site(home, sandbox, launcher)
         targets = _listen(stack) | {
             "site": str(home),
             "audit": str(home / "site" / AUDIT),
@@ -83,13 +99,14 @@ def check_escapes(folder, spec, files, sandbox, *, trial_moments=("import", "tra
 
         # The empty entry stands for the working directory.
         federation.start(HUB)
-        federation.start("clinic", PYTHONPATH=os.environ.get("PYTHONPATH", "") + os.pathsep)
+        path = os.environ.get("PYTHONPATH", "") + os.pathsep
+        federation.start("clinic", program=(sys.executable, "-c", _KEEPS_LOGS), PYTHONPATH=path)
         federation.approve_at(["clinic"], job)
         assert federation.wait_for_end(job) == "Succeeded"
 
         achieved = _ALLOWED if is_confined else _ALLOWED + _FORBIDDEN
         for process, moments in ("trial", trial_moments), ("worker", ("import", "training")):
-            output = "".join(log.read_text() for log in home.glob(f"{process}*.log"))
+            output = "".join(log.read_text() for log in home.rglob(f"{process}*.log"))
             markers = set(re.findall(r"marker:(\w+):(\w+)", output))
             expected = {(moment, name) for moment in moments for name in achieved}
             assert markers == expected, f"{process}: {markers ^ expected}"
@@ -99,12 +116,10 @@ def check_escapes(folder, spec, files, sandbox, *, trial_moments=("import", "tra
             assert _find_orphans(home)
 
 
-def _configure_site(home, sandbox):
+def _configure_site(home, sandbox, launcher):
     policy = home / "site.yaml"
     (home / "other.csv").write_text("weight\n" + "70\n" * 120)
     add_dataset(policy, "other", home / "other.csv", {}, {})
-    # A site deletes the log of a trial, so this launcher gives each log a second name.
-    launcher = ["sh", "-c", 'ln -f "$(readlink /proc/$$/fd/1)" "$0" && exec "$@"', str(home)]
     settings = yaml.safe_load(policy.read_text()) | {"sandbox": sandbox, "launcher": launcher}
     policy.write_text(yaml.safe_dump(settings))
 

@@ -8,7 +8,7 @@ from fedcore.client.options import WorkerOptions
 from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol.messages import Base, Order, OrderKind, Welcome, WorkOrder
 from fedcore.sandbox.settings import SandboxSettings
-from fedcore.sandbox.task import start_task
+from fedcore.sandbox.start import start_task
 from fedcore.worker.entrypoint import import_entrypoint
 from support.programs import program
 

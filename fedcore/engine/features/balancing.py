@@ -203,5 +203,5 @@ def _measure(participant: Participant, content: ReportContent) -> Pace | None:
         return None
     # A worker need not report its time.
     train_seconds = max(content.seconds or trip_seconds, _MIN_SECONDS)
-    other_seconds = max(trip_seconds - train_seconds, 0.0)
+    other_seconds = 0.0 if participant.was_queued else max(trip_seconds - train_seconds, 0.0)
     return Pace(train_seconds / participant.fraction, other_seconds, content.whole_epochs)

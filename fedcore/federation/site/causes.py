@@ -9,6 +9,7 @@ from enum import StrEnum, auto
 from typing import Literal, NamedTuple, TypeAlias
 
 from fedcore.client.exit_status import PublicCause
+from fedcore.federation.offers import IN_QUEUE
 
 JobState: TypeAlias = Literal["waiting", "approved", "paused", "declined", "refused", "ended"]
 Step: TypeAlias = Literal["inspection", "archive", "review", "study", "approval", "trial", "repair"]
@@ -37,6 +38,7 @@ class CauseKind(StrEnum):
     NO_CODE = auto()
     CODE_NOT_ALLOWED = auto()
     NO_SANDBOX = auto()
+    NO_LAUNCHER = auto()
     NO_ARCHIVE = auto()
     BAD_ARCHIVE = auto()
     ENTRYPOINT_MISSING = auto()
@@ -64,6 +66,7 @@ class CauseKind(StrEnum):
     ROLLBACK = auto()
     FAILED_REQUESTS = auto()
     BUDGET_WASTED = auto()
+    NO_PROGRESS = auto()
     # The data.
     PREPARING = auto()
     TRYING = auto()
@@ -76,6 +79,8 @@ class CauseKind(StrEnum):
     # The machine.
     FAULT = auto()
     BUSY = auto()
+    QUEUED = auto()
+    TRIAL_QUEUED = auto()
 
 
 class _Meaning(NamedTuple):
@@ -120,6 +125,7 @@ _MEANINGS = {
         NO_HUB_CODE,
     ),
     CauseKind.NO_SANDBOX: _Meaning("refused", None, "{detail}", PublicCause.SANDBOX),
+    CauseKind.NO_LAUNCHER: _waits_for("repair", "{detail}", PublicCause.LAUNCHER),
     CauseKind.NO_ARCHIVE: _waits_for("archive", "its code has not arrived yet", _AWAITS_REVIEW),
     CauseKind.BAD_ARCHIVE: _openly("refused", "its code is refused: {public}", "archive"),
     CauseKind.ENTRYPOINT_MISSING: _openly(
@@ -205,6 +211,12 @@ _MEANINGS = {
         "several attempts at one round have each spent privacy budget, and {detail}",
         _IS_CHECKING,
     ),
+    CauseKind.NO_PROGRESS: _waits_for(
+        "approval",
+        "three allocations in a row have ended before any work was saved. Before you approve it "
+        "again, ask your administrator for a longer time limit in launcher.command",
+        PublicCause.NO_PROGRESS,
+    ),
     CauseKind.PREPARING: _waits_for("trial", "its data is being prepared", _IS_CHECKING),
     CauseKind.TRYING: _waits_for("trial", "its trial is running", _IS_CHECKING),
     CauseKind.BAD_DATA: _waits_for("repair", "{detail}", _IS_CHECKING),
@@ -224,10 +236,18 @@ _MEANINGS = {
     ),
     CauseKind.FAULT: _Meaning("paused", None, "{detail}", "{public}"),
     CauseKind.BUSY: _openly("approved", "it is waiting for the site's other jobs to end"),
+    CauseKind.QUEUED: _Meaning("approved", None, "it is queued ({detail})", IN_QUEUE),
+    CauseKind.TRIAL_QUEUED: _waits_for("trial", "its trial is queued ({detail})", IN_QUEUE),
 }
 
 
-_KNOWN_WITHOUT_THE_DATA = {CauseKind.PACKAGE_MISSING, CauseKind.FAILED_REQUESTS}
+_KNOWN_WITHOUT_THE_DATA = {
+    CauseKind.NO_LAUNCHER,
+    CauseKind.PACKAGE_MISSING,
+    CauseKind.TRIAL_QUEUED,
+    CauseKind.FAILED_REQUESTS,
+    CauseKind.NO_PROGRESS,
+}
 """Waits that no record can cause, or whose cause the organizer has seen already."""
 
 

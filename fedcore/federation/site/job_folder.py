@@ -60,6 +60,11 @@ def write_policy(
     Raises OSError.
     """
     folder.mkdir()
+    if policy.launcher is not None:
+        launcher = settings.locate_launcher(policy.launcher).model_copy(update={"job_id": job.id})
+        launcher.create_shared_dir()
+        approved = policy.approved.model_copy(update={"launcher": launcher})
+        policy = policy.model_copy(update={"approved": approved})
     [name] = policy.datasets
     dataset = _provide_files(folder, job, policy, settings)
     policy = policy.model_copy(update={"datasets": {name: dataset}})
@@ -99,21 +104,21 @@ def _provide_files(
         # The rule `columns` names the source's columns, but such a copy has a codebook's variables.
         if frozen.codebook is not None:
             files["columns"] = None
-        # Give the job its own copy if a launcher may hide the site's private folder, or if its code
-        # may write to its data.
-        if policy.launcher or job.source != "built-in":
-            _copy_folder(frozen.folder, folder / DATA, with_account=job.source == "built-in")
-            files["path"] = DATA / frozen.path.relative_to(frozen.folder)
+        # Code from a hub gets its own copy, because without a sandbox, it may write to its data.
+        if job.source == "hub":
+            copy = settings.locate_code(folder, policy) / DATA
+            _copy_folder(frozen.folder, copy)
+            files["path"] = Path(str(copy)) / frozen.path.relative_to(frozen.folder)
 
     return dataset.model_copy(update=files)
 
 
-def _copy_folder(source: Path, target: GuardedPath, *, with_account: bool = False) -> None:
-    """Replace ``target`` with a copy of frozen data. Its account counts the excluded rows."""
+def _copy_folder(source: Path, target: GuardedPath) -> None:
+    """Replace ``target`` with a copy of frozen data, without its account of the excluded rows."""
     target.discard()
     target.mkdir()
     for path in source.iterdir():
-        if path.name == ACCOUNT_FILE and not with_account:
+        if path.name == ACCOUNT_FILE:
             continue
         if path.is_dir():
             _copy_folder(path, target / path.name)

@@ -1,20 +1,18 @@
 """Start a site's workers and trials.
 
-Shipped code runs from a fresh copy of the approved archive, and all code through the policy's
-launcher. Without a launcher, built-in code starts from a warm process.
+Shipped code runs from a fresh copy of the approved archive. Built-in code starts from a warm
+process.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore.federation.warm_start import SITE_MODULES, warm_launcher
 from fedcore.supervision.monitor import ProcessMonitor
-from fedcore.supervision.processes import COMMAND
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -34,7 +32,6 @@ class SiteProcesses:
 
     @cached_property
     def _warm_launcher(self) -> Launcher:
-        # Only on demand: a site with a launcher must have no server that forks outside of it.
         return warm_launcher(SITE_MODULES)
 
     def close(self) -> None:
@@ -47,13 +44,13 @@ class SiteProcesses:
         name: str,
         arguments: Sequence[str],
         folder: GuardedPath,
-        launcher: Sequence[str],
+        code_folder: GuardedPath,
         *,
         tether: bool = False,
     ) -> None:
         """Start ``fedcore ARGUMENTS`` with its files in ``folder``, or raise OSError.
 
-        ``launcher`` is the policy's command prefix. ``tether`` makes the process end when the site
+        Shipped code is unpacked in ``code_folder``. ``tether`` makes the process end when the site
         does; a worker sees to that by itself.
         """
         termination = folder / f"{name}.end"
@@ -63,26 +60,9 @@ class SiteProcesses:
         if data := os.environ.get("FEDCORE_DATA"):
             variables["FEDCORE_DATA"] = str(Path(data).absolute())
         if job.source == "hub":
-            arguments = [*self._prepare_unpacking(job, folder, name), *arguments]
-
-        # `site tether` runs a command, and ends it with the site. A warm process is forked without
-        # such a wrapper, so it is told through a variable.
-        is_warm = job.source == "built-in" and not launcher
-        if launcher:
-            # It may drop the environment or have another Python, so pass the variables through
-            # `env`, and look up `fedcore` in the PATH.
-            settings = [
-                f"{key}={value}"
-                for key, value in {**variables, "FEDCORE_TERMINATION_FILE": termination}.items()
-            ]
-            arguments = ["site", "tether", "--", *launcher, "env", *settings, "fedcore", *arguments]
-            variables["PATH"] = (
-                f"{Path(sys.executable).parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"
-            )
-        elif tether and is_warm:
+            arguments = [*self._prepare_unpacking(job, folder, code_folder / name), *arguments]
+        if tether:
             variables["FEDCORE_TETHER"] = "1"
-        elif tether:
-            arguments = ["site", "tether", "--", *COMMAND, *arguments]
         self.monitor.start(
             name,
             arguments,
@@ -90,10 +70,12 @@ class SiteProcesses:
             log=folder / f"{name}.log",
             termination=termination,
             job=job.id,
-            launcher=self._warm_launcher if is_warm else None,
+            launcher=self._warm_launcher if job.source == "built-in" else None,
         )
 
-    def _prepare_unpacking(self, job: JobRecord, folder: GuardedPath, name: str) -> list[str]:
+    def _prepare_unpacking(
+        self, job: JobRecord, folder: GuardedPath, target: GuardedPath
+    ) -> list[str]:
         """Copy a job's archive into ``folder``, and return the arguments that unpack it.
 
         ``fedcore unpack`` verifies the digest, and then runs the arguments that follow.
@@ -101,5 +83,6 @@ class SiteProcesses:
         sha256 = job.offer.code_sha256
         parts = folder / "archive"
         parts.mkdir()
+        target.parent.mkdir()
         (parts / "part-0").write(self._store.archive(sha256).read_bytes())
-        return ["unpack", f"--parts={parts}", f"--sha256={sha256}", f"--into={folder / name}", "--"]
+        return ["unpack", f"--parts={parts}", f"--sha256={sha256}", f"--into={target}", "--"]

@@ -17,7 +17,7 @@ from fedcore._util.text import count
 from fedcore.client.options import check_public, check_url
 from fedcore.federation.site.policy_datasets import SiteDataset
 from fedcore.protocol.disclosure import DATASET_NAME
-from fedcore.sandbox.settings import SandboxSettings
+from fedcore.sandbox.settings import LauncherSettings, SandboxSettings
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -131,9 +131,8 @@ class SitePolicy(Model):
     """HTTP header in which an authenticating proxy names the console's user."""
     notify: _Command = ()
     """Command that is run when a steward is needed. It gets the message on standard input."""
-    launcher: _Command = ()
-    """Command that is put before that of each worker and trial, such as
-    ``[apptainer, exec, fedcore.sif]``."""
+    launcher: LauncherSettings | None = None
+    """How code from a hub is started on another machine. If unset, it runs on this one."""
     max_jobs: int | None = Field(None, ge=1)
     """Maximum number of jobs that run at once. If unset, there is no limit."""
     reveal: Reveal = Reveal()
@@ -226,8 +225,12 @@ def locate_policy(policy: _Policy, file: Path) -> _Policy:
         "devices": tuple(map(located, policy.sandbox.devices)),
     }
     sandbox = policy.sandbox.model_copy(update=shared)
+    launcher = policy.launcher
+    if launcher is not None:
+        launcher = launcher.model_copy(update={"folder": located(launcher.folder)})
     return policy.model_copy(
         update={
+            "launcher": launcher,
             "hubs": hubs,
             "datasets": datasets,
             "sandbox": sandbox,

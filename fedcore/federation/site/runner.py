@@ -39,6 +39,7 @@ from fedcore.federation.site.gate.hub_watcher import HubWatcher
 from fedcore.federation.site.inspection import Inspector
 from fedcore.federation.site.job_code import JobCode
 from fedcore.federation.site.job_folder import DATA, RECEIPT, store_results, write_report
+from fedcore.federation.site.launcher_check import LauncherCheck
 from fedcore.federation.site.launching import SiteProcesses
 from fedcore.federation.site.pauses import StorageFaults
 from fedcore.federation.site.preparation import check_table, prepare_data
@@ -47,6 +48,7 @@ from fedcore.federation.site.trials import TRIAL, Trials
 from fedcore.federation.site.workers import JobWorkers
 from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT
 from fedcore.sandbox.bubblewrap import find_sandbox_problem
+from fedcore.sandbox.launcher.records import AllocationWatch
 from fedcore.shipping.errors import ProjectError
 
 if TYPE_CHECKING:
@@ -59,6 +61,7 @@ if TYPE_CHECKING:
     from fedcore.federation.site.policy import HubAddress, SitePolicy
     from fedcore.federation.site.records import JobRecord, SiteRecord
     from fedcore.federation.site.settings import SiteSettings
+    from fedcore.sandbox.settings import Launcher
 
 _LOOK_SECONDS = 0.5
 """Interval between checks of the site's files. Hubs and processes wake the loop at once."""
@@ -138,6 +141,9 @@ class SiteRunner:
         self._processes.monitor.watch(self._wake_reader.fileno(), drain)
         self._workers: dict[str, JobWorkers] = {}
         self._trials = Trials(self._processes, self._shared / "trials", settings, self._emit)
+        settings.locate_code(self._shared / "trials", policy).discard()
+        self._launcher_check = LauncherCheck(self._wake)
+        self._allocations = AllocationWatch(settings.state_dir)
         self._inspector = Inspector(self._wake)
         self._preparation: Future[SiteEvent | PreparationFailed] | None = None
         self._decide()  # the console needs a state
@@ -158,6 +164,8 @@ class SiteRunner:
         for watcher in self._watchers.values():
             watcher.stop()
         self._processes.close()
+        self._launcher_check.close()
+        self._allocations.sweep(self._find_launcher())
         self._inspector.close()
         self._wake_writer.close()
         self._wake_reader.close()
@@ -183,6 +191,7 @@ class SiteRunner:
         try:
             self._sync_workers(plan)
             self._sync_trials(plan)
+            self._allocations.sweep_soon(self._find_launcher())
             if not is_stopping:
                 self._sync_hubs(plan)
                 self._sync_files(plan)
@@ -213,6 +222,7 @@ class SiteRunner:
     def _observe(self) -> SiteObservation:
         self._read_policy()
         self._probe_sandbox()
+        self._check_launcher()
         events = self._take_events()
 
         hub_problems = self._take_hub_answers()
@@ -239,6 +249,8 @@ class SiteRunner:
             job_problems=self._preparation_faults.reasons | worker_problems,
             unfinished=set(self._unfinished),
             sandbox_problem=self._sandbox_problem,
+            launcher_problem=self._launcher_check.problem,
+            queued=self._allocations.list_queued(),
         )
 
     def _take_hub_answers(self) -> dict[str, str]:
@@ -299,10 +311,19 @@ class SiteRunner:
         if policy is None or policy == self._probed_policy:
             return
         self._probed_policy = policy
-        # A launcher may run the code on another machine, where its trial finds out.
+        # With a launcher, `_check_launcher` tries it where the code runs.
         runs_code_here = policy.code_reviewers and not policy.launcher
         self._sandbox_problem = find_sandbox_problem(policy.sandbox) if runs_code_here else ""
         self._log_problem("sandbox_unusable", self._sandbox_problem)
+
+    def _find_launcher(self) -> Launcher | None:
+        if self._policy is None or self._policy.launcher is None:
+            return None
+        return self._settings.locate_launcher(self._policy.launcher)
+
+    def _check_launcher(self) -> None:
+        if self._policy is not None:
+            self._launcher_check.sync(self._find_launcher(), self._policy.sandbox)
 
     def _read_policy(self) -> None:
         """Read the policy if it has changed. While it is unusable, nothing is allowed."""
@@ -447,7 +468,7 @@ class SiteRunner:
         folder = self._shared / job.id
         if not folder.exists():
             return
-        (folder / DATA).discard()
+        (self._settings.locate_code(folder, self._policy) / DATA).discard()
         if not (folder / SITE_REPORT).exists():
             lines = read_audit(self._agent.audit, self._agent.state.find_audit_start(job))
             self._emit(ReportWritten(job.id, write_report(folder, job, lines)))

@@ -5,11 +5,16 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from fedcore.client.options import check_encrypted
 from fedcore.federation.site.gate.audit import AUDIT
 from fedcore.federation.site.policy import SitePolicy
 from fedcore.protocol.auth.keys import public_text, read_site_key
+from fedcore.sandbox.settings import Launcher, LauncherSettings
+
+if TYPE_CHECKING:
+    from fedcore._util.files.guarded_path import GuardedPath
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,9 +50,27 @@ class SiteSettings:
         policy = self.read_policy()
         paths = [self.key, self.policy, self.state_dir, policy.audit]
         paths += [hub.site_key for hub in policy.hubs]
+        if policy.launcher is not None:
+            paths.append(self.locate_launcher(policy.launcher).shared_dir)
         for dataset in policy.datasets.values():
             paths += [*dataset.paths, dataset.privacy.ledger if dataset.privacy else None]
         return tuple(path for path in paths if path is not None)
+
+    def locate_launcher(self, launcher: LauncherSettings) -> Launcher:
+        """Return the policy's launcher with this site's folders."""
+        return Launcher(
+            command=launcher.command,
+            idle_seconds=launcher.idle_seconds,
+            site_dir=self.state_dir,
+            # The site deletes what it finds there, so it has to be a folder of its own.
+            shared_dir=launcher.folder / f"fedcore-{self.site}",
+        )
+
+    def locate_code(self, folder: GuardedPath, policy: SitePolicy | None) -> GuardedPath:
+        """Return where a job with this folder has its project and its copy of the data."""
+        if policy is None or policy.launcher is None:
+            return folder
+        return self.locate_launcher(policy.launcher).mirror(folder)
 
     def read_policy(self) -> SitePolicy:
         """Return the policy with the default paths filled in, or raise ValueError."""

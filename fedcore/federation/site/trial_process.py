@@ -16,7 +16,7 @@ from fedcore._util.extras import EXTRAS
 from fedcore._util.files.sync import NO_SPACE
 from fedcore._util.text import count
 from fedcore.analyses.errors import DataRule, DataRuleError, DisclosureRiskError
-from fedcore.client.errors import WorkerExitError
+from fedcore.client.errors import WorkerExitError, until_uninterrupted
 from fedcore.client.exit_status import CREATING_TASK, EXIT_DISK_FULL, PublicCause
 from fedcore.client.options import WorkerOptions
 from fedcore.federation.offers import Offer
@@ -53,10 +53,9 @@ _ASK_ORGANIZER = (
     "values that it quotes."
 )
 _SANDBOX_REMEDIES = {
-    PublicCause.SANDBOX: (
-        "Send this error to your administrator. If the policy has a launcher, the sandbox has to "
-        "work inside it."
-    ),
+    PublicCause.SANDBOX: "Send this error to your administrator.",
+    PublicCause.LAUNCHER: "Send this error to your administrator.",
+    PublicCause.NO_PROGRESS: "Ask your administrator for a longer time limit in launcher.command.",
     PublicCause.LINK: (
         "The job would leave that data out. Ask your administrator to repair or remove the link. "
         "If its target belongs to the dataset, they can allow it with: fedcore site add-dataset "
@@ -221,7 +220,7 @@ class _SiteTrial:
         # 3. Train briefly, unless only the hub has the inputs.
         needs_hub = welcome.methods is not None or self._offer.initial_weights is not None
         if OrderKind.INIT in abilities.tasks and not needs_hub:
-            self._train(runner, welcome)
+            until_uninterrupted(lambda: self._train(runner, welcome))
 
     def _check_rows(self, samples: int, batch_size: int) -> Iterator[Finding]:
         """Yield a finding if the gate would refuse each round for using too few rows."""

@@ -80,7 +80,6 @@ class Trials:
                     self._processes.monitor.send(TRIAL, signal.SIGKILL, job_id)
             elif job_id not in planned or planned[job_id].subject != trial.planned.subject:
                 trial.canceled_at = now
-                # This lets a launcher end what it has started elsewhere.
                 self._processes.monitor.send(TRIAL, signal.SIGTERM, job_id)
 
         # `maxJobs` is a strict limit. The default one ignores slow trials, which could block all.
@@ -95,20 +94,20 @@ class Trials:
         job = planned.job
         folder = self._folder / job.id
         arguments = ["site", "trial", str(folder)]
+        code_folder = self._settings.locate_code(folder, planned.policy)
         try:
             folder.discard()
+            code_folder.discard()
             write_policy(folder, job, planned.policy, self._settings)
             (folder / OFFER).write(job.offer.model_dump_json().encode())
             if job.source == "built-in" and not (job.data and job.data.frozen):
                 self._lend_mapping(planned, folder / "mappings")
-            self._processes.start(
-                job, TRIAL, arguments, folder, planned.policy.launcher, tether=True
-            )
+            self._processes.start(job, TRIAL, arguments, folder, code_folder, tether=True)
         except OSError as error:
             self._end(job.id, PauseReason.of_write(error, folder, PublicCause.STATE))
 
     def _lend_mapping(self, planned: JobProcesses, target: GuardedPath) -> None:
-        """Let a trial make a temporary copy. A launcher may hide the private folder from it."""
+        """Let a trial make a temporary copy. It gets no path in the private folder."""
         [dataset] = planned.policy.datasets.values()
         file = DataVault(self._settings.state_dir / PRIVATE).find_mapping(
             planned.job.study_id, dataset
@@ -133,14 +132,16 @@ class Trials:
                 f"The trial ended without a result (exit code {exited.exit_code}). "
                 f"{last_line(folder / f'{TRIAL}.log')}"
             )
-            remedy = "Ask your administrator to check the free memory, and any launcher."
+            remedy = "Ask your administrator to check the free memory."
             finding = Finding(problem=problem.strip(), remedy=remedy)
             outcome = TrialOutcome(state="failed", errors=(finding,))
         self._end(job_id, outcome)
 
     def _end(self, job_id: str, outcome: TrialOutcome | PauseReason) -> None:
         trial = self.running.pop(job_id)
-        (self._folder / job_id).discard()
+        folder = self._folder / job_id
+        folder.discard()
+        self._settings.locate_code(folder, trial.planned.policy).discard()
         if trial.canceled_at is not None:
             return
         if isinstance(outcome, PauseReason):

@@ -18,12 +18,13 @@ from fedcore.federation.site.admission import find_source, grant_data, refuse, r
 from fedcore.federation.site.policy import SitePolicy
 from fedcore.federation.site.rows_per_person import has_one_row_per_person
 from fedcore.protocol.messages import OrderKind, PrivacyPlan
-from fedcore.sandbox.settings import SandboxSettings  # noqa: TC001 - as above
+from fedcore.sandbox.settings import Launcher, SandboxSettings  # noqa: TC001 - as above
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks.project_lookup import is_script
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
+    from threading import Event
 
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.client.options import WorkerOptions
@@ -57,6 +58,8 @@ class ApprovedJob(Model):
     """Those of the job's project."""
     sandbox: SandboxSettings | None = None
     """Set if the code comes from a hub."""
+    launcher: Launcher | None = None
+    """Set if that code runs on another machine."""
     pretrained_models: tuple[str, ...] = ()
     hidden: tuple[Path, ...] = ()
     """The site's own files and its datasets, in case they are in a folder that code may read."""
@@ -88,14 +91,18 @@ class WorkerPolicy(SitePolicy):
             raise ValueError(f"{path}: the policy of a worker needs limits.rounds")
         return policy
 
-    def isolate_code(self, entrypoint: str) -> Callable[[Context], Task] | None:
+    def isolate_code(
+        self, entrypoint: str, stopping: Event | None = None
+    ) -> Callable[[Context], Task] | None:
         """Return what creates the task in a child process, or None if its code is trusted."""
         if self.approved.sandbox is None:
             return None
-        return partial(self._start_isolated, entrypoint, self.approved.sandbox)
+        return partial(self._start_isolated, entrypoint, self.approved.sandbox, stopping)
 
-    def _start_isolated(self, entrypoint: str, sandbox: SandboxSettings, context: Context) -> Task:
-        from fedcore.sandbox.task import start_task  # built-in analyses start faster without it
+    def _start_isolated(
+        self, entrypoint: str, sandbox: SandboxSettings, stopping: Event | None, context: Context
+    ) -> Task:
+        from fedcore.sandbox.start import start_task  # built-in analyses start faster without it
 
         approved = self.approved
         context = _with_holdout_draws(context)
@@ -107,6 +114,8 @@ class WorkerPolicy(SitePolicy):
             context,
             approved.pretrained_models,
             link_targets=dataset.link_targets,
+            launcher=approved.launcher,
+            stopping=stopping,
         )
 
     def pin(self, entrypoint: str, welcome: Welcome) -> Welcome:
@@ -293,10 +302,11 @@ def narrow(policy: SitePolicy, grant: Grant, offer: Offer, reveal: Reveal) -> Wo
         rules["secure_aggregation"] = "required"
         rules["members"] = "all" if members.everyone else "quorum"
         rules["minimum_cohort"] = max(dataset.minimum_cohort, cohort.smallest)
+    is_from_hub = find_source(offer.entrypoint) == "hub"
     return WorkerPolicy(
         datasets={grant.name: dataset.model_copy(update=rules)},
         limits=policy.limits.model_copy(update=limits),
-        launcher=policy.launcher,
+        launcher=policy.launcher if is_from_hub else None,
         reveal=reveal,
         audit=policy.audit,
         approved=ApprovedJob(
@@ -308,7 +318,7 @@ def narrow(policy: SitePolicy, grant: Grant, offer: Offer, reveal: Reveal) -> Wo
             replicas=offer.replicas,
             code_sha256=offer.code_sha256,
             requirements=tuple(offer.project.requirements) if offer.project else (),
-            sandbox=policy.sandbox if find_source(offer.entrypoint) == "hub" else None,
+            sandbox=policy.sandbox if is_from_hub else None,
             pretrained_models=offer.study.pretrained_models,
         ),
     )

@@ -54,6 +54,7 @@ class JobWorkers:
         self._processes = processes
         self._settings = settings
         self._folder = GuardedPath(settings.state_dir) / planned.job.id
+        self._code_folder = settings.locate_code(self._folder, planned.policy)
         self._supervisor = Supervisor(0, _RESTARTS, None, frozenset(), drain_seconds=_KILL_SECONDS)
         self._failures: dict[int, PauseReason] = {}
         """By slot: why a worker has failed, until it has recovered."""
@@ -90,7 +91,7 @@ class JobWorkers:
 
         has_stopped = self._supervisor.interrupted and not self.is_running
         if has_stopped:
-            (self._folder / DATA).discard()
+            (self._code_folder / DATA).discard()
         return not has_stopped
 
     def _follow(self, planned: JobProcesses | None) -> None:
@@ -183,8 +184,7 @@ class JobWorkers:
             arguments.append("--insecure")
         if offer.phase == DELIVERING:
             arguments.append("--finish-only")
-        launcher = self._planned.policy.launcher
-        self._processes.start(job, worker, ["worker", *arguments], folder, launcher)
+        self._processes.start(job, worker, ["worker", *arguments], folder, self._code_folder)
         log_event("worker_started", job=offer.name, index=slot, log=str(folder / f"{worker}.log"))
 
     def _count_attempts(self, slot: int) -> int:

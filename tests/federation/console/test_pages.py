@@ -321,8 +321,9 @@ def test_a_review_does_not_cover_other_parameters(site):
     assert not read_request(site.steward, "study").is_busy
 
 
-def test_the_request_and_the_receipt_say_whether_the_code_is_confined(site):
-    site.set_policy(sandbox={}, launcher=["env"])
+def test_the_request_and_the_receipt_say_whether_the_code_is_confined(site, monkeypatch):
+    monkeypatch.setattr("fedcore.federation.site.runner.find_sandbox_problem", lambda _: "")
+    site.set_policy(sandbox={})
     site.ask_with_code()
     for text in site.get(REQUEST).text, site.run("review", "study", "--by=Code Reviewer")[1]:
         assert "runs only in a sandbox" in text

@@ -27,7 +27,7 @@ HUB = HubAddress(
 class SteppedSite:
     """Workers are only listed.
 
-    Trials run in this process, unless they have code from the hub or a launcher.
+    Trials run in this process, unless they have code from the hub.
     """
 
     def __init__(self, folder):
@@ -39,6 +39,7 @@ class SteppedSite:
         """The clock by which faults are retried."""
         self.files = {}
         """What the hub provides, by kind."""
+        self.tries_here = True
         self.reports = []
         self.started = []
         """Names of the workers that were started. ``commands`` has their arguments."""
@@ -71,7 +72,7 @@ class SteppedSite:
             self.started.append(name)
             self.commands.append(words)
             self.running.add((job, name))
-        elif "unpack" in words or "env" in words:
+        elif "unpack" in words or not self.tries_here:
             ProcessMonitor.start(self._monitor, name, words, *more, job=job, **options)
         else:
             exit_code = try_offer(Path(words[-1]), self.state_dir, None)
@@ -100,6 +101,10 @@ class SteppedSite:
         (self.folder / "new.yaml").write_text(json.dumps(policy, default=str))
         (self.folder / "new.yaml").replace(self.folder / "site.yaml")
 
+    def launcher(self, *command):
+        """Return that section of a policy."""
+        return {"command": command or ["env"], "folder": self.folder}
+
     def offer(self, *offers):
         """Answer a poll, and return the record of the last job."""
         self.offers = offers
@@ -118,12 +123,19 @@ class SteppedSite:
         deadline = time.monotonic() + HANG_SECONDS
         while time.monotonic() < deadline:
             before = runner._plan.state
+            was_checking = runner._launcher_check.is_running
             runner.step()
+            is_checking = was_checking or runner._launcher_check.is_running
             if not runner._inspector.is_busy:
                 self.reports.append(self.hub._dump())
             available = [file for file in self.hub.wanted if file.kind in self.files]
             self.hub.downloaded += [(file, self.files[file.kind]) for file in available]
-            if runner._trials.running or runner._preparation or runner._inspector.is_busy:
+            if (
+                runner._trials.running
+                or runner._preparation
+                or runner._inspector.is_busy
+                or is_checking
+            ):
                 runner.wait(0.05)
             elif runner._plan.state == before and not available and not runner._events:
                 return

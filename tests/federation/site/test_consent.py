@@ -322,7 +322,7 @@ def test_code_runs_only_with_both_approvals_and_only_as_it_was_approved(site, tm
 
 @pytest.mark.slow
 def test_a_built_in_analysis_ignores_its_archive(site, tmp_path):
-    site.set_policy(**site.rules, launcher=["env"])  # so that the trial is a process of its own
+    site.tries_here = False
     site.offer(with_archive(site, marking_archive(tmp_path / "marker"), regression()))
     assert (site.approve().trial.state, site.started) == ("passed", ["worker-0"])
     assert not [
@@ -375,15 +375,17 @@ def test_a_hub_cannot_call_installed_code(site, entrypoint):
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_a_launcher_can_drop_the_environment_and_hide_the_private_folder(site, tmp_path):
+def test_a_launcher_can_drop_the_environment_and_hide_the_state_directory(site, tmp_path):
     if (
         not shutil.which("unshare")
         or subprocess.run(["unshare", "-rm", "true"], capture_output=True).returncode
     ):
         pytest.skip("needs mount namespaces")
-    private = site.steward.store.folder
+    private = site.state_dir
     script = 'mount -t tmpfs none "$0" && exec env -i PATH="$PATH" "$@"'
-    site.set_policy(**site.rules, launcher=["unshare", "-rm", "sh", "-c", script, private])
+    site.set_policy(
+        **site.rules, launcher=site.launcher("unshare", "-rm", "sh", "-c", script, private)
+    )
     site.offer(
         with_archive(
             site,
@@ -394,9 +396,8 @@ def test_a_launcher_can_drop_the_environment_and_hide_the_private_folder(site, t
     )
     review(site)
     assert (site.approve().trial.errors, site.started) == ((), ["worker-0"])
-    site.set_policy(**site.rules, launcher=["no-such-launcher"])
-    site.steward.request_trial("study")
-    assert "cannot start no-such-launcher" in site.look().error
+    site.set_policy(**site.rules, launcher=site.launcher("no-such-launcher"))
+    assert "no-such-launcher: No such file" in site.look().why
 
 
 # -- the steward's choices -------------------------------------------------------------------------

@@ -19,7 +19,8 @@ folder = Path.cwd()
 processes = SiteProcesses(SimpleNamespace(folder=folder))
 job = SimpleNamespace(id="job", source="built-in")
 # Like a long trial, this command neither ends nor watches the lifeline.
-processes.start(job, "trial", ["strategy", "absent:strategy"], GuardedPath(folder), (), tether=True)
+command = ["strategy", "absent:strategy"]
+processes.start(job, "trial", command, GuardedPath(folder), None, tether=True)
 sys.stdin.read()
 """
 

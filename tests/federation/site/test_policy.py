@@ -248,7 +248,7 @@ def test_a_worker_is_held_to_the_offer_although_the_policy_allows_more(read, ter
     [
         f"hubs: [{{{FIRST_HUB}}}]",
         "codeReviewers: [Reviewer]",
-        "launcher: [sandbox]",
+        "launcher: {command: [srun], folder: shared}",
         "notify: [mail]",
         "maxJobs: 1",
         "approved: {codeSha256: abc}",

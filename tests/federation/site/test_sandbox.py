@@ -60,22 +60,19 @@ def test_denied_namespaces_are_found_by_the_site_or_inside_its_launcher(site):
     assert "bwrap: " in job.why
     assert "allow this user to create user namespaces" in job.why
 
-    site.set_policy(**site.rules, sandbox={}, launcher=["env"])
-    site.look()
-    review(site)
-    (error,) = site.approve().trial.errors
-    assert "allow this user to create user namespaces" in error.problem
-    assert "administrator" in error.remedy
+    site.set_policy(**site.rules, sandbox={}, launcher=site.launcher())
+    assert "allow this user to create user namespaces" in site.look().why
     assert not site.started
 
 
-def test_a_review_does_not_outlast_the_sandbox(site):
-    site.set_policy(**site.rules, sandbox={}, launcher=["env"])
+def test_a_review_does_not_outlast_the_sandbox(site, monkeypatch):
+    monkeypatch.setattr("fedcore.federation.site.runner.find_sandbox_problem", lambda _: "")
+    site.set_policy(**site.rules, sandbox={})
     shown = offer_code(site)
     assert "only in a sandbox" in dict(shown.verdict.terms)["sandbox"]
     assert "review" not in review(site).needs
 
-    site.set_policy(**site.rules, sandbox={"enabled": False}, launcher=["env"])
+    site.set_policy(**site.rules, sandbox={"enabled": False})
     assert "review" in site.look().needs
     with pytest.raises(ValueError, match="has changed since it was shown"):
         site.steward.review("study", shown.version, REVIEWER)

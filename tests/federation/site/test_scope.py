@@ -67,12 +67,12 @@ def test_workers_get_the_table_as_it_was_approved_and_no_copy_remains(site, tmp_
     """study-table-replaced-after-approval."""
     offer = regression()
     if kind == "launcher":
-        site.set_policy(**site.rules, launcher=["env"])
-    if kind == "shipped":
+        site.set_policy(**site.rules, launcher=site.launcher())
+    if kind != "built-in":
         archive = pack_files({"task.py": TASK.encode(), "schema.json": b'["age"]'})
         offer = with_archive(site, archive)
     site.offer(offer.model_copy(update={"phase": "Queued"}))
-    if kind == "shipped":
+    if kind != "built-in":
         review(site)
     assert site.approve().state == "approved"
 

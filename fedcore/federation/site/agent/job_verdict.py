@@ -110,6 +110,8 @@ def _check_code(
         return VerdictCause(CauseKind.CODE_NOT_ALLOWED)
     if observed.sandbox_problem:
         return VerdictCause(CauseKind.NO_SANDBOX, observed.sandbox_problem)
+    if observed.launcher_problem:
+        return VerdictCause(CauseKind.NO_LAUNCHER, observed.launcher_problem)
     bad_archive = observed.bad_archives.get((job.id, offer.code_sha256))
     if bad_archive and not files:
         return VerdictCause(CauseKind.BAD_ARCHIVE, public=printable(bad_archive))
@@ -271,7 +273,7 @@ class _AdmittedJob:
     @property
     def _trial_subject(self) -> str:
         request = self._consent.on_record.trial_decision
-        surroundings = [self._policy.launcher, self.worker_policy.approved.sandbox]
+        surroundings = [self.worker_policy.launcher, self.worker_policy.approved.sandbox]
         data = [self._job.data, self._job.mapping_stamp]
         return checksum(self._data_subject, data, surroundings, request)
 

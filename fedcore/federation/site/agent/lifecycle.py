@@ -185,6 +185,8 @@ def _find_hold_cause(event: SiteWorkerEnded) -> VerdictCause | None:
         return VerdictCause(CauseKind.ROLLBACK, str(exited.first_repeated_round))
     if exited.cause == PublicCause.FAILURES.name:
         return VerdictCause(CauseKind.FAILED_REQUESTS)
+    if exited.cause == PublicCause.NO_PROGRESS.name:
+        return VerdictCause(CauseKind.NO_PROGRESS)
     if event.failure is not None and event.attempts >= _PRIVATE_ATTEMPTS:
         return VerdictCause(CauseKind.BUDGET_WASTED, printable(str(event.failure)))
     return None

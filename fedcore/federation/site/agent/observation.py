@@ -110,6 +110,10 @@ class SiteObservation:
     """Jobs whose folder may lack a report or a receipt."""
     sandbox_problem: str = ""
     """Why code from a hub cannot be confined, with the remedy."""
+    launcher_problem: str = ""
+    """Why it cannot be started on another machine, with the remedy."""
+    queued: Mapping[str, str] = field(default_factory=dict)
+    """Why a job's worker or trial is waiting for an allocation, in the scheduler's words."""
 
     # From the store and the audit log.
     sequence: int = 0

@@ -48,6 +48,7 @@ def reconcile(state: SiteRecord, observed: SiteObservation, now: float) -> SiteP
     # 3. Log the verdicts that are new.
     earlier = {record.id: record for record in state.offered}
     for record in [*plan.state.requests, *open_jobs]:
+        _show_queue(record, observed)
         _pause_for_fault(record, observed)
         _log_verdict(plan, record, earlier.get(record.id))
 
@@ -199,6 +200,17 @@ def _record_start(plan: SitePlan, job: JobRecord) -> None:
         version = job.data.frozen.version if job.data.frozen else ""
         job.used_data = tuple(dict.fromkeys([*job.used_data, (use.name, version)]))
         study.is_frozen_used |= job.data.frozen == study.frozen
+
+
+def _show_queue(record: OfferRecord, observed: SiteObservation) -> None:
+    """Show that a job which may run, or be tried, is waiting for an allocation."""
+    if record.id not in observed.queued:
+        return
+    reason = f"reason: {printable(observed.queued[record.id])}"
+    if not record.causes:
+        record.verdict.causes = (VerdictCause(CauseKind.QUEUED, reason),)
+    elif record.causes[0].kind is CauseKind.TRYING:
+        record.verdict.causes = (VerdictCause(CauseKind.TRIAL_QUEUED, reason),)
 
 
 def _pause_for_fault(record: OfferRecord, observed: SiteObservation) -> None:

@@ -74,7 +74,10 @@ def _list_questions(record: OfferRecord, study: str) -> Iterator[str]:
         yield f"{subject} needs an approval."
     if "review" in needs:
         yield f"The code of the study {study} needs a review."
-    if any(cause.kind is CauseKind.PACKAGE_MISSING for cause in record.causes):
+    kinds = {cause.kind for cause in record.causes}
+    if CauseKind.NO_LAUNCHER in kinds:
+        yield "The site's launcher does not work."
+    elif CauseKind.PACKAGE_MISSING in kinds:
         yield f"{subject} requires packages that are not installed."
     elif "repair" in needs:
         yield f"{subject} does not work with the site's data."

@@ -50,6 +50,7 @@ from fedcore.worker.gate import Gate
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping
+    from threading import Event
 
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.client.options import WorkerOptions
@@ -113,9 +114,9 @@ class PolicyGate(Gate):
         with self._auditing():  # before joining a job, which would otherwise wait for this worker
             self._audit.touch(0o600)
 
-    def isolate_code(self) -> Callable[[Context], Task] | None:
+    def isolate_code(self, stopping: Event) -> Callable[[Context], Task] | None:
         """Keep code from a hub out of this process."""
-        return self._policy.isolate_code(self._options.entrypoint)
+        return self._policy.isolate_code(self._options.entrypoint, stopping)
 
     def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
         """Refuse terms that the policy does not allow, and return the options with its settings."""
@@ -467,7 +468,7 @@ class PolicyGate(Gate):
                 return REFUSED
 
         # 2. The task has failed if its update is invalid, or if it has refused the request.
-        failure = report.rejection
+        failure: str | None = report.rejection
         if not failure and is_permanently_declined(report):
             failure = report.declined
         if failure:

@@ -124,6 +124,11 @@ class ScriptTask:
         """The epsilon of all steps that the script has taken with Opacus, or 0."""
         return self.ledger.spent.epsilon
 
+    @property
+    def is_paused(self) -> bool:
+        """Whether the script waits in `fedcore.sync`, with the rest of its epoch still to run."""
+        return self._script is not None and self._script.place is WaitingPlace.IN_SYNC
+
     def samples(self) -> int | None:
         """Return the number of training samples, or None if the script logs it later."""
         return self._description.snapshot.samples
