@@ -68,6 +68,7 @@ nav:
           - Write up a study for publication: guides/study-report.md
       - For data stewards:
           - Join a study and run your site: guides/join.md
+          - Train on a Slurm cluster: guides/slurm.md
           - Review and approve a request: guides/approve.md
           - See what has left your site: guides/history.md
       - For platform engineers:

@@ -38,6 +38,14 @@ def sandbox(mb: Megabytes = 100, rounds: Rounds = 3, repeats: Repeats = 3) -> No
 
 
 @app.command()
+def slurm(mb: Megabytes = 400, repeats: Repeats = 3) -> None:
+    """Measure how long a small site holds a node of a real Slurm, and time a round through it."""
+    from bench.federation.slurm import measure_slurm
+
+    report(measure_slurm(mb, repeats))
+
+
+@app.command()
 def approvals(folder: HeartFolder) -> None:
     """Count the approvals that Table 1, twenty regressions and a validation need."""
     from bench.federation.approvals import measure_approvals

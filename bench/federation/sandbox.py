@@ -61,8 +61,10 @@ class RoundCost(NamedTuple):
     """The memory of one site with all its processes."""
 
 
-def time_rounds(mb: float, rounds: int, *, sandbox: bool) -> RoundCost:
-    """Run a job at a new hub with three sites."""
+def time_rounds(
+    mb: float, rounds: int, *, sandbox: bool, launcher: list[str] | None = None
+) -> RoundCost:
+    """Run a job at a new hub with three sites, the first of which has the ``launcher``."""
     spec = {
         "rounds": rounds + _SPARE_ROUNDS,
         "task": {"entrypoint": "task:task", "parameters": {"size": str(int(mb * 1e6 / 4))}},
@@ -76,6 +78,8 @@ def time_rounds(mb: float, rounds: int, *, sandbox: bool) -> RoundCost:
             for site in _SITES:
                 with Path(folder, site, "site.yaml").open("a") as policy:
                     policy.write("sandbox: {enabled: false}\n")
+        if launcher is not None:
+            federation.set_launcher(_SITES[0], launcher)
         job = federation.add_job(write_project(Path(folder, "job"), spec, {"task.py": _TASK}))
         for name in HUB, *_SITES:
             federation.start(name)

@@ -137,7 +137,7 @@ def _report_sandbox(file: Path) -> None:
     if not policy.sandbox.enabled:
         return
     if policy.launcher:
-        print("each trial will test the sandbox inside the launcher")
+        print("the running site tests the sandbox through the launcher")
         return
     problem = find_sandbox_problem(policy.sandbox)
     print(f"for now, code is refused: {problem}" if problem else "the sandbox works")

@@ -366,9 +366,7 @@ def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(submit, m
 def test_the_training_runs_through_a_launcher_and_does_not_outlive_its_site(submit, tmp_path):
     study = submit(files=held_in_round_two(tmp_path / "hold"))
     study.turn_off_sandbox()
-    with Path("hospital/site.yaml").open("a") as policy:
-        launcher = {"command": [sys.executable, "-c", LAUNCHER], "folder": str(tmp_path)}
-        policy.write(f"launcher: {json.dumps(launcher)}")
+    study.set_launcher("hospital", [sys.executable, "-c", LAUNCHER])
     study.begin()
     eventually(lambda: study.events("round_closed"))
     children = psutil.Process(study.processes["hospital"].pid).children(recursive=True)

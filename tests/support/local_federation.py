@@ -76,6 +76,12 @@ class LocalFederation:
             add_dataset(home / "site.yaml", "default", home / "table.csv", {}, {})
         self.hub.admit([folder / site / f"{site}.reply" for site in sites])
 
+    def set_launcher(self, site: str, command: Sequence[str], **settings: float) -> None:
+        """Let a site start its training with a command such as ``srun``."""
+        launcher = {"command": command, "folder": str(self.folder), **settings}
+        with (self.folder / site / "site.yaml").open("a") as policy:
+            policy.write(f"launcher: {json.dumps(launcher)}\n")
+
     def add_job(self, file: Path) -> HubJob:
         """Queue the job in a file."""
         return add_job(self.hub, RunRequest(file), TerminalMessenger())
