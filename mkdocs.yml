@@ -37,6 +37,7 @@ nav:
   - How-to guides:
       - For researchers:
           - Federate a training script: guides/scripts.md
+          - Share a scaler and class weights: guides/preprocessing.md
           - Recipes for other training loops: guides/recipes.md
           - Fine-tune a language model with LoRA: guides/lora.md
           - Train a large model: guides/large-models.md

@@ -25,6 +25,8 @@ Everything else is private, and may change without notice.
 - `Synced`: its result
 - `log`: reports metrics from inside a loop
 - `federate`: lets a trainer of Hugging Face, Lightning or Keras take part in a job
+- `sum_across_sites`: adds up counts or totals of all sites, before the training
+- `fit_across_sites`: fits scikit-learn's scaler or imputer to the rows of all sites
 - `__version__`: version of FedCore, with a checksum of its sources
 
 A tracker needs no import: it is any class with the methods that docs/guides/reports.md describes.
@@ -41,9 +43,11 @@ __all__ = [
     "batches",
     "epochs",
     "federate",
+    "fit_across_sites",
     "list_runs",
     "log",
     "run",
+    "sum_across_sites",
     "sweep",
     "sync",
 ]
@@ -59,45 +63,33 @@ if TYPE_CHECKING:
     from fedcore.jobs.python_api.runs import Run, list_runs, run
     from fedcore.jobs.python_api.sweep import sweep
     from fedcore.jobs.study.session import Study
+    from fedcore.sums.calls import sum_across_sites
+    from fedcore.sums.estimators import fit_across_sites
 
     __version__ = _build_version()
     """The version of FedCore, with a checksum of its sources."""
 else:
+    _SCRIPTS = "fedcore.integrations.scripts"
+    _NAMES_BY_MODULE = {
+        "fedcore.jobs.python_api.runs": ("Run", "RunError", "list_runs", "run"),
+        "fedcore.jobs.python_api.sweep": ("sweep",),
+        "fedcore.jobs.study.session": ("Study",),
+        "fedcore.sums.calls": ("sum_across_sites",),
+        "fedcore.sums.estimators": ("fit_across_sites",),
+        f"{_SCRIPTS}.script_side.batches": ("batches",),
+        f"{_SCRIPTS}.script_side.epochs": ("epochs",),
+        f"{_SCRIPTS}.script_side.loop": ("log",),
+        f"{_SCRIPTS}.script_side.sync": ("Synced", "sync"),
+        f"{_SCRIPTS}.trainers": ("federate",),
+    }
 
-    def __getattr__(name: str) -> object:  # noqa: PLR0911 - a table of names
-        """Import the run API lazily, because workers and commands need only the version."""
+    def __getattr__(name: str) -> object:
+        """Import the API lazily, because workers and commands need only the version."""
+        from importlib import import_module
+
         if name == "__version__":
             return _build_version()
-        if name in {"Run", "RunError", "list_runs", "run"}:
-            from fedcore.jobs.python_api import runs
-
-            return getattr(runs, name)
-        if name == "sweep":
-            from fedcore.jobs.python_api.sweep import sweep
-
-            return sweep
-        if name == "Study":
-            from fedcore.jobs.study.session import Study
-
-            return Study
-        if name == "batches":
-            from fedcore.integrations.scripts.script_side.batches import batches
-
-            return batches
-        if name == "epochs":
-            from fedcore.integrations.scripts.script_side.epochs import epochs
-
-            return epochs
-        if name in {"Synced", "sync"}:
-            from fedcore.integrations.scripts.script_side import sync
-
-            return getattr(sync, name)
-        if name == "log":
-            from fedcore.integrations.scripts.script_side.loop import log
-
-            return log
-        if name == "federate":
-            from fedcore.integrations.scripts.trainers import federate
-
-            return federate
+        for module, names in _NAMES_BY_MODULE.items():
+            if name in names:
+                return getattr(import_module(module), name)
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

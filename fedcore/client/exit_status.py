@@ -65,6 +65,7 @@ class PublicCause(StrEnum):
     IMPORT = "its task is not installed, or cannot be imported"
     PARAMETER = "its task does not accept a parameter of the job"
     ROLES = "its task and the global model differ in which tensors are trained"
+    SUMS = "its task makes more sums across sites than the study allows; see study.sums"
     SANDBOX = "it has no working sandbox for code"
     LAUNCHER = "it cannot start the training on its cluster; its administrator has to fix that"
     NO_PROGRESS = "its time on its cluster ends before it can save any work; its steward has to act"
@@ -96,6 +97,7 @@ _CAUSES_IN_THE_TASK = {
     PublicCause.STATE,
     PublicCause.LIMIT,
     PublicCause.GPU_MEMORY,
+    PublicCause.SUMS,
     PublicCause.NO_PROGRESS,
 }
 

@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
     from fedcore.aggregation.codecs.codec import Codec
     from fedcore.client.lifecycle import Contribution
-    from fedcore.protocol.messages import Order, OrderKind, UpdateReport
+    from fedcore.protocol.messages import Order, OrderKind, SumAnswer, SumOrder, UpdateReport
 
 
 class Protection:
@@ -25,6 +25,14 @@ class Protection:
     hides_metrics = False
     codec: Codec | None = None
     """If set, this codec replaces the job's."""
+
+    def offer_total(self, name: str, packed: bytes) -> SumAnswer:
+        """Keep the values of a sum across sites, and offer keys. Only for `hides_metrics`."""
+        raise NotImplementedError
+
+    def mask_total(self, order: SumOrder) -> SumAnswer:  # noqa: ARG002 - for subclasses
+        """Return those values under their masks."""
+        raise WorkerExitError.invalid("the job has no secure aggregation, but a sum has masks")
 
     def begin(self, order: Order, model: memoryview | None) -> Order:  # noqa: ARG002 - for subclasses
         """Inspect an order before the task can modify its model, and return the order to carry out.

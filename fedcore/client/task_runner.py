@@ -58,6 +58,7 @@ from fedcore.tasks.errors import (
 )
 from fedcore.tasks.seeds import seeded
 from fedcore.tasks.stall_clock_reset import report_progress
+from fedcore.tasks.sums import Sums, refuse_in_simulation
 from fedcore.tasks.task import Work
 
 if TYPE_CHECKING:
@@ -102,6 +103,8 @@ class TaskRunner:
         Rounds a sample count to the precision that the site is willing to reveal.
     is_baseline : bool
         See `fedcore.tasks.Context`.
+    sums : Sums, optional
+        Likewise.
 
     Raises
     ------
@@ -122,6 +125,7 @@ class TaskRunner:
         rounded: Callable[[int], int] = int,
         *,
         is_baseline: bool = False,
+        sums: Sums | None = None,
     ) -> None:
         """Create the user's task, check that it fits the job, and determine its `abilities`."""
         self._slowdown_factor = options.slow
@@ -144,7 +148,9 @@ class TaskRunner:
         """The task's ``context.state``."""
 
         # 1. Create the task, and ask it about itself.
-        context = self._make_context(welcome, options, state_dir, is_baseline=is_baseline)
+        if sums is None:
+            sums = Sums() if welcome.client_sums is None else Sums(refuse_in_simulation)
+        context = self._make_context(welcome, options, state_dir, sums, is_baseline=is_baseline)
         seeding = seeded(
             "create", self._job_seed, self._task_index, secret=self._secret, is_setup=True
         )
@@ -204,7 +210,13 @@ class TaskRunner:
     # -- creating the task -------------------------------------------------------------------------
 
     def _make_context(
-        self, welcome: Welcome, options: WorkerOptions, state_dir: Path, *, is_baseline: bool
+        self,
+        welcome: Welcome,
+        options: WorkerOptions,
+        state_dir: Path,
+        sums: Sums,
+        *,
+        is_baseline: bool,
     ) -> Context:
         """Return the context that is passed to the user's task when it is created."""
         if self._trains:
@@ -226,6 +238,7 @@ class TaskRunner:
             dataset=options.dataset,
             log=log_task_line,
             private=private,
+            sums=sums,
         )
 
     def _check_samples(self, profile: TaskProfile) -> None:

@@ -54,6 +54,7 @@ from fedcore.protocol.messages import (
 )
 from fedcore.protocol.reasons import Rejection, Result, Uncompressed
 from fedcore.protocol.run_files import worker_name
+from fedcore.protocol.sums import SumRequest
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -210,6 +211,9 @@ class Api:
                     ),
                     waiting,
                 )
+            case "fedcore.sum", [dict(fields)]:
+                request = _parse_struct(SumRequest.model_validate, fields)
+                return await self._ask(lambda ticket: msg.AskSum(session, ticket, request), waiting)
             case "fedcore.submit", [int(round_number), dict(update)]:
                 return await self._submit_call(session, round_number, update, waiting)
             case "fedcore.weights", [int(version)]:

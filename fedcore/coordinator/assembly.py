@@ -24,6 +24,7 @@ from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.simulation.baselines.rounds import BaselineComparison
 from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
 from fedcore.spec.compatibility import options_of
+from fedcore.sums.feature import SumsAcrossSites
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -51,6 +52,7 @@ def build_engine(
     rollbacks: int = 0,
     curator: Curator | None = None,
     claims: Mapping[str, float] | None = None,
+    start_totals: str = "",
 ) -> Engine:
     """Return an engine with the round protocol and the features that the spec asks for.
 
@@ -81,6 +83,8 @@ def build_engine(
         Required with client-level privacy. The aggregator must use the same one.
     claims : mapping of str to float, optional
         The epsilon that each worker's script has claimed so far, by the worker's name in reports.
+    start_totals : str
+        The sums across sites that come with ``task.initialWeights``.
     """
     assert (curator is None) == (spec.client_privacy is None)
     state = SharedState(spec, run_id, now)
@@ -92,6 +96,7 @@ def build_engine(
     else:
         protocol = PlainRounds(state)
     features = _select_features(state, protocol, curator)
+    features.append(SumsAcrossSites(state, start_totals))
     # Client-level privacy publishes nothing about a single client.
     if spec.task.script is not None and curator is None:
         features.append(ScriptWarnings(state))

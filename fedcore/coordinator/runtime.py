@@ -42,6 +42,7 @@ from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase, Result
 from fedcore.runs.account import for_status
 from fedcore.runs.object_storage.errors import BucketError
 from fedcore.runs.summary import summarize_workers
+from fedcore.sums.feature import TOTALS
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
@@ -355,15 +356,17 @@ class Runtime:
     ) -> CheckpointResult:
         """Store version 0, from the start file if the job has one, or else from an upload."""
         self._check_room(upload)
-        if self._start_file is None:
-            return await self.aggregator.adopt(upload, state)
-        source = self._start_file
-        # A worker's upload then contributes only the roles and the order of its tensors.
-        if upload is not None:
-            layout = merge_layouts(source.checked.layout, upload.checked.layout)
+        source = self._start_file or upload
+        if source is None:  # a strategy creates the model
+            return await self.aggregator.adopt(None, state)
+
+        layout = source.checked.layout
+        # With a start file, a worker's upload contributes only the roles and the order of tensors.
+        if upload is not None and upload is not source:
+            layout = merge_layouts(layout, upload.checked.layout)
             self._release_upload(upload)
-            source = await self._with_layout(source, layout)
-        return await self.aggregator.adopt(source, state)
+        layout = layout.with_totals(state.get(TOTALS, ""))
+        return await self.aggregator.adopt(await self._with_layout(source, layout), state)
 
     def free_disk_bytes(self) -> int:
         """Return the free space of the run directory."""
@@ -381,9 +384,10 @@ class Runtime:
         check_room(self.engine.spec, model.checked.layout, free_bytes)
 
     async def _with_layout(self, source: Upload, layout: Layout) -> Upload:
-        """Return ``source`` if it has this layout's order and roles, or else a copy that has."""
+        """Return ``source`` if it has this order, roles and totals, or else a copy that has."""
         current = source.checked.layout
-        if layout.names == current.names and layout.roles == current.roles:
+        has_same_tensors = layout.names == current.names and layout.roles == current.roles
+        if has_same_tensors and layout.totals == current.totals:
             return source
         empty = replace(source, file=self.spool.take(layout.file_bytes))
         copy = await asyncio.to_thread(copy_with_layout, source, layout, empty)

@@ -230,6 +230,7 @@ class RunOpener:
             rollbacks=recovery.rollbacks,
             curator=curator,
             claims=past.claimed_epsilons,
+            start_totals="" if initial is None else initial.checked.layout.totals,
         )
         counters = self._attach_counters(event_log)
 

@@ -31,6 +31,7 @@ from fedcore.coordinator.errors import StrategyFailedError
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat, exact_digits
 from fedcore.protocol.strategy import FILE_NAME, NOTES, ORDER, RoundNotes, StepOrder
 from fedcore.simulation.reply_bundle import ClientReply
+from fedcore.sums.feature import TOTALS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -294,7 +295,7 @@ class StrategyAggregator(Aggregator):
         if "error" in header:
             raise StrategyFailedError(str(header["error"]))
         try:
-            answer = _parse_answer(header, answer_files)
+            answer = _parse_answer(header, answer_files, state.get(TOTALS, ""))
         except (KeyError, TypeError, ValueError, WeightsFormatError) as error:
             raise StrategyFailedError(f"its answer cannot be stored: {error}") from None
         if answer.request is not None and answer.notes.needs_all:
@@ -380,8 +381,12 @@ def _describe_clients(files: Sequence[UpdateFile]) -> dict[str, Any]:
     }
 
 
-def _parse_answer(header: Mapping[str, Any], files: Sequence[bytearray]) -> _StepAnswer:
+def _parse_answer(
+    header: Mapping[str, Any], files: Sequence[bytearray], totals: str
+) -> _StepAnswer:
     """Validate a strategy's answer. It comes from user code, which must not write arbitrary files.
+
+    Its model gets the ``totals`` of the job's sums across sites.
 
     Raises
     ------
@@ -392,6 +397,11 @@ def _parse_answer(header: Mapping[str, Any], files: Sequence[bytearray]) -> _Ste
     model_bytes, strategy_state, *contents = files
     named_contents = zip(header["results"], contents, strict=True)
     results = {name: memoryview(content) for name, content in named_contents}
+    layout = WeightsFile(model_bytes).layout
+    if layout.totals != totals:
+        model_bytes = (
+            bytearray(layout.with_totals(totals).encode()) + model_bytes[layout.header_bytes :]
+        )
     model = memoryview(model_bytes)
     model_file = WeightsFile(model_bytes)
     request = RequestFile.read(model_file)

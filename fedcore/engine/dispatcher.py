@@ -98,6 +98,8 @@ class Dispatcher:
                 self._request_order(event, now)
             case msg.Heartbeat():
                 self._heartbeat(event, now)
+            case msg.AskSum():
+                self._ask_sum(event, now)
             case msg.SignOfLife():
                 self._note_sign_of_life(event, now)
             case msg.OfferUpload():
@@ -403,6 +405,12 @@ class Dispatcher:
             deadline_seconds=self._state.remaining_seconds(now),
             train_limit_seconds=self.training.send_limit(worker),
         )
+
+    def _ask_sum(self, call: msg.AskSum, now: float) -> None:
+        worker = self.sessions.hear_from(call.session, now, call.ticket)
+        if worker is not None:
+            replies = (feature.on_sum(worker, call.request) for feature in self.features)
+            self._state.answer(call.ticket, next(filter(None, replies)))
 
     def _note_sign_of_life(self, sign: msg.SignOfLife, now: float) -> None:
         worker = self.sessions.hear_from(sign.session, now)

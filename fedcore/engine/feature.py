@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from fedcore.engine.state import EndRequest, SharedState
     from fedcore.protocol.events import VersionEvaluated
     from fedcore.protocol.messages import Hello, Order, OrderKind, ReportContent, Welcome
+    from fedcore.protocol.sums import SumReply, SumRequest
     from fedcore.spec import Spec
 
 RETAINED = "retained"
@@ -58,6 +59,10 @@ class Feature:
         To remove a worker in consequence, add it to ``state.evictions``.
         """
         return welcome
+
+    def on_sum(self, worker: Worker, request: SumRequest) -> SumReply | None:
+        """Return the reply to a request for a sum across sites, or None to leave it to another."""
+        return None
 
     def on_order(self, worker: Worker, order: Order) -> Order:
         """Return the order to send to a worker. A feature may extend or replace it."""

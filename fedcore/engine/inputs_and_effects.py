@@ -33,6 +33,7 @@ if TYPE_CHECKING:
         Welcome,
     )
     from fedcore.protocol.reasons import Phase
+    from fedcore.protocol.sums import SumReply, SumRequest
     from fedcore.spec import Spec
 
 
@@ -71,6 +72,15 @@ class Heartbeat:
     wait_seconds: float
     saved: float = 0.0
     """The fraction that is in the worker's latest checkpoint."""
+
+
+@dataclass(frozen=True, slots=True)
+class AskSum:
+    """A worker that is loading its task asks for a sum across sites, or adds to it."""
+
+    session: str
+    ticket: int
+    request: SumRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,6 +270,7 @@ DispatcherInput: TypeAlias = (
     RegisterWorker
     | RequestOrder
     | Heartbeat
+    | AskSum
     | SignOfLife
     | OfferUpload
     | RejectUpload
@@ -298,7 +309,9 @@ class Empty:
     """An answer without content."""
 
 
-Reply: TypeAlias = "Welcome | Order | HeartbeatReply | SubmitReply | UploadAnswer | Fault | Empty"
+Reply: TypeAlias = (
+    "Welcome | SumReply | Order | HeartbeatReply | SubmitReply | UploadAnswer | Fault | Empty"
+)
 
 
 @dataclass(frozen=True, slots=True)

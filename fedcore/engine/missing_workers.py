@@ -108,6 +108,8 @@ def _describe_absence(
         return _describe_departure(departure)
 
     worker = state.members.at(index)
+    if worker is not None and index in state.awaited_sums:
+        return _it_or_each(f"waits for all workers to make the sum {state.awaited_sums[index]!r}")
     if worker is not None and worker.preparing:
         return _it_or_each("is loading its task and data")
     if worker is not None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
-from fedcore._util.text import count
+from fedcore._util.text import count, first_names
 from fedcore.engine.state import EndRequest, Stage
 from fedcore.protocol.reasons import EndReason
 
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 MIN_START_WAIT_SECONDS = 2.0
 MAX_START_WAIT_SECONDS = 30.0
+_MAX_NAMES = 5
 
 
 class Startup:
@@ -93,6 +94,10 @@ class Startup:
             shortage = f"{live} of {count(state.required, 'required worker')}"
             if live >= state.required and not self._is_ready:
                 shortage += " but not all validation sites"
+        if state.awaited_sums:
+            absent = sorted(set(range(state.spec.workers.trainers)) - state.awaited_sums.keys())
+            names = first_names([state.display_name(index) for index in absent], _MAX_NAMES)
+            shortage = f"a sum across sites needs all workers, and lacked {names or 'an answer'}"
         limit = state.spec.startup_deadline_seconds
         message = f"{shortage} after {limit} s (startupDeadlineSeconds)"
         return EndRequest(EndReason.STARTUP_DEADLINE_EXCEEDED, message)

@@ -148,6 +148,8 @@ class SharedState:
         self.evictions: list[tuple[Worker, str]] = []
         """Workers to remove after the current registration, with the reasons. They have to register
         again."""
+        self.awaited_sums: dict[int, str] = {}
+        """By index, the name of the sum across sites for which a loading worker waits."""
         self.failures = Failures()
         self.trips = RoundTripTimer()
         self.quorum = QuorumState()

@@ -100,6 +100,8 @@ def find_excess(
     sites = terms.sites + terms.validation_sites if disclosure.validates else terms.sites
     yield from _check_names(study, terms, offer, sites)
     yield from _check_numbers(terms, offer, sites)
+    if offer.study.sums > study.sums:
+        yield TermDifference("sums", offer.study.sums, study.sums)
     yield from _check_disclosure(terms, offer, disclosure)
     yield from _check_role(terms, offer, disclosure, site)
     yield from _check_arguments(terms, offer)

@@ -25,6 +25,7 @@ from fedcore.federation.study_terms import find_excess, show_term
 from fedcore.integrations.flower.detection import PYPROJECT, is_flower_app
 from fedcore.jobs.errors import JobError
 from fedcore.protocol.run_files import EVENTS, JOB, MODEL
+from fedcore.protocol.sums import MAX_VALUES
 from fedcore.shipping.archive import pack
 from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import InvalidJobError, check_draft, load_settings, read_job
@@ -48,6 +49,8 @@ _DATA_FILE = re.compile(
     r"\.(csv|tsv|parquet|feather|xlsx|jsonl|npy|npz|h5|pkl|pickle|sqlite|db|dcm|nii)(\.gz)?$",
     re.IGNORECASE,
 )
+
+_SUM_CALL = re.compile(rb"\b(sum|fit)_across_sites\s*\(")
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +121,8 @@ def prepare_project(
             check_not_run_directory(folder)
             archive = pack(folder, files)
             requirements = read_requirements(file.parent)
+        if for_sites and archive is not None and _may_make_sums(spec, folder, archive):
+            spec = _allow_sums(draft, spec)
         project = PreparedProject(file, draft, spec, files, archive, requirements, for_sites)
 
         if for_cluster and archive is not None:
@@ -163,6 +168,10 @@ def announce(project: PreparedProject, messenger: Messenger) -> None:
         messenger.say(
             f"the sites are asked for these metrics: {', '.join(metrics) or 'none'}; name any "
             "others in spec.study.metrics"
+        )
+    if spec.study is not None and spec.study.sums:
+        messenger.say(
+            f"the sites are asked for sums of up to {spec.study.sums} values (study.sums)"
         )
     if archive is not None and project.for_sites:
         _confirm_data_files(archive, messenger)
@@ -248,6 +257,29 @@ def _pin_start_weights(project: PreparedProject, folder: Path) -> None:
 
 
 # -- sites -----------------------------------------------------------------------------------------
+
+
+def _may_make_sums(spec: Spec, folder: Path, archive: ProjectArchive) -> bool:
+    """Return whether a job trains with code that calls for a sum across sites."""
+    sources = (folder / name for name in archive.names if name.endswith(".py"))
+    return not spec.only_evaluates and any(_SUM_CALL.search(file.read_bytes()) for file in sources)
+
+
+def _allow_sums(draft: Draft, spec: Spec) -> Spec:
+    """Ask the sites of a single job to allow its sums. A study's terms have to allow them."""
+    study = spec.study
+    if study is None or study.sums:
+        return spec
+    if study.terms is None and "sums" not in study.model_fields_set:
+        draft.data["spec"]["study"]["sums"] = MAX_VALUES
+        return check_draft(draft).spec
+    # A start file may have all the totals that the code needs.
+    if spec.task.initial_weights is None:
+        problem = (
+            "the code makes sums across sites; set how many values they may have, such as 1000"
+        )
+        raise_problems(draft, [("study.sums", problem)])
+    return spec
 
 
 def _add_study(draft: Draft, folder: Path) -> None:

@@ -289,6 +289,17 @@ class SiteReady(Event):
     """The version of its data. Empty if the data is not frozen."""
 
 
+class SumMade(Event):
+    """A sum across sites was made before the training, or is taken over from the start file."""
+
+    event: Literal["sum_made"] = "sum_made"
+    name: str
+    size: int
+    """The number of its values."""
+    workers: tuple[str, ...]
+    """The workers or sites whose data is in it."""
+
+
 class ResultsPromised(Event):
     """A site polls this coordinator, so it gets the results if one of its workers takes part."""
 
@@ -860,6 +871,7 @@ LogEvent: TypeAlias = (
     | WorkerLeft
     | SiteReported
     | SiteReady
+    | SumMade
     | ResultsPromised
     | RoundOpened
     | RoundProgressed

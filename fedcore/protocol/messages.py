@@ -234,6 +234,9 @@ class Hello(Message):
     sum_format: int = 1
     """The version of secure aggregation that the worker implements
     (`fedcore.protocol.cohort.SUM_FORMAT`)."""
+    totals: str | None = None
+    """The sums across sites that it has got so far (`fedcore.protocol.sums.dump_totals`), for a
+    coordinator that was restarted before it could store them."""
     stalled: str | None = Field(None, max_length=MAX_REASON_CHARS)
     """What made no progress, if this process replaces one whose task had stalled. It is set only in
     the first registration."""

@@ -41,6 +41,11 @@ METHODS: dict[str, Method] = {
             "with question, a random string."
         ),
     ),
+    "fedcore.sum": Method(
+        "struct",
+        {"session": "string", "request": "struct"},
+        "While loading the task, ask for a sum across sites, or add to it.",
+    ),
     "fedcore.next_task": Method(
         "struct",
         {"session": "string", "wait_seconds": "double"},

@@ -47,7 +47,8 @@ _SCRIPT_ADVICE = {
     ),
     ModelWarning.REPLACED_BUFFERS: (
         "that is harmless if they are random, but if each site fits them to its data, as with a "
-        "scaler, the model may be wrong there; give all sites the same values"
+        "scaler, the model may be wrong there; compute them with fedcore.fit_across_sites or "
+        "fedcore.sum_across_sites"
     ),
     ModelWarning.KNOWN_FAULT: "see the worker's log, and docs/reference/known-faults.md",
     ModelWarning.FROZEN_BASE: (

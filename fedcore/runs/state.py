@@ -37,6 +37,7 @@ from fedcore.protocol.events import (
     SiteReady,
     SiteReported,
     SpecChanged,
+    SumMade,
     UpdateReceived,
     VersionEvaluated,
     WorkerRegistered,
@@ -156,6 +157,8 @@ class RunState:
     """Sites that poll the coordinator and have not confirmed the results, with their workers."""
     notes: dict[str, str] = field(default_factory=dict)
     """The latest note of each site."""
+    sums: dict[str, list[str]] = field(default_factory=dict)
+    """The workers or sites whose data is in each sum across sites."""
     site_versions: dict[str, dict[str, str]] = field(default_factory=dict)
     """The latest versions of FedCore and of the data at each site."""
     workers_with_state: int = 0
@@ -300,6 +303,7 @@ class RunState:
                 # Each of these ignores the events of the others.
                 self._feed_lifecycle(event)
                 self._feed_participants(event)
+                self._feed_sites(event)
                 self._feed_flaws(event)
 
     def _feed_lifecycle(self, event: Event) -> None:
@@ -335,6 +339,11 @@ class RunState:
                 self.replaced_buffers.update(event.buffers or ())
             case ModelDelivered():
                 self._deliver_model(event)
+            case SumMade():
+                self.sums[event.name] = list(event.workers)
+
+    def _feed_sites(self, event: Event) -> None:
+        match event:
             case ResultsPromised():
                 self.promised[event.site] = event.workers
             case ResultsDelivered():

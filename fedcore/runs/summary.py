@@ -182,6 +182,8 @@ class RunSummary(_SummaryModel):
     warnings: dict[ModelWarning, list[str]] = {}
     """The workers that have sent each warning about their script."""
     replaced_buffers: list[str] = []
+    sums: dict[str, list[str]] = {}
+    """The workers or sites whose data is in each sum across sites."""
 
     sites: list[str] = []
     validation_sites: list[str] = []
@@ -544,6 +546,8 @@ def _add_sites(summary: RunSummary, state: RunState) -> None:
     notes = {site: note for site, note in state.notes.items() if note}
     if notes:
         summary.site_notes = notes
+    if state.sums:
+        summary.sums = state.sums
     if state.site_versions:
         summary.site_versions = state.site_versions
 

@@ -51,6 +51,7 @@ from fedcore.tasks.errors import (
 from fedcore.tasks.private_steps import PrivateSteps
 from fedcore.tasks.seeds import current_secret, restore_secret_seed, seeded_like
 from fedcore.tasks.stall_clock_reset import on_progress
+from fedcore.tasks.sums import Sums, describe_sum
 from fedcore.tasks.task import Weights, Work
 from fedcore.worker.diagnosis import concerns, list_origins
 from fedcore.worker.entrypoint import load_code
@@ -121,6 +122,13 @@ class _ProgressRelay:
         self._next_offer_at = time.monotonic() + _PROGRESS_SECONDS
         return self.demand.has_saved
 
+    def add_up(self, name: str, arrays: Weights) -> Weights:
+        """Return the totals of arrays of any shape."""
+        describe_sum(name, arrays)
+        with self._lock:
+            self._unsent.sum_name = name
+            return self._send({"sum": arrays})["sum"]
+
     def flush(self) -> None:
         self._exchange(early_by=_PROGRESS_SECONDS)
 
@@ -132,13 +140,14 @@ class _ProgressRelay:
             if time.monotonic() + early_by >= self._due_at:
                 self._send({})
 
-    def _send(self, arrays: ArrayGroups) -> None:
-        """Send what the task has reported, and wait for the worker's demand."""
+    def _send(self, arrays: ArrayGroups) -> ArrayGroups:
+        """Send what the task has reported, wait for the worker's demand, and return its arrays."""
         channel.send(self._connection, self._unsent, arrays)
-        text, _ = channel.receive(self._connection, 0, {})
+        text, received = channel.receive(self._connection, math.inf, {})
         self.demand = TaskDemand.model_validate_json(text)
         self._unsent = TaskProgress()
         self._due_at = time.monotonic() + _PROGRESS_SECONDS
+        return received
 
 
 class TaskServer:
@@ -175,6 +184,7 @@ class TaskServer:
         for name in "job_dir", "state_dir", "data_dir":
             context[name] = context[name] and Path(context[name])
         context["dataset"] = TypeAdapter(DatasetRules | None).validate_python(context["dataset"])
+        context["sums"] = Sums(self._progress.add_up, min_count=context["sums"])
         self._context = Context(**context, log=log_task_line, state=self._state)
         os.chdir(context["job_dir"])
         if context["data_dir"] is not None:

@@ -2,8 +2,8 @@
 
 The worker sends a `TaskCall`. The child answers with any number of `TaskProgress`, each of which
 gets a `TaskDemand`, and then with a `TaskAnswer` or a `TaskFailure`. If a demand asks for a
-checkpoint, the child's next message is a `TaskProgress` with its arrays. The child may be hostile,
-so each of its fields has a type and a bound.
+checkpoint, the child's next message is a `TaskProgress` with its arrays. A sum across sites has
+arrays in both directions. The child may be hostile, so each of its fields has a type and a bound.
 """
 
 from typing import Annotated, Any, Literal, TypeAlias
@@ -57,6 +57,8 @@ class TaskProgress(_ChildMessage):
     can_stop: bool = False
     """Whether the task has called `fedcore.tasks.Work.time_is_up`."""
     offers_checkpoint: bool = False
+    sum_name: _Text | None = None
+    """Set if the task waits for the totals of the arrays that come with this message."""
 
 
 class TaskFailure(_ChildMessage):

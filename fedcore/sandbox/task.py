@@ -27,7 +27,7 @@ from fedcore.sandbox.messages import (
     TaskProgress,
 )
 from fedcore.sandbox.process import Child, reject_reply
-from fedcore.tasks.errors import DeclinedError
+from fedcore.tasks.errors import DeclinedError, TaskRefusedError
 from fedcore.tasks.seeds import export_seed
 from fedcore.tasks.stall_clock_reset import report_progress
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
@@ -67,11 +67,13 @@ class IsolatedTask:
         weakref.finalize(self, process.close)
         self._state = context.state
         self._ledger = ledger
+        self._sums = context.sums
         self.fedcore_notes = NO_NOTES
         self._description = TaskAnswer()
 
         values = {field.name: getattr(context, field.name) for field in fields(context)}
         del values["log"], values["state"]
+        values["sums"] = context.sums.min_count
         self._description, arrays = self._call(
             "create", {}, entrypoint=entrypoint, context=values, spent=ledger.spent
         )
@@ -186,6 +188,9 @@ class IsolatedTask:
         try:
             self._process.send(call, groups)
             reply, arrays = self._await_result(work, reusable)
+        except TaskRefusedError:  # a sum across sites
+            self._process.kill()
+            raise
         except ValueError as error:
             self._reject(str(error))
         self._process.allow_rest()
@@ -202,9 +207,20 @@ class IsolatedTask:
             reply = REPLY.validate_json(text)
             if not isinstance(reply, TaskProgress):
                 return reply, arrays
-            if arrays:
+            if reply.sum_name is not None:
+                totals = self._add_up(reply.sum_name, arrays["sum"])
+                self._process.send(TaskDemand(superseded=False), {"sum": totals})
+            elif arrays:
                 raise ValueError("a progress report has arrays")
-            self._process.send(self._decide(reply, work), {})
+            else:
+                self._process.send(self._decide(reply, work), {})
+
+    def _add_up(self, name: str, arrays: Weights) -> Weights:
+        """Return the totals of arrays of any shape. Waiting for other sites is no stall."""
+        self._process.allow_rest()
+        totals = self._sums.add_up(name, arrays)
+        self._process.expect_progress()
+        return totals
 
     def _decide(self, progress: TaskProgress, work: Work) -> TaskDemand:
         """Pass a report on to the work, and return what the child has to do."""

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from fedcore.tasks.disclosure_thresholds import DatasetRules  # noqa: TC001 - users may read the type hints of this interface at run time
+from fedcore.tasks.sums import Sums
 from fedcore.tasks.task import Weights  # noqa: TC001 - users may read the type hints of this interface at run time
 
 
@@ -72,6 +73,8 @@ class Context:
     is_baseline : bool, default False
         Whether this task trains a baseline (``evaluation.baselines``) after the job's own task has
         finished. It has its own ``state_dir``, and should not overwrite the other task's files.
+    sums : Sums
+        What `fedcore.sum_across_sites` uses. By default, each total is the task's own value.
     """
 
     index: int
@@ -89,6 +92,7 @@ class Context:
     planned_steps: int | None = field(default=None, kw_only=True)
     proximal_mu: float = field(default=0.0, kw_only=True)
     is_baseline: bool = field(default=False, kw_only=True)
+    sums: Sums = field(default_factory=Sums, kw_only=True, repr=False, compare=False)
 
     @property
     def evaluate_only(self) -> bool:

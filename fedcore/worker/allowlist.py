@@ -45,6 +45,7 @@ HELLO = frozenset(
         "tasks",
         "fingerprint",
         "private",
+        "totals",  # they come from the coordinator
     }
 )
 

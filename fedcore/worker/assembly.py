@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
     from fedcore.worker.gate import Gate
+    from fedcore.worker.sums import WorkerSums
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +117,7 @@ def assemble(
     welcome: Welcome,
     options: WorkerOptions,
     gate: Gate,
+    sums: WorkerSums,
     stopping: Event,
     write_comparison: ComparisonWriter | None,
 ) -> WorkerAssembly:
@@ -143,7 +145,12 @@ def assemble(
     # 3. Only now may the user's code create the task, and load the data.
     create_runner = runner_class(welcome)
     round_sample_count = gate.rounded
-    runner = create_runner(create_task, welcome, options, state_dir, round_sample_count)
+    min_count = 0 if options.dataset is None else options.dataset.min_count
+    task_sums = sums.open(protection, min_count)
+    runner = create_runner(
+        create_task, welcome, options, state_dir, round_sample_count, sums=task_sums
+    )
+    sums.close()
     client = Client(runner, upload, state_dir)
 
     # 4. Saved work is used only by a process for which all of this is the same.

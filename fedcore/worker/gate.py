@@ -17,7 +17,7 @@ from fedcore.tasks.code_digest import hash_code
 from fedcore.worker import allowlist
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
     from threading import Event
 
     from fedcore.aggregation.tensors.request import RequestFile
@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from fedcore.client.exit_status import ExitStatus
     from fedcore.client.lifecycle import Contribution
     from fedcore.client.options import WorkerOptions
-    from fedcore.protocol.messages import Hello, Order, UpdateReport, Welcome
+    from fedcore.protocol.messages import Hello, Order, SumOrder, UpdateReport, Welcome
+    from fedcore.protocol.sums import SumLayout, SumRequest
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
 
@@ -58,6 +59,22 @@ class Gate:
     def open(self, protection: Protection) -> None:
         """Prepare for requests. The worker holds the lock of its state directory by now."""
         self._protection = protection
+
+    def check_sum(self, layout: SumLayout, position: int) -> None:
+        """Admit the question for the task's sum across sites with this number, from 0."""
+
+    def admit_sum(self, layout: SumLayout, values: Sequence[float], packed: bytes) -> bytes:  # noqa: ARG002 - for the subclass
+        """Charge the worker's values for that sum, and return the packed ones that may leave."""
+        return packed
+
+    def note_sum_members(self, layout: SumLayout, order: SumOrder) -> None:
+        """Record with whom those values are about to be added up, under masks."""
+
+    def clear_sum(self, request: SumRequest) -> SumRequest:
+        """Return the request for a sum to send."""
+        if request.sum is None:
+            return request
+        return request.model_copy(update={"sum": allowlist.only(request.sum, allowlist.SUM_ANSWER)})
 
     def identify_code(self) -> object:
         """Return a JSON value that changes if the task's code does."""

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from fedcore.worker.session import Session
     from fedcore.worker.signals import SignalHandler
     from fedcore.worker.stalls import StallTimer
+    from fedcore.worker.sums import WorkerSums
 
 
 _SIGNAL_SECONDS = 1.0
@@ -78,6 +79,7 @@ class OrderPipeline:
         gate: Gate,
         session: Session,
         downloader: ModelDownloader,
+        sums: WorkerSums,
         heartbeat: HeartbeatThread,
         timer: StallTimer,
         observer: Observer,
@@ -95,6 +97,7 @@ class OrderPipeline:
         self._gate = gate
         self._session = session
         self._downloader = downloader
+        self._sums = sums
         self._heartbeat = heartbeat
         self._timer = timer
         self._observer = observer
@@ -218,6 +221,7 @@ class OrderPipeline:
         if buffer is None:
             buffer = self._allocate_model(order.base.bytes)
         self._model = WeightsFile(self._downloader.fetch(order.base, buffer))
+        self._sums.check_model(self._model.layout.totals)
         return self._model
 
     def _release_model(self) -> Buffer | None:

@@ -55,6 +55,7 @@ from fedcore.protocol.messages import (
 )
 from fedcore.protocol.methods import method_label
 from fedcore.protocol.reasons import Result
+from fedcore.protocol.sums import SumReply, SumRequest
 from fedcore.version import build_version
 from fedcore.worker.contract import find_breach
 from fedcore.worker.errors import ModelGoneError, SessionLostError
@@ -145,6 +146,8 @@ class Session:
         self.cached_version: int | None = None
         """Version of the global model that the worker has cached, and to which it can apply a
         delta."""
+        self.totals: str | None = None
+        """See `Hello.totals`."""
         self._body_limit = BodyLimit()
         self._registering = threading.Lock()
         self._retries = Retries(options, signals, ready)
@@ -185,6 +188,10 @@ class Session:
                 log_event("session_lost", run_id=self.welcome.run_id)
                 self._stopping.wait(_MIN_POLL_SECONDS)  # in case the next one is lost at once
                 self._register()
+
+    def ask_for_sum(self, request: SumRequest) -> SumReply:
+        """Ask for a sum across sites, or add to it."""
+        return self._call(SumReply, "fedcore.sum", self._gate.clear_sum(request).to_wire())
 
     def next_task(self) -> Order:
         """Return the next order; wait for one up to a heartbeat interval."""
@@ -467,6 +474,7 @@ class Session:
                 fingerprint=self._abilities.fingerprint,
                 private=self._abilities.private,
                 sum_format=SUM_FORMAT,
+                totals=self.totals,
             )
         except ValidationError as error:
             problem = error.errors()[0]

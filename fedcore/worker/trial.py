@@ -164,11 +164,11 @@ def train_briefly(
     epochs: float,
     file: WeightsFile,
     request: RequestFile | None = None,
-) -> None:
+) -> int:
     """Train one batch, or for a script that cannot stop there, one epoch. Print the result.
 
-    ``epochs`` is the job's setting. Raise `TrialFailedError` if the task declines, or fails on
-    a record.
+    ``epochs`` is the job's setting. Return the number of training samples. Raise
+    `TrialFailedError` if the task declines, or fails on a record.
     """
     work = WorkOrder(epochs=_ONE_BATCH, deadline_seconds=0)
     is_script = welcome.planned_epochs is not None
@@ -208,6 +208,7 @@ def train_briefly(
     print(f"worker 0: {count(samples, 'sample')}; {done} in {seconds:.2f} s{loss}")
     for warning in read_notes(runner.task).warnings:
         print(f"warning: the script {warning}")
+    return samples
 
 
 def _check_initial(file: WeightsFile) -> None:

@@ -28,6 +28,7 @@ from fedcore.worker.heartbeat import HeartbeatThread
 from fedcore.worker.pipeline import OrderPipeline
 from fedcore.worker.session import Session, Transport
 from fedcore.worker.stalls import StallTimer
+from fedcore.worker.sums import WorkerSums
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -115,6 +116,7 @@ class WorkerLoop:
             prove_site=None if self._site is None else self._site.prove_site,
         )
         self._downloader = ModelDownloader(self._session)
+        self._sums = WorkerSums(self._session, self._gate, self._stopping)
         self._heartbeat = heartbeat(self._session)
         signals.allow_drain(lambda: self._has_work, self._heartbeat.hurry_work)
         signals.on_stop(self._heartbeat.stop_work)
@@ -166,6 +168,7 @@ class WorkerLoop:
             gate=self._gate,
             session=self._session,
             downloader=self._downloader,
+            sums=self._sums,
             heartbeat=self._heartbeat,
             timer=self._timer,
             observer=self._observer,
@@ -215,6 +218,7 @@ class WorkerLoop:
                 welcome,
                 options,
                 self._gate,
+                self._sums,
                 self._stopping,
                 self._extensions.write_comparison,
             )
@@ -253,8 +257,9 @@ class WorkerLoop:
         """
         assert self._site is not None, "--finish-only needs --site"
         delivery = self._site.download_late(self._options, self._stopping)
-        assembly = self._admit_job(create_task, delivery.welcome, nullcontext())
         model = WeightsFile(delivery.file)
+        self._sums.read_from_model(model.layout.totals)
+        assembly = self._admit_job(create_task, delivery.welcome, nullcontext())
         order, _ = self._gate.admit(delivery.order, model.body, None)
 
         def finish() -> UpdateReport:

@@ -15,13 +15,11 @@ pytestmark = pytest.mark.examples
 
 
 def train_by_hand(module):
-    """Return the model and the sites after the job's rounds 3 to 7, with the scaler of the pooled
-    rows.
-    """
+    """Return the model and the sites after five rounds, with the scaler of the pooled rows."""
     sites = [module.task(Context(index, 3, 0)) for index in range(3)]
     x = np.concatenate([site.x for site in sites])
     weights = sites[0].initial_weights(0) | {"mean": x.mean(0), "variance": x.var(0)}
-    for number in range(3, 8):
+    for number in range(1, 6):
         works = [Work(2, task_seed(0, index, number), number) for index in range(3)]
         updates = [
             site.train(copy.deepcopy(weights), work).weights

@@ -45,7 +45,7 @@ LANES = [
 _TRAINING = """
     fedcore/aggregation/ fedcore/client/ fedcore/coordinator/ fedcore/engine/ fedcore/metrics/
     fedcore/privacy/ fedcore/protocol/ fedcore/simulation/ fedcore/spec/ fedcore/strategy/
-    fedcore/tasks/ fedcore/worker/
+    fedcore/sums/ fedcore/tasks/ fedcore/worker/
 """
 _PROCESSES = "fedcore/_util/ fedcore/http_server/ fedcore/runs/ fedcore/supervision/"
 _SITES = "fedcore/analyses/ fedcore/federation/ fedcore/privacy/ fedcore/worker/"
@@ -63,7 +63,7 @@ SHARDS = [
         "training",
         "slow long",
         """reference/ _util/ aggregation/ client/ coordinator/ engine/ http_server/ metrics/
-        privacy/ protocol/ simulation/ spec/ strategy/ tasks/ worker/""",
+        privacy/ protocol/ simulation/ spec/ strategy/ sums/ tasks/ worker/""",
         _SCRIPTS,
     ),
     Group("devices", "long", "devices/", _FRAMEWORKS),

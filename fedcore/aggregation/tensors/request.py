@@ -229,6 +229,6 @@ def model_file(file: WeightsFile) -> WeightsFile:
     roles = {
         name: role for name, role in (source.roles or {}).items() if not name.startswith(RESERVED)
     }
-    layout = Layout((), 0, 0, roles or None, source.names).replaced(tensors)
+    layout = Layout((), 0, 0, roles or None, source.names, totals=source.totals).replaced(tensors)
     parts = (_bytes_of(file, tensor) for tensor in tensors)
     return WeightsFile(bytearray().join([layout.encode(), *parts]), layout)

@@ -60,6 +60,7 @@ to a byte."""
 DTYPE_BITS.update(F6_E2M3=6, F6_E3M2=6, F4=4)
 _MEMBERS = {"dtype", "shape", "data_offsets"}
 _METADATA = "__metadata__"
+_TOTALS_KEY = "fedcore.totals"
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +102,8 @@ class Layout:
     any_length : bool
         Whether a file may have another length of each tensor's first axis and still match. That is
         so for replies that a strategy concatenates. It is not stored in the header.
+    totals : str
+        The sums across sites that the model was trained with (`fedcore.protocol.sums.dump_totals`).
     """
 
     tensors: tuple[Tensor, ...]
@@ -109,6 +112,7 @@ class Layout:
     roles: Roles | None = None
     names: tuple[str, ...] = ()
     any_length: bool = field(default=False, compare=False)
+    totals: str = field(default="", compare=False, repr=False)
 
     @classmethod
     def from_header(cls, header: bytes | bytearray | memoryview) -> Layout:
@@ -151,11 +155,16 @@ class Layout:
                 )
             end += tensor.nbytes
         return cls(
-            tuple(tensors), header_bytes=len(raw), data_bytes=end, roles=roles, names=tuple(entries)
+            tuple(tensors),
+            header_bytes=len(raw),
+            data_bytes=end,
+            roles=roles,
+            names=tuple(entries),
+            totals=(metadata or {}).get(_TOTALS_KEY, ""),
         )
 
     def replaced(self, tensors: Iterable[Tensor], names: Iterable[str] | None = None) -> Layout:
-        """Return the layout of a new file with the same roles and these tensors.
+        """Return the layout of a new file with the same roles and totals, and these tensors.
 
         The tensors are stored in the given order. Their offsets and lengths are computed here.
 
@@ -177,8 +186,14 @@ class Layout:
         header_order = tuple(dict.fromkeys(listed_names + all_names))  # without the repetitions
 
         # The header's length is known only once it is encoded, so it is 0 at first.
-        layout = Layout(tuple(placed), 0, end, self.roles, header_order, self.any_length)
+        layout = Layout(
+            tuple(placed), 0, end, self.roles, header_order, self.any_length, self.totals
+        )
         return replace(layout, header_bytes=len(layout.encode()))
+
+    def with_totals(self, totals: str) -> Layout:
+        """Return the layout of a file with the same tensors, and other totals."""
+        return replace(self, totals=totals).replaced(self.tensors)
 
     @cached_property
     def indices(self) -> dict[str, int]:
@@ -203,13 +218,15 @@ class Layout:
         return self.header_bytes + self.data_bytes
 
     def encode(self, metadata: Mapping[str, str] | None = None) -> bytes:
-        """Return the header of a file with these tensors, their order and their roles.
+        """Return the header of a file with these tensors, their order, roles and totals.
 
         ``metadata`` has more entries for ``__metadata__``.
         """
         all_metadata = {}
         if self.roles is not None:
             all_metadata[ROLES_KEY] = dump_roles(self.roles)
+        if self.totals:
+            all_metadata[_TOTALS_KEY] = self.totals
         all_metadata.update(metadata or {})
 
         entries: dict[str, Any] = {}

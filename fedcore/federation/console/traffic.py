@@ -35,6 +35,8 @@ class SiteTraffic:
     unmasked: int = 0
     answer_bytes: int = 0
     has_initial_weights: bool = False
+    contributions: dict[str, bool] = field(default_factory=dict)
+    """Whether the site's values were masked, for each sum across sites."""
     masked_metrics: set[str] = field(default_factory=set)
     unmasked_metrics: set[str] = field(default_factory=set)
     unmasked_histograms: set[str] = field(default_factory=set)
@@ -71,10 +73,10 @@ class SiteTraffic:
                     self.refusals.append(line["told"])
                 case "asked":
                     asked[slot] = line["kind"]
-                case "sent" if asked.get(slot) == "init":
-                    self.has_initial_weights |= "bytes" in line
                 case "sent":
-                    self._add_message(line)
+                    self._add_message(line, is_initial=asked.get(slot) == "init")
+                case "contributed":
+                    self.contributions[line["name"]] = line["masked"]
                 case "summed":
                     self._add_sum(line, is_answer=asked.get(slot) == "train")
         return self
@@ -82,14 +84,17 @@ class SiteTraffic:
     def _add_sum(self, line: Mapping[str, Any], *, is_answer: bool) -> None:
         if "members" in line:
             rounds = self.sums.setdefault(frozenset(line["members"]), set())
-            if is_answer:
+            if is_answer and "round" in line:
                 rounds.add(line["round"])
         for name, holders in line.get("metrics", {}).items():
             self.masked_metrics.add(_plain_name(name))
             self.sums.setdefault(frozenset(holders), set())
 
-    def _add_message(self, line: Mapping[str, Any]) -> None:
+    def _add_message(self, line: Mapping[str, Any], *, is_initial: bool) -> None:
         """Count a ``sent`` line: its answer, if it has one, and the metrics that left unmasked."""
+        if is_initial:
+            self.has_initial_weights |= "bytes" in line
+            return
         report = line["report"]
         is_answer = "bytes" in line and "round" in line
         if is_answer:

@@ -52,6 +52,7 @@ def describe_terms(
         "parameters": "; ".join(", ".join(parameters).splitlines()) or "none",
         **_describe_data(use, disclosure),
         "pretrained": ", ".join(offer.study.pretrained_models),
+        "sums": _describe_sums(offer),
         "slots": ", ".join(map(str, offer.indexes)) or "none",
         **_describe_work(offer, disclosure),
         "settings": ", ".join(f"{name}={value}" for name, value in offer.settings.items()),
@@ -67,6 +68,16 @@ def describe_terms(
         lines["start file"] = f"{offer.initial_weights or 'yes'}, according to the hub"
     labeled = [*lines.items(), *_describe_partners(offer, use)]
     return tuple((label, text) for label, text in labeled if text)
+
+
+def _describe_sums(offer: Offer) -> str:
+    if not offer.study.sums or offer.evaluate_only:
+        return ""
+    return (
+        f"up to {offer.study.sums} values that the code adds up before it trains; the organizer "
+        "and all partners see the totals, which are not checked, and hide no entry that only one "
+        "or two sites fill"
+    )
 
 
 def _describe_data(use: DataUse, disclosure: Disclosure) -> dict[str, str]:

@@ -36,7 +36,8 @@ from fedcore.protocol.messages import Order, OrderKind, Welcome, WorkOrder
 from fedcore.protocol.seeds import init_seed
 from fedcore.sandbox.model_caches import find_cached_model
 from fedcore.shipping.requirements import missing_requirements
-from fedcore.tasks.errors import TableError
+from fedcore.tasks.errors import TableError, TaskRefusedError
+from fedcore.tasks.sums import Sums, check_allowance, describe_sum
 from fedcore.worker.diagnosis import list_origins
 from fedcore.worker.entrypoint import import_entrypoint
 from fedcore.worker.trial import train_briefly
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.client.task_runner import TaskRunner
+    from fedcore.tasks.task import Weights
 
 _MAX_PROBLEM_CHARS = 1000
 _ASK_ORGANIZER = (
@@ -102,6 +104,7 @@ class _SiteTrial:
             state_dir=folder / "state",
         ).with_dataset(self._rules, has_one_row_per_person)
         self._outcome = TrialOutcome(state="passed")
+        self._sum_sizes: dict[str, int] = {}
         self._edit_command = f"fedcore site add-dataset {grant.name}"
 
     def run(self) -> TrialOutcome:
@@ -188,6 +191,7 @@ class _SiteTrial:
             self._policy.pin(self._offer.entrypoint, welcome),
             self._options,
             state_dir,
+            sums=Sums(self._add_up_alone),
         )
         if grant.disclosure.is_built_in:
             self._check_analysis(runner.task)
@@ -198,14 +202,8 @@ class _SiteTrial:
         validation = None if abilities.eval_samples_unknown else abilities.eval_samples
         samples = validation if self._offer.evaluate_only else training
         self._outcome.samples = samples
-        needed = grant.min_samples("train")
-        if samples is not None and samples < needed:
-            self._set_cause(DataRule.PEOPLE)
-            yield Finding(
-                problem=f"The job would use {count(samples, 'record')}, but the rules of the "
-                f"dataset require at least {needed}.",
-                remedy="Check that the export is complete. If it is, decline the request.",
-            )
+        if samples is not None and samples < grant.min_samples("train"):
+            yield self._explain_shortage(samples)
             return
         if training and not abilities.private:
             yield from self._check_rows(training, abilities.batch_size)
@@ -220,7 +218,39 @@ class _SiteTrial:
         # 3. Train briefly, unless only the hub has the inputs.
         needs_hub = welcome.methods is not None or self._offer.initial_weights is not None
         if OrderKind.INIT in abilities.tasks and not needs_hub:
-            until_uninterrupted(lambda: self._train(runner, welcome))
+            samples = until_uninterrupted(lambda: self._train(runner, welcome))
+
+        # 4. Its sums will leave before the gate has seen any count.
+        if self._sum_sizes and samples is None:
+            yield Finding(
+                problem="The job makes sums across sites, but does not count its records.",
+                remedy="Ask the organizer to pass samples to fedcore.epochs.",
+            )
+        elif self._sum_sizes and samples is not None and samples < grant.min_samples("train"):
+            yield self._explain_shortage(samples)
+
+    def _add_up_alone(self, name: str, arrays: Weights) -> Weights:
+        """Return the site's own arrays, of any shape, unless the gate would refuse their sum."""
+        offer = self._offer
+        size = describe_sum(name, arrays).size
+        if offer.evaluate_only:
+            return arrays
+        # A start file may have the total already, so that nothing is added.
+        may_be_stored = offer.initial_weights is not None
+        if offer.study.sums or not may_be_stored:
+            self._sum_sizes[name] = size
+            check_allowance(self._sum_sizes.values(), offer.study.sums)
+        if offer.privacy is not None and not may_be_stored:
+            raise TaskRefusedError(f"the sum {name!r} would have no differential privacy")
+        return arrays
+
+    def _explain_shortage(self, samples: int) -> Finding:
+        self._set_cause(DataRule.PEOPLE)
+        return Finding(
+            problem=f"The job would use {count(samples, 'record')}, but the rules of the "
+            f"dataset require at least {self._grant.min_samples('train')}.",
+            remedy="Check that the export is complete. If it is, decline the request.",
+        )
 
     def _check_rows(self, samples: int, batch_size: int) -> Iterator[Finding]:
         """Yield a finding if the gate would refuse each round for using too few rows."""
@@ -245,15 +275,19 @@ class _SiteTrial:
                     "Ask your administrator to download it as the site's user.",
                 )
 
-    def _train(self, runner: TaskRunner, welcome: Welcome) -> None:
+    def _train(self, runner: TaskRunner, welcome: Welcome) -> int:
+        """Train and evaluate, and return the number of training samples."""
         file, _ = runner.initialize(Order(kind=OrderKind.INIT, seed=init_seed(welcome.seed)))
-        train_briefly(runner, self._policy.pin(self._offer.entrypoint, welcome), 1.0, file)
+        samples = train_briefly(
+            runner, self._policy.pin(self._offer.entrypoint, welcome), 1.0, file
+        )
         report = runner.evaluate(Order(kind=OrderKind.EVALUATE, round=1), file)
         self._outcome.metrics = tuple({**report.metrics, **report.statistics})
         needed = self._offer.main_metric
         if needed and needed not in self._outcome.metrics and self._offer.privacy is None:
             problem = f"The job needs the metric {needed}, but its code did not report it."
             self._warn(problem, "Tell the organizer.")
+        return samples
 
     def _check_analysis(self, task: Any) -> None:
         """Record a built-in analysis's counts of rows and its warnings, and run its own checks."""

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 WORKER_FIELDS = {"datasets", "limits", "reveal", "audit", "approved"}
 """The fields of a policy that a worker enforces. The others need ``fedcore site run``."""
+_OWNERS_APPROVAL = {"parameters", "methods", "slots", "sums"}
 
 
 class ApprovedJob(Model):
@@ -48,6 +49,8 @@ class ApprovedJob(Model):
     """Methods that a strategy may call, besides ``train`` and those of a built-in analysis."""
     slots: int = Field(1, ge=1)
     """Number of the site's workers, which share the privacy budget."""
+    sums: int = Field(0, ge=0)
+    """Maximum number of values in all sums across sites, as ``study.sums``."""
 
     # Only ``fedcore site run`` knows the rest, from the offer.
     settings: dict[str, str] | None = None
@@ -82,7 +85,7 @@ class WorkerPolicy(SitePolicy):
         unenforced = policy.model_dump(by_alias=True, exclude_defaults=True, exclude=WORKER_FIELDS)
         if not policy.approved.is_from_offer:
             unenforced |= policy.approved.model_dump(
-                by_alias=True, exclude_defaults=True, exclude={"parameters", "methods", "slots"}
+                by_alias=True, exclude_defaults=True, exclude=_OWNERS_APPROVAL
             )
         refuse(f"{path}: {name} applies only to fedcore site run" for name in unenforced)
 
@@ -317,6 +320,7 @@ def narrow(policy: SitePolicy, grant: Grant, offer: Offer, reveal: Reveal) -> Wo
             privacy=offer.privacy,
             replicas=offer.replicas,
             code_sha256=offer.code_sha256,
+            sums=offer.study.sums,
             requirements=tuple(offer.project.requirements) if offer.project else (),
             sandbox=policy.sandbox if is_from_hub else None,
             pretrained_models=offer.study.pretrained_models,

@@ -49,6 +49,8 @@ class ScriptJob:
     own. Otherwise empty."""
     is_export: bool = False
     """Whether the script runs only to save the final model."""
+    sum_min_count: int = 0
+    """See `fedcore.tasks.sums.Sums.min_count`."""
 
     @property
     def length(self) -> float | None:
@@ -78,6 +80,7 @@ class ScriptReply(Enum):
     ALIVE = auto()  # None; it restarts the stall clock
     PROGRESS = auto()  # a `ScriptProgress`; the script then waits for a `ScriptVerdict`
     CHECKPOINT = auto()  # a `ScriptCheckpoint`, or None after an error; then it waits again
+    SUM = auto()  # a name and arrays; the script then waits for their totals
     FAILED = auto()  # a `ScriptFailure`
     ENDED = auto()  # a `ScriptEnd`
 

@@ -30,8 +30,10 @@ from fedcore.privacy.secure_aggregation.metrics import (
     LARGEST_VALUE,
     METRIC,
     STATISTIC,
+    TOTAL,
     TRAIN_LOSS,
     TRAIN_METRIC,
+    context_of_total,
     name_statistic,
 )
 from fedcore.privacy.secure_aggregation.trust import decide_trust, log_trust
@@ -41,7 +43,7 @@ from fedcore.protocol.messages import OrderKind, SumAnswer, SumStep, UpdateRepor
 from fedcore.protocol.seeds import task_seed
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator
+    from collections.abc import Collection, Iterator, Mapping
     from pathlib import Path
 
     from fedcore.client.options import WorkerOptions
@@ -105,9 +107,9 @@ class SecureAggregationClient(Protection):
         # What the worker knows about the current order, and about earlier ones.
         self._model_sha256 = ""
         self._held: _HeldUpdate | None = None
-        self._metrics: dict[str, tuple[float, int] | Statistic] = {}
+        self._metrics: Mapping[str, tuple[float, int] | Statistic | bytes] = {}
         """The metrics that the latest keys will mask, each as (value, samples) or as a
-        statistic."""
+        statistic; or the values of a sum across sites."""
         self._eval_samples = 0
         self._has_trained = False
         self._last_sum_members: set[int] = set()
@@ -129,6 +131,23 @@ class SecureAggregationClient(Protection):
         self._colluding = trust.colluding
         self._member = Member(welcome.index, key, trust, state, self._save, self._history)
         log_trust(trust, has_roster=roster is not None)
+
+    # -- a sum across sites ------------------------------------------------------------------------
+
+    def offer_total(self, name: str, packed: bytes) -> SumAnswer:
+        """Keep the values of a sum across sites, and return the offer of keys to mask them."""
+        self._metrics = {TOTAL: packed}
+        context = context_of_total(self._run, self._terms, name)
+        with _exit_on_violation():
+            offer = self._member.offer(context, os.urandom(_ENTROPY_BYTES))
+        return SumAnswer(offer=offer, metric_weights={TOTAL: 1})
+
+    def mask_total(self, order: SumOrder) -> SumAnswer:
+        """Return those values under their masks, if the order has enough members to hide them."""
+        if order.step is not SumStep.SHARE or order.cohort is None or TOTAL not in self._metrics:
+            raise WorkerExitError.invalid("the coordinator's order does not fit a sum across sites")
+        with _exit_on_violation():
+            return self._share(order)
 
     # -- before the task runs ----------------------------------------------------------------------
 
@@ -295,7 +314,7 @@ class SecureAggregationClient(Protection):
         metrics = {}
         statistics = {}
         for name, masked in self._mask_metrics(order).items():
-            if name.startswith(STATISTIC):
+            if name.startswith(STATISTIC) or name == TOTAL:
                 statistics[name] = masked
             else:
                 metrics[name] = masked

@@ -36,6 +36,7 @@ from fedcore.privacy.secure_aggregation.keys import (
 )
 from fedcore.privacy.secure_aggregation.masks import Masks
 from fedcore.privacy.secure_aggregation.metrics import (
+    hide_integer,
     hide_metric,
     hide_statistic,
     is_histogram,
@@ -290,13 +291,13 @@ class Member:
 
     def mask_metrics(
         self,
-        metrics: Mapping[str, tuple[float, int] | Statistic],
+        metrics: Mapping[str, tuple[float, int] | Statistic | bytes],
         holders: Mapping[str, Collection[int]],
         binning: Binning = _FINE,
     ) -> dict[str, str]:
         """Mask each metric with the pairwise masks of its other holders.
 
-        A metric is given as (value, weight), or as a statistic.
+        A metric is given as (value, weight), as a statistic, or as a little-endian integer.
 
         Call it after `share`. A metric is left out if its holders are too few to hide it or are not
         the `required_members`, or if its bins are too fine.
@@ -338,7 +339,7 @@ class Member:
     def _mask_metric(
         self,
         name: str,
-        metric: tuple[float, int] | Statistic,
+        metric: tuple[float, int] | Statistic | bytes,
         holders: Sequence[int],
         binning: Binning,
     ) -> str:
@@ -347,7 +348,7 @@ class Member:
         # cancel only if it has told all holders the same.
         purpose = f"metric {self.cohort.digest} {','.join(map(str, holders))} {name}"
         bins = binning.bins.get(name, 0)
-        if is_histogram(name) and not isinstance(metric, tuple) and bins in BIN_COUNTS:
+        if is_histogram(name) and not isinstance(metric, tuple | bytes) and bins in BIN_COUNTS:
             metric = coarsen(metric, bins)
             counts = ",".join(str(binning.eval_samples.get(index, 0)) for index in holders)
             purpose = f"bins {bins} {counts} {purpose}"
@@ -357,6 +358,8 @@ class Member:
         if isinstance(metric, tuple):
             value, weight = metric
             return hide_metric(value, weight, added, subtracted)
+        if isinstance(metric, bytes):
+            return hide_integer(metric, added, subtracted)
         return hide_statistic(metric, added, subtracted)
 
     def _are_bins_justified(self, name: str, holders: Sequence[int], binning: Binning) -> bool:

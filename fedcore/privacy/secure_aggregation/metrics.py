@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING
 
 from fedcore.metrics.registry import KINDS, MEANS
 from fedcore.metrics.statistic import Statistic, reveals_scores
+from fedcore.protocol.cohort import SumContext
+from fedcore.protocol.sums import wrap
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -28,6 +30,8 @@ TRAIN_METRIC = "train."
 STATISTIC = "statistics."
 """Prefix of a statistic's name. Its shape follows, so that only statistics of one shape are added:
 ``statistics.f1/2/NAME``."""
+TOTAL = "total"
+"""The name under which the values of a sum across sites are added up, as if they were a metric."""
 FAILURE = "failed."
 """Prefix of a metric that has failed at a worker. Nothing is summed for it: like the other names
 that a worker offers, it is not hidden."""
@@ -108,19 +112,30 @@ def hide_statistic(
     total = int.from_bytes(positive, "little") - int.from_bytes(negative, "little")
 
     # 2. Apply the masks.
+    return hide_integer(wrap(total, length), added, subtracted)
+
+
+def hide_integer(number: bytes, added: Iterable[bytes], subtracted: Iterable[bytes]) -> str:
+    """Return a little-endian integer of unchanged length under these keys' masks, in base64."""
+    length = len(number)
+    total = int.from_bytes(number, "little")
     total += sum(_expand_mask(key, length) for key in added)
     total -= sum(_expand_mask(key, length) for key in subtracted)
-    return base64.b64encode(_low_bytes(total, length)).decode()
+    return base64.b64encode(wrap(total, length)).decode()
+
+
+def context_of_total(run: str, terms: str, name: str) -> SumContext:
+    """Return what the keys of a sum across sites are bound to.
+
+    Its name stands in for the model, so the `SumHistory` allows one set of members for each name.
+    It belongs to round 1, so a member that has unmasked an update offers no keys for it.
+    """
+    base = hashlib.sha256(f"sum across sites: {name}".encode()).hexdigest()
+    return SumContext(run=run, round=1, base=base, terms=terms)
 
 
 def _expand_mask(key: bytes, length: int) -> int:
     return int.from_bytes(hashlib.shake_256(key).digest(length), "little")
-
-
-def _low_bytes(number: int, length: int) -> bytes:
-    """Return ``number`` modulo ``256**length``, in little-endian bytes."""
-    all_bits = (1 << (8 * length)) - 1
-    return (number & all_bits).to_bytes(length, "little")
 
 
 def unmask_statistic(summed: str, elements: Iterable[str]) -> Statistic | None:
@@ -145,7 +160,7 @@ def unmask_statistic(summed: str, elements: Iterable[str]) -> Statistic | None:
     # that a negative entry does not borrow from the next one.
     bias = 1 << (8 * entry_bytes - 1)
     terms.append(bias.to_bytes(entry_bytes, "little") * entry_count)
-    total = _low_bytes(sum(int.from_bytes(term, "little") for term in terms), length)
+    total = wrap(sum(int.from_bytes(term, "little") for term in terms), length)
 
     # 2. Cut the sum into its entries, and remove the bias.
     entries = [

@@ -70,6 +70,7 @@ def final_lines(
     if summary.run_dir:
         lines += _findings(summary)
         lines += _sources(summary)
+        lines += _sums(summary)
         lines += _clients(summary)
         lines += _intervals(summary)
         lines += _files(summary, page)
@@ -250,6 +251,17 @@ def _clients(summary: RunSummary) -> list[str]:
     worst = f", worst {values['worst']:.4g}" if "worst" in values else ""
     coverage = f", among {values['count']:g} with a value" if "count" in values else ""
     return [f"  Clients {printable(name)}: unweighted mean {values['mean']:.4g}{worst}{coverage}"]
+
+
+def _sums(summary: RunSummary) -> list[str]:
+    """Say whose data is in the sums across sites."""
+    names_by_workers: dict[str, list[str]] = {}
+    for name, workers in summary.sums.items():
+        names_by_workers.setdefault(first_names(workers, _SEVERAL), []).append(name)
+    return [
+        f"  Sums    {printable(first_names(names, _SEVERAL))} · from {printable(workers)}"
+        for workers, names in names_by_workers.items()
+    ]
 
 
 def _sources(summary: RunSummary) -> list[str]:

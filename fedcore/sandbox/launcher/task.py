@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from fedcore.sandbox.process import ChildSetup
     from fedcore.sandbox.settings import Launcher
     from fedcore.tasks.context import Context
-    from fedcore.tasks.task import Work
+    from fedcore.tasks.task import Weights, Work
 
 MAX_FRUITLESS = 3
 """How many allocations in a row may end during the same work, with nothing saved."""
@@ -65,6 +65,7 @@ class LaunchedTask(IsolatedTask):
         self._has_asked_to_save = False
         self._is_paused = False
         """Whether the child holds a script in the middle of an epoch, which no other could end."""
+        self._made_sums: set[str] = set()
         self._fruitless: Counter[str] = Counter()
         """By method, the allocations in a row that have ended during it, with nothing saved."""
         super().__init__(
@@ -149,7 +150,7 @@ class LaunchedTask(IsolatedTask):
         self, call: TaskCall, groups: ArrayGroups, work: Work
     ) -> tuple[TaskAnswer, ArrayGroups]:
         """Make a call in the current child, and tell the end of its allocation from a failure."""
-        saved_before = self._activity.saved
+        saved_before = self._activity.saved, len(self._made_sums)
         try:
             answer, arrays = super()._exchange(call, groups, work)
         except TaskInterruptedError:
@@ -165,7 +166,8 @@ class LaunchedTask(IsolatedTask):
                 return answer, arrays
 
         self._process.kill()
-        self._count_interruption(call.method, has_saved=self._activity.saved != saved_before)
+        saved = self._activity.saved, len(self._made_sums)
+        self._count_interruption(call.method, has_saved=saved != saved_before)
         raise TaskInterruptedError
 
     def _count_interruption(self, method: str, *, has_saved: bool) -> None:
@@ -176,6 +178,15 @@ class LaunchedTask(IsolatedTask):
             message = f"{MAX_FRUITLESS} allocations in a row have ended before any work was saved"
             status = ExitStatus(ExitReason.CRASHED, message, cause=PublicCause.NO_PROGRESS)
             raise WorkerExitError(status)
+
+    def _add_up(self, name: str, arrays: Weights) -> Weights:
+        """Return the totals of arrays of any shape, without holding a node for other sites."""
+        self._process.release_when_idle()
+        totals = super()._add_up(name, arrays)
+        self._made_sums.add(name)
+        if not self._process.claim():
+            raise TaskInterruptedError
+        return totals
 
     def _decide(self, progress: TaskProgress, work: Work) -> TaskDemand:
         """Have the training saved when its allocation is about to end, and leave after that."""

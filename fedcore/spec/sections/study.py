@@ -13,6 +13,7 @@ from pydantic import AfterValidator, ConfigDict, Field, model_validator
 from fedcore._util.files.strict_model import Model
 from fedcore.protocol.disclosure import DATASET_NAME, Level
 from fedcore.protocol.messages import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
+from fedcore.protocol.sums import MAX_VALUES
 from fedcore.spec.analyses import JobKind
 from fedcore.spec.field_types import JobName, Name, ServerOptimizerName
 from fedcore.spec.rules import broken_rule, rule, rules
@@ -190,6 +191,10 @@ class StudySpec(Model):
     """Models that confined code may read from a site's caches: a Hugging Face name such as
     ``distilbert/distilgpt2``, or a file or repository of ``torch.hub`` such as
     ``torch:resnet18-f37072fd.pth``."""
+    sums: int = Field(0, ge=0, le=MAX_VALUES)
+    """Maximum number of values that a job's code may add up across sites before it trains, for a
+    scaler or class weights. The organizer and all sites see the totals. Without ``terms``, it
+    defaults to the maximum if the code has such a call."""
     codebook: Codebook | None = None
     """The variables and the eligibility rules. Only a local analysis can do without it."""
     terms: StudyTerms | None = None

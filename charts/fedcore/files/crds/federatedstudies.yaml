@@ -83,6 +83,12 @@ spec:
                   pattern: ^(torch:|[A-Za-z0-9][-A-Za-z0-9_.]*/)?[A-Za-z0-9][-A-Za-z0-9_.]*$
                   maxLength: 200
                 x-kubernetes-list-type: atomic
+              sums:
+                description: Maximum number of values that a job's code may add up across sites before it trains, for a scaler or class weights. The organizer and all sites see the totals. Without ``terms``, it defaults to the maximum if the code has such a call.
+                type: integer
+                minimum: 0
+                maximum: 10000
+                default: 0
               codebook:
                 description: The variables and the eligibility rules. Only a local analysis can do without it.
                 type: object

@@ -1,8 +1,8 @@
 """A scikit-learn pipeline: a scaler that is fitted to the data of all sites, and a linear
 classifier.
 
-The strategy is a chain. Two rounds give the mean and the variance of each column in the pooled
-data, and federated averaging then trains the classifier.
+`fedcore.fit_across_sites` gives each site the mean and the variance of the pooled data. Federated
+averaging then trains the classifier.
 """
 
 import numpy as np
@@ -11,8 +11,8 @@ from sklearn.linear_model import SGDClassifier
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import StandardScaler
 
-from fedcore.strategy import Done, FedAvg, Request, Strategy, chain
-from fedcore.tasks import Batches, Evaluated, Trained, client_method
+import fedcore
+from fedcore.tasks import Batches, Evaluated, Trained
 
 
 def pipeline(weights):
@@ -45,26 +45,19 @@ class Classifier:
         self.y = y[~validation]
         self.validation_x = x[validation]
         self.validation_y = y[validation]
+        self.scaler = fedcore.fit_across_sites("scaler", StandardScaler(), self.x)
 
     def samples(self):
         return len(self.y)
 
     def initial_weights(self, seed):
-        columns = self.x.shape[1]
+        # The model includes the scaler, so that its file is all that you need to predict.
         return {
-            "mean": np.zeros(columns),
-            "variance": np.ones(columns),
-            "coef": np.zeros((1, columns)),
+            "mean": self.scaler.mean_,
+            "variance": self.scaler.var_,
+            "coef": np.zeros((1, self.x.shape[1])),
             "intercept": np.zeros(1),
         }
-
-    @client_method
-    def mean(self, weights, work):
-        return {"mean": self.x.mean(0)}
-
-    @client_method
-    def variance(self, weights, work):
-        return {"variance": ((self.x - weights["mean"]) ** 2).mean(0)}
 
     def train(self, weights, work):
         scaler, classifier = pipeline(weights)
@@ -92,17 +85,3 @@ class Classifier:
 
 def task(context):
     return Classifier(*data(context))
-
-
-class FitScaler(Strategy):
-    def request(self, state, round):
-        method = "mean" if round == 1 else "variance"
-        # Averaged over all sites, weighted by samples.
-        return Request(method, state, reply={method: state[method]}, partial=False)
-
-    def update(self, state, replies):
-        state.update(replies)
-        return Done(state) if "variance" in replies else state
-
-
-strategy = chain(FitScaler, FedAvg)

@@ -268,7 +268,11 @@ class _AdmittedJob:
 
     @property
     def _code_subject(self) -> str:
-        return checksum(self._job.offer.code_sha256, self._job.offer.entrypoint)
+        offer = self._job.offer
+        # Sums leave before a worker has counted its rows, so each such job needs its own trial.
+        if offer.study.sums:
+            return checksum(offer.code_sha256, offer.entrypoint, offer.parameters, self._job.data)
+        return checksum(offer.code_sha256, offer.entrypoint)
 
     @property
     def _trial_subject(self) -> str:

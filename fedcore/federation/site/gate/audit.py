@@ -50,8 +50,18 @@ _Decision: TypeAlias = Literal[
     "waiting",
 ]
 AuditEvent: TypeAlias = (
-    _Decision
-    | Literal["joined", "registered", "asked", "answered", "sent", "summed", "failed", "left"]
+    Literal[
+        "joined",
+        "registered",
+        "contributed",
+        "summed",
+        "left",
+        "asked",
+        "answered",
+        "sent",
+        "failed",
+    ]
+    | _Decision
 )
 
 

@@ -42,21 +42,25 @@ from fedcore.federation.site.gate.request_record import RequestRecord, Ticket
 from fedcore.federation.site.gate.row_minimum import RowMinimum
 from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.metrics.pooling import without_histograms
+from fedcore.privacy.secure_aggregation.metrics import TOTAL
 from fedcore.protocol.causes import is_permanently_declined
 from fedcore.protocol.messages import OrderKind, UpdateReport
 from fedcore.shipping.requirements import installed_versions
+from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.sums import check_allowance
 from fedcore.worker import allowlist
 from fedcore.worker.gate import Gate
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from threading import Event
 
     from fedcore.aggregation.tensors.request import RequestFile
     from fedcore.client.options import WorkerOptions
     from fedcore.client.protection import Protection
     from fedcore.federation.site.gate.audit import AuditEvent
-    from fedcore.protocol.messages import Hello, ModelScore, Order, Welcome
+    from fedcore.protocol.messages import Hello, ModelScore, Order, SumOrder, Welcome
+    from fedcore.protocol.sums import SumLayout
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
 
@@ -219,6 +223,52 @@ class PolicyGate(Gate):
                 shown["samples"] = _digest(sample_counts)
         shown["files"] = self._files_at_start
         self._count_failure_if_changed("samples", sample_counts, "the sample counts have changed")
+
+    # -- sums across sites -------------------------------------------------------------------------
+
+    def check_sum(self, layout: SumLayout, position: int) -> None:
+        """Count a failure if the code asks for another sum than last time: no mask hides that."""
+        subject = f"sum {position} of {self._policy.approved.code_sha256}"
+        self._count_failure_if_changed(
+            subject, str(layout), "the name or shape of a sum has changed"
+        )
+
+    def admit_sum(self, layout: SumLayout, values: Sequence[float], packed: bytes) -> bytes:
+        """Refuse a sum that exceeds the approval, and charge any other durably.
+
+        A repeated sum gets the stored values, so that two totals cannot be subtracted.
+        """
+        approved = self._policy.approved
+        ticket = _digest([approved.code_sha256, self._counts.shown["terms"], layout.model_dump()])
+        sizes = self._counts.sums.setdefault(approved.code_sha256, {})
+
+        # 1. After a training, the values could be computed from the model.
+        if self._counts.latest.keys() - {OrderKind.INIT}:
+            raise self._refusal(f"a request to add to the sum {layout.name!r} after a training")
+
+        # 2. Charge a new sum, and record its values.
+        if ticket not in sizes:
+            self._check_failures()
+            try:
+                check_allowance([*sizes.values(), layout.size], approved.sums)
+            except TaskRefusedError as error:
+                self._log("refused", problem=str(error))
+                raise WorkerExitError.invalid(error.message, PublicCause.SUMS) from None
+            self._record.store_sum(ticket, packed)
+            sizes[ticket] = layout.size
+            self._record.save()
+            self._log(
+                "contributed",
+                name=layout.name,
+                shapes={part.key: part.shape for part in layout.parts},
+                values=values,
+                masked=self._protection.hides_metrics,
+            )
+        return self._record.recall_sum(ticket)
+
+    def note_sum_members(self, layout: SumLayout, order: SumOrder) -> None:
+        """Record the members of a masked sum across sites."""
+        self._log("summed", name=layout.name, members=sorted(order.holders.get(TOTAL, ())))
 
     # -- requests ----------------------------------------------------------------------------------
 
@@ -580,7 +630,9 @@ class PolicyGate(Gate):
         hello = allowlist.only(super().clear_hello(hello), allowlist.HELLO)
         self._log(
             "registered",
-            **hello.model_dump(mode="json", exclude_defaults=True, exclude={"token", "index"}),
+            **hello.model_dump(
+                mode="json", exclude_defaults=True, exclude={"token", "index", "totals"}
+            ),
         )
         return hello
 

@@ -48,6 +48,8 @@ class RequestCounts(BaseModel):
     approved_failures: int = 0
     samples: dict[str, int] = {}
     """The first count that each method has reported, if none was known at registration."""
+    sums: dict[str, dict[str, int]] = {}
+    """The number of values in each sum across sites, by the code's checksum and then by ticket."""
     shown: dict[str, str] = {}
     """Hashes of what should not change in a job, such as the registered counts and the names of the
     masked metrics."""
@@ -138,6 +140,20 @@ class RequestRecord:
         try:
             return read_answer(path, key)
         except ValueError:
+            raise _damaged(path) from None
+
+    def store_sum(self, ticket: str, packed: bytes) -> None:
+        """Store this slot's values for a sum across sites durably."""
+        write_atomically(
+            self._folder / f"sum-{ticket}", dump_checked({"hex": packed.hex()}), mode=0o600
+        )
+
+    def recall_sum(self, ticket: str) -> bytes:
+        """Return the values that were stored with this ticket."""
+        path = self._folder / f"sum-{ticket}"
+        try:
+            return bytes.fromhex(load_checked(path.read_bytes())["hex"])
+        except (ValueError, FileNotFoundError):
             raise _damaged(path) from None
 
     def _line(self) -> str:

@@ -10,6 +10,8 @@ import filecmp
 import os
 import shutil
 from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, NamedTuple
@@ -21,8 +23,10 @@ from fedcore.integrations.scripts.checks.saved_models import contains_marker
 from fedcore.integrations.scripts.project_copy import copy_project, stamp_files, writable_folders
 from fedcore.integrations.scripts.script_side.model import find_mismatch
 from fedcore.integrations.scripts.worker_side.task import ScriptTask
+from fedcore.protocol.sums import parse_totals
 from fedcore.tasks.context import Context, planned_work
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from fedcore.tasks.sums import Sums, look_up
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
@@ -87,13 +91,15 @@ def export_script(
         A file cannot be read or written.
     """
     try:
-        weights = WeightsFile(bytearray(model.read_bytes())).tensors()
-    except WeightsFormatError as error:
+        file = WeightsFile(bytearray(model.read_bytes()))
+        weights = file.tensors()
+        sums = Sums(partial(look_up, parse_totals(file.layout.totals)))
+    except (WeightsFormatError, ValueError) as error:
         raise ExportError(f"{model} is damaged, or is not a model of FedCore") from error
     with TemporaryDirectory(prefix="fedcore-export-") as temporary:
         # 1. Run the script up to its loop, and then from there with the global model.
         state_dir = Path(temporary)
-        context = _first_workers_context(spec, data, state_dir)
+        context = replace(_first_workers_context(spec, data, state_dir), sums=sums)
         with _explaining(_BEFORE_THE_LOOP):
             copy = copy_project(project, state_dir, data)
             as_copied = stamp_files(state_dir)

@@ -14,6 +14,8 @@ from dataclasses import asdict, replace
 from multiprocessing.connection import Connection, wait
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import numpy as np
+
 from fedcore._util.text import count
 from fedcore.integrations.scripts.messages import (
     JOB_VARIABLE,
@@ -38,6 +40,8 @@ if TYPE_CHECKING:
 
     from fedcore.integrations.scripts.worker_side.progress import ProgressJudge
     from fedcore.integrations.scripts.worker_side.round_checkpoints import RoundCheckpoints
+    from fedcore.tasks.sums import Sums
+    from fedcore.tasks.task import Weights
 
 _POLL_SECONDS = 0.1
 _EXIT_SECONDS = 5
@@ -56,7 +60,8 @@ class ScriptProcesses:
     They end when this object is dropped.
     """
 
-    def __init__(self, folder: Path, job: ScriptJob) -> None:
+    def __init__(self, folder: Path, job: ScriptJob, sums: Sums) -> None:
+        self._sums = sums
         self._name = job.argv[0]
         self._job = job
         self.place = WaitingPlace.AT_START
@@ -79,7 +84,22 @@ class ScriptProcesses:
             self.close = weakref.finalize(self, _end, self._process, self._connections)
             self._accept(listener, job.processes)
         # Wait until each process has run up to its loop, and has described itself.
-        self.descriptions = self._collect()
+        self.descriptions = self._await_loop()
+
+    def _await_loop(self) -> list[Description]:
+        """Give the processes their sums across sites, until all have described their loop."""
+        while True:
+            replies = self._collect()
+            calls = [reply for reply in replies if not isinstance(reply, Description)]
+            if not calls:
+                return replies
+            try:
+                totals = self._sums.add_up(*_agree_on_sum(calls, len(replies)))
+            except BaseException:
+                self.close()
+                raise
+            for connection in self._connections:
+                _send(connection, totals)
 
     def _accept(self, listener: socket.socket, processes: int) -> None:
         """Wait until all processes have connected, and order the connections by rank."""
@@ -205,6 +225,23 @@ class ScriptProcesses:
         if code < 0:
             return TaskSetupError(f"{self._name} was killed by signal {-code}")
         return TaskSetupError(f"{self._name} exited with code {code}")
+
+
+def _agree_on_sum(calls: Sequence[tuple[str, Weights]], processes: int) -> tuple[str, Weights]:
+    """Return the name and the arrays, of any shape, that all processes have passed for a sum."""
+    name, arrays = calls[0]
+    is_same_call = len(calls) == processes
+    for other_name, others in calls[1:]:
+        is_same_call &= other_name == name and others.keys() == arrays.keys()
+        is_same_call = is_same_call and all(
+            np.array_equal(arrays[key], others[key]) for key in arrays
+        )
+    if not is_same_call:
+        raise TaskRefusedError(
+            f"the script's processes differ in the sum {name!r}; let each of them pass the values "
+            "of the worker's whole data, and not those of its own shard"
+        )
+    return name, arrays
 
 
 def _send(connection: Connection, message: object) -> None:

@@ -117,7 +117,7 @@ class ScriptTask:
 
     def _start_script(self) -> ScriptProcesses:
         self._files.weights.unlink(missing_ok=True)  # sharded processes write into the same file
-        return ScriptProcesses(self._folder, self._job)
+        return ScriptProcesses(self._folder, self._job, self._context.sums)
 
     @property
     def claimed_epsilon(self) -> float:

@@ -1,0 +1,176 @@
+"""The messages of a sum across sites (`fedcore.sums`), and the exact form of its values.
+
+A worker's values travel as one long integer, in which each has `_ENTRY_BYTES` in fixed point.
+Adding such integers adds the values without any rounding, with or without masks.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Annotated, Self
+
+from pydantic import Field, TypeAdapter, model_validator
+
+from fedcore.protocol.messages import Message, SumAnswer, SumOrder
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+MAX_VALUES = 10_000
+"""In all sums of a job together, so that any message about them fits into one call."""
+MAX_SUMS = 32
+MAX_PARTS = 256
+MAX_NAME_CHARS = 80
+LARGEST_VALUE = 2.0**170
+"""About 1.5e51. That leaves room for a million workers."""
+_ENTRY_BYTES = 48
+_FRACTION_BITS = 192
+"""A float64 is exact from 2**-140 on, which is about 7e-43."""
+_BIAS = 1 << (8 * _ENTRY_BYTES - 1)
+
+_Name = Annotated[str, Field(min_length=1, max_length=MAX_NAME_CHARS)]
+
+
+class SumPart(Message):
+    """One array of a sum, without its values."""
+
+    key: _Name
+    shape: tuple[Annotated[int, Field(ge=0, le=MAX_VALUES)], ...] = Field(max_length=32)
+    is_float: bool = False
+
+    @property
+    def size(self) -> int:
+        """The number of its values."""
+        return math.prod(self.shape)
+
+
+class SumLayout(Message):
+    """What all workers have to agree on, apart from whether their values are floats."""
+
+    name: _Name
+    parts: tuple[SumPart, ...] = Field(min_length=1, max_length=MAX_PARTS)
+
+    @property
+    def size(self) -> int:
+        """The number of values in all its parts."""
+        return sum(part.size for part in self.parts)
+
+    @model_validator(mode="after")
+    def _check_size(self) -> Self:
+        if self.size > MAX_VALUES:
+            raise ValueError(f"a sum may have at most {MAX_VALUES} values")
+        return self
+
+    def matches(self, other: SumLayout) -> bool:
+        """Return whether both have the same name, keys and shapes."""
+        shapes = [(part.key, part.shape) for part in self.parts]
+        other_shapes = [(part.key, part.shape) for part in other.parts]
+        return self.name == other.name and shapes == other_shapes
+
+    def __str__(self) -> str:
+        shapes = ", ".join(f"{part.key} {list(part.shape)}" for part in self.parts)
+        return f"{self.name!r} ({shapes})"
+
+
+class Total(Message):
+    """A sum that has been made."""
+
+    layout: SumLayout
+    values: tuple[int | float, ...]
+    """Those of all parts in turn, each in row-major order."""
+    workers: tuple[str, ...]
+    """Whose data is in it."""
+
+    @model_validator(mode="after")
+    def _check_values(self) -> Self:
+        if len(self.values) != self.layout.size:
+            raise ValueError("the number of values does not fit the shapes")
+        return self
+
+
+class SumRequest(Message):
+    """Parameter of ``fedcore.sum``. At first it has only the layout, and so no value leaves."""
+
+    layout: SumLayout
+    attempt: int = 0
+    """That of the `SumReply` which this answers."""
+    values: str | None = None
+    """Without secure aggregation: the result of `pack_values`, in base64."""
+    sum: SumAnswer | None = None
+    """With it: an offer of keys, and later the masked values."""
+
+
+class SumReply(Message):
+    """Result of ``fedcore.sum``. If nothing is set, the worker asks again a little later."""
+
+    total: str | None = None
+    """The result of `dump_totals` for this one sum."""
+    refusal: str | None = None
+    """Why there will be no total."""
+    attempt: int = 0
+    wants_contribution: bool = False
+    """Whether all workers have asked for the same sum, and now have to send values or keys."""
+    order: SumOrder | None = None
+    """With secure aggregation, once all have sent keys: for whom to mask the values."""
+
+
+_TOTALS: TypeAdapter[list[Total]] = TypeAdapter(list[Total])
+
+
+def dump_totals(totals: Iterable[Total]) -> str:
+    """Return totals as JSON, or an empty string if there are none."""
+    listed = list(totals)
+    return _TOTALS.dump_json(listed).decode() if listed else ""
+
+
+def parse_totals(text: str | None) -> dict[str, Total]:
+    """Undo `dump_totals`, and return the totals by name. Raise ValueError."""
+    totals = _TOTALS.validate_json(text) if text else []
+    return {total.layout.name: total for total in totals}
+
+
+def pack_values(values: Sequence[float]) -> bytes:
+    """Return finite values below `LARGEST_VALUE` as a little-endian integer."""
+    entries = []
+    for value in values:
+        if isinstance(value, int):
+            fixed_point = value << _FRACTION_BITS
+        else:
+            fixed_point = round(math.ldexp(value, _FRACTION_BITS))
+        # With a bias, no entry is negative, so that their bytes can simply be joined.
+        entries.append((fixed_point + _BIAS).to_bytes(_ENTRY_BYTES, "little"))
+    packed = int.from_bytes(b"".join(entries), "little") - _pack_biases(len(values))
+    return wrap(packed, _ENTRY_BYTES * len(values))
+
+
+def add_packed(terms: Sequence[bytes], layout: SumLayout) -> list[int | float]:
+    """Return the sum of results of `pack_values`, each value of which is rounded only once.
+
+    Raise ValueError if a term has the wrong length.
+    """
+    length = _ENTRY_BYTES * layout.size
+    if any(len(term) != length for term in terms):
+        raise ValueError("the values do not fit the shapes")
+    # The bias keeps a negative entry from borrowing from the next one.
+    total = sum(int.from_bytes(term, "little") for term in terms) + _pack_biases(layout.size)
+    entries = wrap(total, length)
+
+    values: list[int | float] = []
+    for part in layout.parts:
+        for _ in range(part.size):
+            offset = _ENTRY_BYTES * len(values)
+            entry = int.from_bytes(entries[offset : offset + _ENTRY_BYTES], "little") - _BIAS
+            values.append(
+                entry / (1 << _FRACTION_BITS) if part.is_float else entry >> _FRACTION_BITS
+            )
+    return values
+
+
+def wrap(number: int, length: int) -> bytes:
+    """Return ``number`` modulo ``256**length``, in little-endian bytes."""
+    all_bits = (1 << (8 * length)) - 1
+    return (number & all_bits).to_bytes(length, "little")
+
+
+def _pack_biases(count: int) -> int:
+    return int.from_bytes(_BIAS.to_bytes(_ENTRY_BYTES, "little") * count, "little")

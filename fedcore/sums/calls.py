@@ -1,0 +1,148 @@
+"""`fedcore.sum_across_sites`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from functools import cache
+from typing import TYPE_CHECKING, Any, TypeVar, cast
+
+import numpy as np
+
+from fedcore.integrations.scripts.script_side import link
+from fedcore.tasks.context import current_context
+from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.seeds import export_seed
+from fedcore.tasks.sums import Sums
+
+if TYPE_CHECKING:
+    from fedcore.aggregation.tensors.weights_file import Array
+
+_Values = TypeVar("_Values")
+_ONLY_KEY = "shape"
+"""The key of a single array. Messages put its shape after it."""
+
+
+def sum_across_sites(name: str, values: _Values) -> _Values:
+    """Return the sum of ``values`` over all workers that train. Alone, return ``values``.
+
+    Call it before the training loop, or while a task is created, in the same order everywhere. It
+    waits for all workers. The total is stored with the model: a restarted worker, an evaluator, a
+    later validation and ``fedcore export`` get it, and add nothing.
+
+    The organizer and all sites see the total. With secure aggregation, nobody sees one site's part,
+    except of an entry that only one or two sites fill.
+
+    Parameters
+    ----------
+    name : str
+        Identifies the sum. Use each name once.
+    values : number, array of any shape, PyTorch tensor, or dict of those
+        Real and finite, with the same keys and shapes at all sites. All sums of a job may have
+        10,000 values together. A worker's processes must pass equal values.
+
+    Returns
+    -------
+    The same kind of object, with the same keys and shapes
+        Integers and booleans become int64, and are exact. Floats are added exactly, and then
+        rounded to their own dtype. A list becomes an array.
+
+    Raises
+    ------
+    TaskRefusedError
+        The values cannot be summed, the loop has begun, the job has differential privacy, or its
+        study does not allow the sum.
+
+    Examples
+    --------
+    >>> import numpy as np, fedcore
+    >>> labels = np.array([0, 0, 0, 1, 2, 2])
+    >>> counts = fedcore.sum_across_sites("classes", np.bincount(labels, minlength=3))
+    >>> (counts.sum() / (3 * counts)).round(2)
+    array([0.67, 2.  , 1.  ])
+    """
+    sums = find_sums()
+    if sums is None:
+        return values
+    if name in sums.names:
+        raise TaskRefusedError(f"the sum {name!r} is made twice; give each call its own name")
+    if "opacus" in sys.modules:
+        raise TaskRefusedError(
+            f"the sum {name!r} would get no noise from Opacus; use public values instead"
+        )
+    sums.names.add(name)
+
+    if not isinstance(values, Mapping):
+        total = sums.add_up(name, {_ONLY_KEY: _to_array(name, values)})[_ONLY_KEY]
+        return cast("_Values", _convert_like(values, total))
+    arrays = {str(key): _to_array(name, value) for key, value in values.items()}
+    if len(arrays) < len(values):
+        raise TaskRefusedError(f"the keys of the sum {name!r} must differ as strings")
+    totals = sums.add_up(name, arrays)
+    results = {key: _convert_like(value, totals[str(key)]) for key, value in values.items()}
+    return cast("_Values", results)
+
+
+def find_sums() -> Sums | None:
+    """Return the sums of the job that is running this code, or None outside of a job.
+
+    Raise `TaskRefusedError` where a job can make no sum.
+    """
+    if link.current_job() is not None:
+        if link.process.loop is not None:
+            raise TaskRefusedError(
+                "make all sums across sites before the loop: before fedcore.epochs, the first "
+                "fedcore.sync, or fedcore.federate"
+            )
+        return _sums_of_script()
+    context = current_context()
+    if context is not None:
+        return context.sums
+    is_in_worker = export_seed() is not None  # a worker seeds each call of a task's code
+    if is_in_worker:
+        raise TaskRefusedError("make all sums across sites in the task's entrypoint or __init__")
+    return None
+
+
+@cache
+def _sums_of_script() -> Sums:
+    assert link.process.job is not None
+    return Sums(link.ask_for_total, link.process.job.sum_min_count)
+
+
+def _is_tensor(value: object) -> bool:
+    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
+
+
+def _to_array(name: str, value: Any) -> Array:
+    """Return a value as an int64 or float64 array of its own shape."""
+    if hasattr(value, "iloc"):
+        raise TaskRefusedError(
+            f"the sum {name!r} has a pandas object, whose labels may be in another order at each "
+            "site; use .reindex(labels, fill_value=0).to_numpy(), or .to_dict()"
+        )
+    if _is_tensor(value):
+        tensor = value.detach().cpu()
+        value = tensor.double() if tensor.is_floating_point() else tensor
+    array = np.asarray(value)
+    if array.dtype.kind == "f":
+        return array.astype(np.float64)
+    is_integer = array.dtype.kind in "biu"
+    if not is_integer or (array > np.iinfo(np.int64).max).any():
+        raise TaskRefusedError(
+            f"the sum {name!r} must consist of real numbers; for a vocabulary or a list of "
+            "labels, put a fixed one into the project"
+        )
+    return array.astype(np.int64)
+
+
+def _convert_like(value: Any, total: Array) -> Any:
+    """Return a total, of the value's shape, as the same kind of object as the value."""
+    if _is_tensor(value):
+        dtype = value.dtype if value.is_floating_point() else None
+        return sys.modules["torch"].tensor(total, dtype=dtype, device=value.device)
+    if isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "f":
+        total = total.astype(value.dtype)
+    if isinstance(value, np.generic):
+        return total[()]
+    return total.item() if isinstance(value, int | float) else total

@@ -1,0 +1,175 @@
+"""`fedcore.fit_across_sites`: fit scikit-learn's scaler or imputer with sums across sites."""
+
+from __future__ import annotations
+
+import hashlib
+import warnings
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+import numpy as np
+
+from fedcore.sums.calls import find_sums, sum_across_sites
+from fedcore.tasks.errors import TaskRefusedError
+
+if TYPE_CHECKING:
+    from fedcore.aggregation.tensors.weights_file import Array
+
+_Estimator = TypeVar("_Estimator")
+_REMEDIES = {
+    "Pipeline": "fit its steps one after the other",
+    "ColumnTransformer": "fit a scaler or an imputer on the numeric columns",
+    "OneHotEncoder": "pass the full lists as its categories",
+    "OrdinalEncoder": "pass the full lists as its categories",
+    "LabelEncoder": "fit it on the full list of classes",
+}
+_NOT_A_SUM = (
+    "minima, medians and quantiles are no sums, so take them from a statistics job; compute "
+    "anything else with fedcore.sum_across_sites"
+)
+
+
+class _PooledMean(NamedTuple):
+    """Each has the shape (n_features,)."""
+
+    counts: Array
+    means: Array
+    """NaN for a column without any value."""
+
+
+def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
+    """Fit a scaler or an imputer to the rows of all workers that train. Alone, fit it as usual.
+
+    This is built on `sum_across_sites`, whose rules apply. The organizer and all sites see the
+    count and the mean of each column, and for a scaler its variance. A site contributes nothing
+    for a column in which it has fewer values than its ``minCount``.
+
+    Parameters
+    ----------
+    name : str
+        Identifies the estimator. Use each name once.
+    estimator : sklearn.preprocessing.StandardScaler or sklearn.impute.SimpleImputer
+        An imputer must have the strategy ``mean``, and no indicator.
+    x : array-like of shape (n_samples, n_features)
+        This worker's training rows, with the same columns in the same order at all sites. Missing
+        values are ignored. Each column uses two values of the job's sums, or three for a scaler.
+
+    Returns
+    -------
+    estimator
+        The same object, fitted as scikit-learn would fit it to the pooled rows.
+
+    Raises
+    ------
+    TaskRefusedError
+        The estimator is of another kind, ``x`` is sparse, or the sum is refused.
+
+    References
+    ----------
+    Chan, Golub and LeVeque (1983), "Algorithms for computing the sample variance", for the two
+    passes.
+
+    Examples
+    --------
+    >>> import fedcore
+    >>> from sklearn.preprocessing import StandardScaler
+    >>> scaler = fedcore.fit_across_sites("scaler", StandardScaler(), [[1.0], [3.0]])
+    >>> scaler.transform([[4.0]])
+    array([[2.]])
+    """
+    model: Any = estimator
+    is_imputer = _check_kind(model, x)
+    sums = find_sums()
+    if sums is None:
+        model.fit(x)
+        return estimator
+
+    # 1. The local fit checks the input, and notes the columns. It would warn of an empty one.
+    with warnings.catch_warnings(action="ignore"):
+        model.fit(x)
+
+    # 2. Set aside the values that are missing, and the columns with too few others.
+    columns = _to_columns(x)
+    is_present = ~np.isnan(columns)
+    if is_imputer and isinstance(model.missing_values, int | float | np.number):
+        is_present &= columns != model.missing_values
+    is_present[is_present.sum(axis=1) < sums.min_count] = False
+
+    # 3. Replace what the local fit has found.
+    pooled = _pool_means(name, model, columns, is_present)
+    if is_imputer:
+        if_empty = 0.0 if model.keep_empty_features else np.nan
+        model.statistics_ = np.where(pooled.counts > 0, pooled.means, if_empty)
+    else:
+        _set_scaler(name, model, columns, is_present, pooled)
+    return estimator
+
+
+def _check_kind(estimator: Any, x: Any) -> bool:
+    """Return whether it is an imputer. Raise `TaskRefusedError` if sums cannot fit it."""
+    kind = type(estimator).__name__
+    is_from_library = type(estimator).__module__.startswith("sklearn.")
+    if not is_from_library or kind not in {"StandardScaler", "SimpleImputer"}:
+        raise TaskRefusedError(
+            f"fit_across_sites takes a StandardScaler or a SimpleImputer, but no {kind}; "
+            f"{_REMEDIES.get(kind, _NOT_A_SUM)}"
+        )
+    if hasattr(x, "tocsr"):
+        raise TaskRefusedError("fit_across_sites takes no sparse matrix; use x.toarray()")
+    if kind == "StandardScaler":
+        return False
+    if estimator.strategy != "mean":
+        raise TaskRefusedError(f"fit_across_sites imputes only with the mean; {_NOT_A_SUM}")
+    if estimator.add_indicator:
+        raise TaskRefusedError(
+            "with add_indicator, each site would get other columns; append np.isnan(x) instead"
+        )
+    return True
+
+
+def _to_columns(x: Any) -> Array:
+    """Return float64 of shape (n_features, n_samples), whose rows NumPy adds up pairwise."""
+    if hasattr(x, "iloc"):
+        x = x.to_numpy(np.float64, na_value=np.nan)
+    return np.ascontiguousarray(np.asarray(x, np.float64).T)
+
+
+def _pool_means(name: str, estimator: Any, columns: Array, is_present: Array) -> _PooledMean:
+    """Return the count and the mean of each column. Both arrays are (n_features, n_samples)."""
+    local = {"count": is_present.sum(axis=1), "sum": np.where(is_present, columns, 0).sum(axis=1)}
+    # A key without values makes the job fail if the sites' columns differ in names or order.
+    if hasattr(estimator, "feature_names_in_"):
+        digest = hashlib.sha256(repr(list(estimator.feature_names_in_)).encode()).hexdigest()
+        local[f"column names {digest[:8]}"] = np.zeros(0)
+    totals = sum_across_sites(f"{name} mean", local)
+    return _PooledMean(totals["count"], _divide(totals["sum"], totals["count"]))
+
+
+def _set_scaler(
+    name: str, scaler: Any, columns: Array, is_present: Array, pooled: _PooledMean
+) -> None:
+    """Give a scaler the pooled statistics. Both arrays are (n_features, n_samples)."""
+    counts = pooled.counts.astype(np.asarray(scaler.n_samples_seen_).dtype)
+    has_equal_counts = counts.min() == counts.max()
+    scaler.n_samples_seen_ = counts[0] if has_equal_counts else counts
+    if scaler.mean_ is not None:
+        scaler.mean_ = pooled.means
+    if not scaler.with_std:
+        return
+
+    # Squares of the deviations from the pooled mean stay accurate, however large that mean is.
+    deviations = np.where(is_present, columns - pooled.means[:, None], 0)
+    squares = sum_across_sites(f"{name} variance", np.square(deviations).sum(axis=1))
+    scaler.var_ = _divide(squares, pooled.counts)
+
+    # As in scikit-learn, a column is not scaled if rounding alone could explain its variance.
+    relative_error = pooled.counts * np.finfo(np.float64).eps
+    rounding_error = relative_error * scaler.var_ + (relative_error * pooled.means) ** 2
+    is_constant = scaler.var_ <= rounding_error
+    scaler.scale_ = np.where(is_constant, 1.0, np.sqrt(scaler.var_))
+
+
+def _divide(totals: Array, counts: Array) -> Array:
+    """Return ``totals / counts`` for vectors of one length, with NaN for a count of 0."""
+    quotients = np.full(len(totals), np.nan)
+    np.divide(totals, counts, out=quotients, where=counts > 0)
+    return quotients

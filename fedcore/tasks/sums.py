@@ -1,0 +1,122 @@
+"""Where a task gets the totals of `fedcore.sum_across_sites` from."""
+
+from __future__ import annotations
+
+from collections.abc import Callable  # noqa: TC003 - users may read the type hints of `Context` at run time
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NoReturn
+
+import numpy as np
+
+from fedcore.protocol.sums import (
+    LARGEST_VALUE,
+    MAX_NAME_CHARS,
+    MAX_PARTS,
+    MAX_SUMS,
+    MAX_VALUES,
+    SumLayout,
+    SumPart,
+)
+from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.task import Weights  # noqa: TC001 - as above
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from fedcore.protocol.sums import Total
+
+
+def own_values(name: str, arrays: Weights) -> Weights:
+    """Return the arrays, of any shape, as the total of a site that is alone."""
+    describe_sum(name, arrays)
+    return arrays
+
+
+def refuse_in_simulation(name: str, _arrays: Weights) -> NoReturn:
+    """Raise `TaskRefusedError`, because simulated clients are created one after the other."""
+    raise TaskRefusedError(
+        f"simulated clients cannot make the sum {name!r}; compute it from the whole dataset, or "
+        "remove spec.simulation"
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Sums:
+    """A task's access to the sums of its job. By default, each total is the task's own value."""
+
+    add_up: Callable[[str, Weights], Weights] = own_values
+    """Takes a name and int64 or float64 arrays of any shape, and returns their totals."""
+    min_count: int = 0
+    """The fewest values that a column must have for this site to contribute it."""
+    names: set[str] = field(default_factory=set)
+    """Those that the task has used."""
+
+
+def describe_sum(name: str, arrays: Weights) -> SumLayout:
+    """Return the layout of arrays of any shape. Raise `TaskRefusedError` unless they can be summed.
+
+    The message does not depend on the values.
+    """
+    for text in name, *arrays:
+        if not 0 < len(text) <= MAX_NAME_CHARS or not text.isprintable():
+            raise TaskRefusedError(
+                f"the name and the keys of a sum must have 1 to {MAX_NAME_CHARS} characters"
+            )
+    if not 0 < len(arrays) <= MAX_PARTS:
+        raise TaskRefusedError(f"the sum {name!r} must have 1 to {MAX_PARTS} keys; use an array")
+    check_allowance([sum(array.size for array in arrays.values())], MAX_VALUES)
+
+    parts = []
+    for key, array in sorted(arrays.items()):
+        if array.dtype not in (np.int64, np.float64) or max(array.shape, default=0) > MAX_VALUES:
+            raise TaskRefusedError(f"the sum {name!r} must consist of real numbers")
+        if not (np.abs(array) < LARGEST_VALUE).all():
+            raise TaskRefusedError(
+                f"the sum {name!r} has a value that is NaN, infinite or above {LARGEST_VALUE:.0e}; "
+                "leave out missing values, as np.nansum does, and count the others separately"
+            )
+        parts.append(SumPart(key=key, shape=array.shape, is_float=array.dtype == np.float64))
+    return SumLayout(name=name, parts=tuple(parts))
+
+
+def check_allowance(sizes: Collection[int], allowed_values: int) -> None:
+    """Raise `TaskRefusedError` if sums with so many values each are more than a job may make."""
+    if not allowed_values:
+        raise TaskRefusedError("the study allows no sums across sites; set study.sums")
+    if len(sizes) > MAX_SUMS:
+        raise TaskRefusedError(f"a job may make at most {MAX_SUMS} sums; put several into a dict")
+    if sum(sizes) > allowed_values:
+        remedy = "raise study.sums" if allowed_values < MAX_VALUES else "sum fewer columns"
+        raise TaskRefusedError(
+            f"the sums across sites may have at most {allowed_values} values in all; {remedy}",
+            f"they have {sum(sizes)}",
+        )
+
+
+def look_up(totals: Mapping[str, Total], name: str, arrays: Weights) -> Weights:
+    """Return a stored total with the keys and shapes of ``arrays``, as int64 or float64.
+
+    Raise `TaskRefusedError` if there is none that fits.
+    """
+    layout = describe_sum(name, arrays)
+    total = totals.get(name)
+    if total is None:
+        stored = ", ".join(map(repr, totals)) or "none"
+        raise TaskRefusedError(
+            f"the global model was made without the sum {name!r} (it has: {stored}); use the code "
+            "that has trained it, or start a new run"
+        )
+    if not layout.matches(total.layout):
+        raise TaskRefusedError(
+            f"this worker has {layout}, but {total.workers[0]} had {total.layout}; give all sites "
+            "the same columns and classes, for example with minlength"
+        )
+
+    results = {}
+    start = 0
+    for part in total.layout.parts:
+        values = total.values[start : start + part.size]
+        dtype = np.float64 if part.is_float else np.int64
+        results[part.key] = np.array(values, dtype).reshape(part.shape)
+        start += part.size
+    return results

@@ -1,0 +1,113 @@
+"""`fit_across_sites` against scikit-learn on the pooled rows."""
+
+import warnings
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from sklearn.impute import SimpleImputer
+from sklearn.pipeline import make_pipeline
+from sklearn.preprocessing import MinMaxScaler, StandardScaler
+
+import fedcore
+from fedcore.tasks.context import creating_task
+from fedcore.tasks.errors import TaskRefusedError
+from support.tiers import slow_except
+from tests.sums.conftest import MASKED
+
+CONSTANT, LACKING, LARGE, EMPTY = range(4)
+"""Columns."""
+
+
+def draw_tables(generator):
+    sites = generator.integers(2, 7)
+    constant = generator.choice([0.1, 1e9 + 0.1, 0.0])
+    scales = 10.0 ** generator.integers(-6, 7, 7)
+    tables = []
+    for _ in range(sites):
+        rows = generator.choice([1, 5, 30, 3000])
+        table = generator.normal(generator.normal(size=7), size=(rows, 7)) * scales
+        table[:, CONSTANT] = constant
+        table[:, LARGE] = 1e9 + generator.normal(size=rows)
+        table[:, EMPTY] = np.nan
+        table[generator.random(table.shape) < generator.choice([0, 0.3])] = np.nan
+        tables.append(table)
+    tables[generator.integers(sites)][:, LACKING] = np.nan
+    return tables
+
+
+def admit(table, min_count):
+    """Return a site's table without the columns that have too few values."""
+    return np.where(np.isfinite(table).sum(axis=0) >= min_count, table, np.nan)
+
+
+@pytest.mark.parametrize("seed", slow_except(range(200), range(8)))
+def test_the_results_are_those_of_the_pooled_rows(run, seed):
+    generator = np.random.default_rng(seed)
+    tables = draw_tables(generator)
+    min_count = int(generator.choice([0, 10]))
+    is_masked = len(tables) >= 3 and seed % 2
+    keeps_empty = bool(seed % 3)
+
+    def make():
+        return StandardScaler(), SimpleImputer(keep_empty_features=keeps_empty)
+
+    def prepare(context):
+        table = tables[context.index]
+        with creating_task(replace(context, sums=replace(context.sums, min_count=min_count))):
+            scaler, imputer = make()
+            fedcore.fit_across_sites("scaler", scaler, table)
+            return scaler, fedcore.fit_across_sites("imputer", imputer, table)
+
+    record = run(prepare, len(tables), **(MASKED if is_masked else {}))
+    pooled = np.concatenate([admit(table, min_count) for table in tables])
+    with warnings.catch_warnings(action="ignore"):
+        scaler, imputer = (estimator.fit(pooled) for estimator in make())
+
+    assert (record.message, len(record.results)) == ("", len(tables))
+    for [(our_scaler, our_imputer)] in record.results.values():
+        np.testing.assert_array_equal(our_scaler.n_samples_seen_, scaler.n_samples_seen_)
+        np.testing.assert_allclose(our_scaler.mean_, scaler.mean_, 1e-9)
+        np.testing.assert_allclose(our_imputer.statistics_, imputer.statistics_, 1e-9)
+        np.testing.assert_allclose(our_scaler.scale_, scaler.scale_, 1e-9)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: StandardScaler(with_mean=False),
+        lambda: StandardScaler(with_std=False),
+        lambda: StandardScaler(with_mean=False, with_std=False),
+        lambda: SimpleImputer(missing_values=-9),
+    ],
+)
+def test_options_take_effect(run, make):
+    tables = np.random.default_rng(0).choice([-9, 1, 2, 5], (3, 20, 4)).astype(np.float32)
+    record = run(lambda context: fedcore.fit_across_sites("x", make(), tables[context.index]))
+    expected = make().fit(np.concatenate(tables)).transform(tables[0])
+    np.testing.assert_allclose(record.results[1][0].transform(tables[0]), expected, 1e-6)
+
+
+def test_columns_in_another_order_fail_the_job(run):
+    polars = pytest.importorskip("polars")
+
+    def prepare(context):
+        table = polars.DataFrame({"age": [50.0, 60.0], "weight": [70.0, 80.0]})
+        names = sorted(table.columns, reverse=context.index == 2)
+        fedcore.fit_across_sites("scaler", StandardScaler(), table.select(names))
+
+    assert "column names" in run(prepare).message
+
+
+@pytest.mark.parametrize(
+    ("estimator", "remedy"),
+    [
+        (MinMaxScaler(), "statistics job"),
+        (SimpleImputer(strategy="median"), "statistics job"),
+        (SimpleImputer(add_indicator=True), "np.isnan"),
+        (make_pipeline(StandardScaler()), "one after the other"),
+    ],
+)
+def test_anything_else_is_refused_even_alone(estimator, remedy):
+    with pytest.raises(TaskRefusedError, match=remedy):
+        fedcore.fit_across_sites("name", estimator, [[1.0], [2.0]])

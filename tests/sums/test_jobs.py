@@ -1,0 +1,216 @@
+"""What `sum_across_sites` returns in a job, whatever is killed, and what is refused."""
+
+import base64
+import math
+from collections import defaultdict
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import fedcore
+from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.privacy.secure_aggregation.member import Member
+from fedcore.protocol.sums import SumLayout, SumPart, add_packed, pack_values, parse_totals
+from fedcore.sums.feature import SumsAcrossSites
+from support.tiers import slow_except
+from tests.reference.jobs import Faults
+from tests.sums.conftest import MASKED
+
+BOTH = pytest.mark.parametrize("masks", [{}, MASKED], ids=["plain", "masked"])
+TOTALS = [[6, 30], 0.6 * 36]
+
+
+def make_two_sums(context):
+    """The second depends on the first."""
+    number = context.index + 1
+    counts = fedcore.sum_across_sites("classes", np.array([number, 10]))
+    return [counts.tolist(), fedcore.sum_across_sites("second", 0.1 * number * int(counts.sum()))]
+
+
+def assert_all_have(record, workers=3):
+    assert record.message == ""
+    assert len(record.results) == workers
+    for results in record.results.values():
+        for counts, second in results:
+            assert (counts, second) == (TOTALS[0], pytest.approx(TOTALS[1], 1e-15))
+
+
+def has_sent_values(record):
+    return any("values" in request or "sum" in request for request in record.requests)
+
+
+@given(
+    st.lists(st.floats(-1e50, 1e50).filter(lambda value: not 0 < abs(value) < 1e-42), max_size=9)
+)
+def test_floats_are_added_exactly(values):
+    layout = SumLayout(name="x", parts=(SumPart(key="x", shape=(3,), is_float=True),))
+    terms = [pack_values([value, -1.0, -value]) for value in values]
+    assert add_packed(terms, layout) == [math.fsum(values), -len(values), -math.fsum(values)]
+
+
+def test_alone_it_returns_its_argument():
+    assert fedcore.sum_across_sites("name", values := {"a": np.nan}) is values
+
+
+@BOTH
+def test_the_total_is_the_same_kind_of_object(run, masks):
+    def prepare(context):
+        values = {
+            "flags": np.array([[True], [False]]),
+            "single": np.float32(0.5),
+            "large": 2**60 + 1,
+            "mixed": [0.5] if context.index else [1],
+            7: np.zeros((0, 2), np.float32),
+        }
+        return fedcore.sum_across_sites("all", values)
+
+    for [total] in run(prepare, **masks).results.values():
+        assert (total["flags"].tolist(), total["flags"].dtype) == ([[3], [0]], np.int64)
+        assert (total["single"], type(total["single"])) == (1.5, np.float32)
+        assert (total["large"], total["mixed"].tolist()) == (3 * 2**60 + 3, [2.0])
+        assert (total[7].shape, total[7].dtype) == ((0, 2), np.float32)
+
+
+def test_masks_hide_each_workers_values(run):
+    record = run(lambda context: fedcore.sum_across_sites("x", context.index + 1), **MASKED)
+    answers = [request["sum"] for request in record.requests if "sum" in request]
+    masked = [base64.b64decode(text) for one in answers for text in one["statistics"].values()]
+    assert not any("values" in request for request in record.requests)
+    assert len(masked) == 3
+    assert not {pack_values([number]) for number in (1, 2, 3)} & set(masked)
+
+
+@pytest.mark.parametrize("fault", ["worker_crashes", "coordinator_crashes", "lost_replies"])
+@pytest.mark.parametrize("number", slow_except(range(75), [2, 7, 13]))
+@BOTH
+def test_a_kill_at_any_point_changes_nothing(run, monkeypatch, masks, fault, number):
+    members = defaultdict(set)
+    mask_metrics = Member.mask_metrics
+
+    def note_members(member, metrics, holders, *more):
+        members[member.cohort.context.base].add(tuple(holders.get("total", ())))
+        return mask_metrics(member, metrics, holders, *more)
+
+    monkeypatch.setattr(Member, "mask_metrics", note_members)
+    record = run(make_two_sums, faults=Faults(**{fault: {number}}), **masks)
+    assert_all_have(record)
+    assert all(len(lists) == 1 for lists in members.values())
+    everyone = ["worker-0", "worker-1", "worker-2"]
+    assert record.summary["sums"] == {"classes": everyone, "second": everyone}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"faults": Faults(first_rounds=1)},
+        {"faults": Faults(first_rounds=1), "coordinator.checkpoint.url": "s3://bucket/run"},
+        {"transport.compression": True, **MASKED},
+        {"aggregation.serverOptimizer": "fedadam"},
+        {"strategy.entrypoint": "fedcore.strategy:FedAvg"},
+        {"strategy.entrypoint": "fedcore.strategy:FedAvg", "transport.compression": True},
+        {"quorum.percent": 50},
+    ],
+)
+def test_the_model_has_the_totals(run, options):
+    record = run(make_two_sums, **options)
+    assert_all_have(record)
+    totals = parse_totals(WeightsFile(bytearray(record.file.read_bytes())).layout.totals)
+    assert list(totals["classes"].values) == TOTALS[0]
+    assert sum(event["event"] == "sum_made" for event in record.events) == 2
+
+
+@BOTH
+def test_an_evaluator_gets_the_totals_and_adds_nothing(run, masks):
+    assert_all_have(run(make_two_sums, 4, **{"workers.evaluators": 1}, **masks), 4)
+
+
+@pytest.mark.parametrize("role", [{}, {"workers.evaluators": 2, "rounds": None}])
+def test_a_model_is_validated_and_continued_elsewhere_with_its_own_totals(run, role):
+    trained = run(make_two_sums)
+    record = run(make_two_sums, 2, start_file=trained.file, **role, **{"quorum.percent": None})
+    assert_all_have(record, 2)
+    assert not has_sent_values(record)
+    assert record.summary["sums"] == trained.summary["sums"]
+
+
+def test_a_model_without_the_total_cannot_be_validated(run):
+    trained = run(lambda _: None)
+    assert (trained.requests, b"totals" in trained.file.read_bytes()) == ([], False)
+    role = {"workers.evaluators": 2, "rounds": None, "quorum.percent": None}
+    record = run(make_two_sums, 2, start_file=trained.file, **role)
+    assert "made without the sum 'classes'" in record.message
+
+
+@pytest.mark.parametrize(
+    ("call", "problem"),
+    [
+        (lambda: fedcore.sum_across_sites("classes", [1, 2, 3]), "[3]"),
+        (lambda: fedcore.sum_across_sites("labels", [1, 2]), "'labels'"),
+        (lambda: None, "no further sum"),
+    ],
+)
+@BOTH
+def test_another_call_fails_the_job_and_names_both_workers(run, masks, call, problem):
+    record = run(lambda context: call() if context.index == 1 else make_two_sums(context), **masks)
+    assert problem in record.message
+    assert "worker-1" in record.message
+    assert record.message.count("worker-") == 2
+    assert not has_sent_values(record)
+
+
+@pytest.mark.parametrize(
+    ("value", "problem"),
+    [
+        (np.array([1.0, np.nan]), "NaN"),
+        (np.array([1e60, 1]), "infinite or above"),
+        (np.zeros(10_001), "at most 10000 values"),
+        (["a", "b"], "real numbers"),
+        ({}, "keys"),
+    ],
+)
+def test_invalid_values_of_one_worker_fail_the_job(run, value, problem):
+    def prepare(context):
+        fedcore.sum_across_sites("x", value if context.index == 1 else np.ones(2))
+
+    record = run(prepare, **{"quorum.percent": 50})
+    assert problem in record.message
+    assert not has_sent_values(record)
+
+
+def test_a_name_is_used_once(run):
+    assert "made twice" in run(lambda context: [make_two_sums(context) for _ in "ab"]).message
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ({"privacy.epsilon": 3}, "differential privacy"),
+        ({"privacy.epsilon": 3, "privacy.unit": "client"}, "differential privacy|simulated"),
+        ({"simulation.clients": 6}, "simulated clients"),
+    ],
+)
+def test_other_kinds_of_job_are_refused_before_a_value_leaves(run, options, problem):
+    if "privacy.unit" in options:
+        options = {**options, "simulation.clients": 6}
+    record = run(make_two_sums, **options)
+    assert any(text in record.message for text in problem.split("|"))
+    assert not has_sent_values(record)
+
+
+def test_a_worker_that_was_told_another_total_does_not_train(run, monkeypatch):
+    on_sum = SumsAcrossSites.on_sum
+
+    def lie_to_one(feature, worker, request):
+        reply = on_sum(feature, worker, request)
+        if worker.index == 1 and reply.total:
+            return reply.model_copy(update={"total": reply.total.replace("[3]", "[0]")})
+        return reply
+
+    monkeypatch.setattr(SumsAcrossSites, "on_sum", lie_to_one)
+    record = run(lambda _: fedcore.sum_across_sites("weight", 1), **MASKED)
+    assert record.results[1] == [0]
+    assert not any(event["event"] == "update" for event in record.events)
+    reasons = [event["reason"] for event in record.events if event["event"] == "worker_left"]
+    assert "other sums across sites" in reasons[0]
