@@ -184,7 +184,10 @@ def find_sandbox_problem(settings: SandboxSettings) -> str:
         return _describe("this processor is not supported", f"use {' or '.join(ARCHITECTURES)}")
     for path in *settings.read, *settings.devices:
         if not os.access(path, os.R_OK):
-            return _describe(f"{path} cannot be read", "correct the policy's sandbox section")
+            return _describe(
+                f"{path} cannot be read on {platform.node()}",
+                "correct the policy's sandbox section",
+            )
     try:
         _probe(settings)
     except subprocess.CalledProcessError as error:

@@ -1,9 +1,10 @@
 """The sections ``sandbox`` and ``launcher`` of a site's policy."""
 
+import shlex
 from pathlib import Path
 from typing import Annotated
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.files.strict_model import Model
@@ -36,6 +37,12 @@ class LauncherSettings(Model):
     """A folder that the site and that machine have at the same path."""
     idle_seconds: float = Field(300.0, ge=1)
     """How long the training process may be idle before its allocation is given back."""
+
+    @field_validator("command", mode="before")
+    @classmethod
+    def _split_line(cls, command: object) -> object:
+        """Take a command that is written as in a shell."""
+        return shlex.split(command) if isinstance(command, str) else command
 
 
 class Launcher(Model):

@@ -18,7 +18,14 @@ from pydantic_core import to_json
 from fedcore._util.text import printable
 from fedcore.federation.offers import MAX_REASON_CHARS, Offer, StudyRequest, UnreadableOffer
 from fedcore.federation.site.admission import CodeSource, find_source
-from fedcore.federation.site.causes import AWAITS_APPROVAL, CauseKind, JobState, Step, VerdictCause
+from fedcore.federation.site.causes import (
+    AWAITS_APPROVAL,
+    AWAITS_APPROVAL_OR_TRIAL,
+    CauseKind,
+    JobState,
+    Step,
+    VerdictCause,
+)
 from fedcore.federation.site.decisions import Approval, Decisions
 from fedcore.federation.site.frozen_data import FrozenCopy, PeopleSet
 from fedcore.federation.site.inspection import Inspection
@@ -169,7 +176,7 @@ class OfferRecord(StoredModel):
         cause = self.causes[0]
         # Naming the approval of a single job would show that a longer wait is due to the data.
         if self.offer.study.terms is None and cause.state == "waiting" and not cause.may_be_named:
-            return AWAITS_APPROVAL
+            return AWAITS_APPROVAL_OR_TRIAL if self.source == "hub" else AWAITS_APPROVAL
         return printable(cause.for_hub)[:MAX_REASON_CHARS]
 
     @property

@@ -120,7 +120,9 @@ class LaunchedProcess:
             )
         except OSError as error:
             record.close()
-            remedy = "correct the launcher section of the site's policy"
+            remedy = "launcher.command must start with a program, or a script after chmod +x"
+            if error.filename != launcher.command[0]:
+                remedy = "launcher.folder must be an existing folder that this user can write to"
             raise _blame_launcher(f"{error.filename}: {error.strerror}; {remedy}") from error
         log_event("allocation_requested", name=record.name)
 
@@ -211,6 +213,8 @@ class LaunchedProcess:
                 if self._closed.is_set():
                     return
                 self._record.set_queued(reason or "unknown")
+            if pause == _QUEUED_AFTER_SECONDS:
+                log_event("allocation_queued", name=name, reason=reason or "unknown")
             pause = _ASK_QUEUE_SECONDS
         with self._lock:
             if self._closed.is_set():

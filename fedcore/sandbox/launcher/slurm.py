@@ -53,6 +53,8 @@ def look_up(name: str) -> QueueEntry:
     """Return an allocation's entry in the queue, or a blank one."""
     output = _run("squeue", "--noheader", "--format=%L %r", *_select(name)) or ""
     time_left, _, reason = output.strip().partition("\n")[0].partition(" ")
+    if reason == "None":  # the scheduler has not looked at it yet
+        reason = "Pending"
     clock = _TIME_LEFT.fullmatch(time_left)
     if clock is None:  # such as UNLIMITED
         return QueueEntry(reason)

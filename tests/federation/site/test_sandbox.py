@@ -65,6 +65,17 @@ def test_denied_namespaces_are_found_by_the_site_or_inside_its_launcher(site):
     assert not site.started
 
 
+@pytest.mark.slow
+def test_people_can_decide_while_the_launcher_does_not_work(site):
+    site.set_policy(**site.rules, launcher={"command": "absent --gpus=1", "folder": site.folder})
+    assert "absent: No such file or directory; launcher.command" in offer_code(site).why
+    review(site)
+    assert (list(site.approve().needs), site.started) == (["repair"], [])
+    site.set_policy(**site.rules)
+    site.look()
+    assert site.started == ["worker-0"]
+
+
 def test_a_review_does_not_outlast_the_sandbox(site, monkeypatch):
     monkeypatch.setattr("fedcore.federation.site.runner.find_sandbox_problem", lambda _: "")
     site.set_policy(**site.rules, sandbox={})

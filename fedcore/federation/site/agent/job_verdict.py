@@ -57,7 +57,7 @@ def judge_job(plan: SitePlan, observed: SiteObservation, job: JobRecord) -> Work
         if isinstance(admitted, VerdictCause):
             causes = [admitted]
         else:
-            causes = admitted.find_causes()
+            causes = admitted.find_causes(_check_launcher(observed, job))
             worker_policy = admitted.worker_policy
     except ProtocolMismatchError as error:
         causes = [VerdictCause(CauseKind.OTHER_PROTOCOL, public=str(error))]
@@ -110,14 +110,18 @@ def _check_code(
         return VerdictCause(CauseKind.CODE_NOT_ALLOWED)
     if observed.sandbox_problem:
         return VerdictCause(CauseKind.NO_SANDBOX, observed.sandbox_problem)
-    if observed.launcher_problem:
-        return VerdictCause(CauseKind.NO_LAUNCHER, observed.launcher_problem)
     bad_archive = observed.bad_archives.get((job.id, offer.code_sha256))
     if bad_archive and not files:
         return VerdictCause(CauseKind.BAD_ARCHIVE, public=printable(bad_archive))
     if files and not has_entrypoint(files, offer.entrypoint):
         return VerdictCause(CauseKind.ENTRYPOINT_MISSING, public=offer.entrypoint)
     return None
+
+
+def _check_launcher(observed: SiteObservation, job: JobRecord) -> list[VerdictCause]:
+    if job.source == "hub" and observed.launcher_problem:
+        return [VerdictCause(CauseKind.NO_LAUNCHER, observed.launcher_problem)]
+    return []
 
 
 def _follow_mapping(observed: SiteObservation, job: JobRecord, grant: Grant) -> None:
@@ -150,8 +154,8 @@ class _AdmittedJob:
         self._reveal = self._find_reveal()
         self.worker_policy = narrow(policy, grant, job.offer, self._reveal)
 
-    def find_causes(self) -> list[VerdictCause]:
-        """Return what keeps the job from running."""
+    def find_causes(self, repairs: list[VerdictCause]) -> list[VerdictCause]:
+        """Return what keeps the job from running. People can decide before the ``repairs``."""
         job = self._job
         verdict = job.verdict
         consent = self._consent
@@ -172,7 +176,9 @@ class _AdmittedJob:
                 verdict.differences = consent.amendments
             if job.source == "built-in" and consent.on_record.trial_decision:
                 self._ensure_trial()
-            return causes
+            return causes + repairs
+        if repairs:
+            return repairs
         self._charge()
 
         # 3. The data. Fetching a final model sends nothing, and so needs no check.

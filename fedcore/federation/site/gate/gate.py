@@ -1,8 +1,11 @@
 """The gate of a worker with a policy: it adds everything that a site has approved to `Gate`.
 
+A site runs one worker for each of its *slots*, which are its indexes in the job. A *request* is an
+`Order` of the coordinator: to initialize, to train, to evaluate, or to finish with the final model.
+The last may also ask for a *baseline*, which the site trains alone to compare with that model.
+
 Each request is *charged* to the approval before the task runs. A `Ticket` identifies it, and
-`RequestCounts.latest` has the last ticket that was charged for each kind of request. The order to
-finish may ask for a *baseline*: a model that the site trains alone, to compare with the global one.
+`RequestCounts.latest` has the last ticket that was charged for each kind of request.
 
 Whatever the organizer can see and no mask hides may carry information about the records: a crash, a
 refusal, a count that changes. Each such event is a *failure*, and `MAX_FAILURES` stop the worker.
@@ -99,9 +102,11 @@ class PolicyGate(Gate):
         assert options.state_dir is not None
         self._state_dir = options.state_dir
         self._registered = Abilities()
+        """What the coordinator is told about the task, with rounded sample counts."""
         self._unrounded_samples = 0
         self._has_run_task = False
         self._last_sum: object = None
+        """The round, model and members of the sum of updates that was logged last."""
         self._request = _Request(Ticket(0))
 
     # -- the job -----------------------------------------------------------------------------------
@@ -119,7 +124,7 @@ class PolicyGate(Gate):
             self._audit.touch(0o600)
 
     def isolate_code(self, stopping: Event) -> Callable[[Context], Task] | None:
-        """Keep code from a hub out of this process."""
+        """Return what starts a hub's code in another process, or None for the site's own code."""
         return self._policy.isolate_code(self._options.entrypoint, stopping)
 
     def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
@@ -155,21 +160,22 @@ class PolicyGate(Gate):
         return welcome, options
 
     def open(self, protection: Protection) -> None:
-        """Go on from the record that earlier processes of this slot have left."""
+        """Load what this worker has been charged before any restart, and note what has changed."""
         super().open(protection)
         self._record = RequestRecord(self._state_dir / f".{self._options.display_name}.requests")
         self._counts = self._record.counts
-        self._take_approval_of_failures()
-        self._compare_terms()
-        self._files_at_start = self._hash_data_files()  # before the task reads them
+        self._forgive_reviewed_failures()
+        self._count_failure_if_terms_changed()
+        # New files explain a new sample count in `_compare_samples`.
+        self._files_at_start = self._hash_data_files()
 
-    def _take_approval_of_failures(self) -> None:
+    def _forgive_reviewed_failures(self) -> None:
         """Forgive the failures that a person has looked at, but none that are yet to happen."""
         counts = self._counts
-        approved = min(self._options.approve_failures, counts.failures)
-        counts.approved_failures = max(counts.approved_failures, approved)
+        reviewed = min(self._options.approve_failures, counts.failures)
+        counts.approved_failures = max(counts.approved_failures, reviewed)
 
-    def _compare_terms(self) -> None:
+    def _count_failure_if_terms_changed(self) -> None:
         """Count a failure if the job's terms are not those that the last process was given."""
         job_terms = {name: value for name, value in self._welcome.terms.items() if name != "run_id"}
         terms = [self._grant.name, job_terms]
@@ -189,7 +195,11 @@ class PolicyGate(Gate):
         return hash_listing([folder for folder in folders if folder is not None])
 
     def identify_code(self) -> object:
-        """Return the checksum of the approved code, so that this process need not parse it."""
+        """Return a JSON value that changes if the task's code does.
+
+        For a hub's code, that is the checksum that was approved. `Gate` would parse the code to
+        find its imports, and this process, which has the keys, must not handle untrusted code.
+        """
         return self._policy.approved.code_sha256 or super().identify_code()
 
     def limit_abilities(self, abilities: Abilities) -> Abilities:
@@ -201,7 +211,7 @@ class PolicyGate(Gate):
             is_unknown = abilities.eval_samples_unknown
         shortage = self._describe_shortage("train", samples)
         if shortage and not is_unknown:
-            raise self._refusal(f"{shortage} to take part", deviated=False)
+            raise self._refusal(f"{shortage} to take part", is_shortage=True)
 
         self._unrounded_samples = abilities.samples
         self._registered = replace(
@@ -227,7 +237,7 @@ class PolicyGate(Gate):
     # -- sums across sites -------------------------------------------------------------------------
 
     def check_sum(self, layout: SumLayout, position: int) -> None:
-        """Count a failure if the code asks for another sum than last time: no mask hides that."""
+        """Count a failure if the code's sum at this position has changed its name or shape."""
         subject = f"sum {position} of {self._policy.approved.code_sha256}"
         self._count_failure_if_changed(
             subject, str(layout), "the name or shape of a sum has changed"
@@ -236,14 +246,16 @@ class PolicyGate(Gate):
     def admit_sum(self, layout: SumLayout, values: Sequence[float], packed: bytes) -> bytes:
         """Refuse a sum that exceeds the approval, and charge any other durably.
 
-        A repeated sum gets the stored values, so that two totals cannot be subtracted.
+        ``values`` are for the audit log, and ``packed`` is their form on the wire. Return the
+        packed values of the first attempt, so that the totals of two cannot be subtracted.
         """
         approved = self._policy.approved
         ticket = _digest([approved.code_sha256, self._counts.shown["terms"], layout.model_dump()])
         sizes = self._counts.sums.setdefault(approved.code_sha256, {})
 
-        # 1. After a training, the values could be computed from the model.
-        if self._counts.latest.keys() - {OrderKind.INIT}:
+        # 1. Refuse it after a training, when the code could compute values from a crafted model.
+        has_seen_model = bool(self._counts.latest.keys() - {OrderKind.INIT})
+        if has_seen_model:
             raise self._refusal(f"a request to add to the sum {layout.name!r} after a training")
 
         # 2. Charge a new sum, and record its values.
@@ -280,16 +292,19 @@ class PolicyGate(Gate):
     def admit(
         self, order: Order, model: memoryview | None, request: RequestFile | None
     ) -> tuple[Order, Contribution | None]:
-        """Refuse a request that exceeds the approval, and charge any other durably.
+        """Refuse an order that exceeds the approval, and charge any other durably.
 
-        A repeated request gets the stored answer.
+        ``request`` has the method that a strategy calls, with its arguments.
+
+        Return the order without any work that the approval no longer covers. Also return the stored
+        answer if the order is a repetition, and otherwise None.
         """
         kind = order.kind
         model_facts = describe_bytes(model)
 
-        # 1. Check it against the limits.
+        # 1. Check the order against the limits.
         model_bytes = model_facts.get("bytes", 0)
-        self._refuse(self._policy.check_request(self._grant, order, request, model_bytes))
+        self._refuse_any(self._policy.check_request(self._grant, order, request, model_bytes))
         ticket = self._make_ticket(order, model_facts.get("sha256"))
         method = "train" if request is None else request.call.method
         self._request = _Request(ticket, is_training=kind is OrderKind.TRAIN, method=method)
@@ -299,7 +314,7 @@ class PolicyGate(Gate):
         is_repeated = ticket == self._counts.latest.get(kind) and kind is not OrderKind.FINISH
         stored = self._record.recall(kind, self._answer_key) if is_repeated else None
         if stored is None:
-            order = self._charge(order)
+            order = self._charge_and_trim(order)
             order = self._require_rows(order)
 
         # 3. Record it in the audit log.
@@ -309,7 +324,7 @@ class PolicyGate(Gate):
         if stored is not None:
             return order, stored
 
-        # 4. Let the task carry out what is left of it after the charge.
+        # 4. The task will run. Note for `settle` whether its answer may have validation metrics.
         evaluates_first = self._request.is_training and order.evaluate
         evaluates = kind is OrderKind.EVALUATE or evaluates_first
         self._request = replace(self._request, evaluates=evaluates)
@@ -317,6 +332,7 @@ class PolicyGate(Gate):
         return order, None
 
     def _make_ticket(self, order: Order, model_sha256: str | None) -> Ticket:
+        """Return what identifies an order: its round, and the model that it is about."""
         # The start and the end come once, whatever round they name.
         fixed_numbers = {OrderKind.INIT: 0, OrderKind.FINISH: self._policy.limits.rounds}
         # A request for initial weights has no model.
@@ -334,7 +350,7 @@ class PolicyGate(Gate):
                 fields["config"] = request.call.config
         return fields
 
-    def _charge(self, order: Order) -> Order:
+    def _charge_and_trim(self, order: Order) -> Order:
         """Charge a request durably. Return it without an evaluation or baseline that is used up."""
         kind = order.kind
         ticket = self._request.ticket
@@ -375,10 +391,11 @@ class PolicyGate(Gate):
         shortage = minimum.describe_shortage(order.work)
         if shortage:
             self._count_failure(shortage)  # it tells something about the exact count
-            raise self._refusal(shortage, deviated=False)
+            raise self._refusal(shortage, is_shortage=True)
         return order.model_copy(update={"work": minimum.raise_min_fraction(order.work)})
 
     def _find_row_minimum(self, samples: int) -> RowMinimum:
+        """Return the rule for how many of its ``samples`` rows a training has to use."""
         # Private training draws batches of random size, whose rows the noise protects.
         needed = 1 if self._registered.private else self._grant.min_rows(self._request.method)
         return RowMinimum(needed, samples, self._registered.batch_size, self._welcome.local_steps)
@@ -403,10 +420,12 @@ class PolicyGate(Gate):
         return order
 
     def _is_first_final_model(self) -> bool:
+        """Return whether the current order to finish has the same model as the first such order."""
         # All orders to finish have the same number, so none replaces the ticket of the first.
         return self._request.ticket == self._counts.latest[OrderKind.FINISH]
 
     def _has_answered(self, kind: OrderKind) -> bool:
+        """Return whether an answer to the current request is stored."""
         return self._record.recall(kind, self._answer_key) is not None
 
     def _charge_baseline(self, order: Order) -> Order:
@@ -510,7 +529,7 @@ class PolicyGate(Gate):
         has_update = self._request.is_training and not report.declined
         if has_update:
             reply_bytes = _data_bytes(answer.weights)
-            self._refuse(self._policy.limits.check_reply(self._request.method, reply_bytes))
+            self._refuse_any(self._policy.limits.check_reply(self._request.method, reply_bytes))
             problem = self._check_samples(report.samples) or self._check_rows(order, answer)
             if problem:
                 log_event("declined", at="warning", round=order.round, reason=problem)
@@ -526,6 +545,7 @@ class PolicyGate(Gate):
         return report.declined
 
     def _describe_shortage(self, method: str, samples: int) -> str:
+        """Return why so many samples are too few for a method, or an empty string."""
         needed = self._grant.min_samples(method)
         if samples >= needed:
             return ""
@@ -563,7 +583,7 @@ class PolicyGate(Gate):
         return minimum.describe_shortage(order.work, report.fraction)
 
     def _apply_thresholds(self, report: UpdateReport) -> UpdateReport:
-        """Replace the task's counts, and remove the metrics of too few samples."""
+        """Return a report with the rounded counts, and without the metrics of too few samples."""
         needed = self._grant.dataset.rules.min_count
         request = self._request
         changes: dict[str, Any] = {"samples": self._registered.samples, "eval_samples": 0}
@@ -756,24 +776,30 @@ class PolicyGate(Gate):
 
     # -- the audit log -----------------------------------------------------------------------------
 
-    def _refuse(self, problems: Iterable[str]) -> None:
+    def _refuse_any(self, problems: Iterable[str]) -> None:
+        """Stop the worker if there is at least one problem."""
         message = "; ".join(problems)
         if message:
             raise self._refusal(message)
 
-    def _refusal(self, problem: str, *, deviated: bool = True) -> WorkerExitError:
+    def _refusal(self, problem: str, *, is_shortage: bool = False) -> WorkerExitError:
+        """Record a refusal, and return the error that stops the worker.
+
+        Either the site has too few samples, or the coordinator has deviated from the approval.
+        """
         self._log("refused", problem=problem)
         return WorkerExitError(
             ExitStatus(
                 ExitReason.INVALID,
-                REFUSED if deviated else _TOO_FEW_SAMPLES,
+                _TOO_FEW_SAMPLES if is_shortage else REFUSED,
                 detail=f"{problem}; see --policy",
                 cause=PublicCause.POLICY,
-                deviated=deviated,
+                deviated=not is_shortage,
             )
         )
 
     def _log(self, event: AuditEvent, **more: Any) -> None:
+        """Append a line to the audit log."""
         options = self._options
         with self._auditing():
             write_audit(
@@ -787,6 +813,7 @@ class PolicyGate(Gate):
 
     @contextmanager
     def _auditing(self) -> Iterator[None]:
+        """Stop the worker if the block cannot write to the audit log."""
         try:
             yield
         except OSError as error:
