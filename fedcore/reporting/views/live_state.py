@@ -44,7 +44,7 @@ from fedcore.protocol.events import (
 from fedcore.protocol.reasons import ModelWarning, Outcome, Result
 from fedcore.protocol.run_files import worker_name
 from fedcore.reporting.caveats import describe_note, describe_script_warning
-from fedcore.reporting.views.durations import countdown, stopwatch
+from fedcore.reporting.views.durations import countdown, span, stopwatch
 from fedcore.reporting.views.explanations import SIGNAL_EXITS, upper_first
 from fedcore.reporting.views.round_outlook import describe_outlook
 from fedcore.reporting.views.worker_status import WorkerState, WorkerStatus
@@ -377,7 +377,7 @@ class LiveState:
         if not self.loss_grace_seconds:
             return text
         left = self.loss_grace_seconds - (now - lost.time).total_seconds()
-        return f"{text}; the job fails in {max(left, 0):.0f} s"
+        return f"{text}; the job fails in {span(round(max(left, 0)))}"
 
     def seconds_left(self, now: datetime) -> float | None:
         """Estimate the remaining seconds from the current round's progress and from recent rounds.

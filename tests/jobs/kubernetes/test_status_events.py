@@ -202,7 +202,7 @@ def test_quorum_is_lost_since_the_time_in_the_status_until_it_is_back():
     state = LiveState(10, 3, {}, loss_grace_seconds=900)
     state.feed(event)
     assert (
-        state.warning(NOW) == "no quorum: 2 of 3 required workers are live; the job fails in 840 s"
+        state.warning(NOW) == "no quorum: 2 of 3 required workers are live; the job fails in 14 min"
     )
     assert "quorum_regained" in names(lost, snapshot(running()))
 
