@@ -13,8 +13,13 @@ from images.build import BUILDERS, ROOT
 NAME = f"fedcore-demo-{hashlib.sha256(bytes(ROOT)).hexdigest()[:6]}"
 """Names the cluster and its network, and tags the images. Each checkout has its own."""
 
+_NODE_IMAGE = (
+    "kindest/node:v1.35.0@sha256:452d707d4862f52530247495d180205e029056831160e22870e37e3f6c1ac31f"
+)
+"""The default of kind 0.31. Our test cluster has this version of Kubernetes too."""
+
 _PROGRAMS = {
-    "kind": ((0, 27), "version", "https://kind.sigs.k8s.io/docs/user/quick-start/"),
+    "kind": ((0, 31), "version", "https://kind.sigs.k8s.io/docs/user/quick-start/"),
     "kubectl": ((1, 28), "version --client", "https://kubernetes.io/docs/tasks/tools/"),
     "helm": ((3, 16), "version --short", "https://helm.sh/docs/intro/install/"),
 }
@@ -32,6 +37,9 @@ class WebPage:
 
 class Cluster(ABC):
     """A throwaway cluster, and the engine (``docker`` or ``podman``) that builds its images."""
+
+    chart_options = ""
+    """Further options of ``helm install``, each after a space."""
 
     def __init__(self, engine: str, shell: Shell) -> None:
         self.engine = engine
@@ -65,6 +73,9 @@ class Cluster(ABC):
 class KindCluster(Cluster):
     """One node in a container."""
 
+    # kind's network policies can drop the kubelet's probes (kubernetes-sigs/kind#3875 and #4193).
+    chart_options = " --set operatorNetworkPolicy=false --set jobs.networkPolicy.enabled=false"
+
     def __init__(self, engine: str) -> None:
         variables = {
             # Otherwise kind picks Docker whenever its client is installed, even without a daemon.
@@ -88,7 +99,7 @@ class KindCluster(Cluster):
 
     def create(self) -> None:
         """Start the node."""
-        self.shell.run(f"kind create cluster --name {NAME} --wait 5m")
+        self.shell.run(f"kind create cluster --name {NAME} --image {_NODE_IMAGE} --wait 5m")
 
     def load(self, archive: Path) -> None:
         """Copy an image into the node."""
@@ -97,7 +108,8 @@ class KindCluster(Cluster):
     def start_viewer(self) -> WebPage:
         """Start Grafana."""
         self.shell.run("kubectl apply -f demo/grafana.yaml")
-        return WebPage("grafana", 3000, "/d/fedcore-run?from=now-10m&to=now&var-window=30s")
+        job = "var-namespace=default&var-federatedjob=demo"
+        return WebPage("grafana", 3000, f"/d/fedcore-run?{job}&var-window=30s&from=now-10m&to=now")
 
     def delete(self) -> None:
         """Remove the node and its network."""

@@ -1,5 +1,5 @@
 # A small Prometheus for the demo. It finds the operator and the job "demo" by their Services' DNS names, so it needs no access to the API.
-# For a real cluster, see docs/guides/monitoring.md.
+# Its alert rules are in the ConfigMap "rules", which the demo creates. For a real cluster, see docs/guides/monitoring.md.
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -11,7 +11,8 @@ kind: ConfigMap
 metadata: {name: prometheus, namespace: monitoring}
 data:
   prometheus.yaml: |
-    global: {scrape_interval: 2s}
+    global: {scrape_interval: 2s, evaluation_interval: 5s}
+    rule_files: [/rules/*.yaml]
     scrape_configs:
       - job_name: operator
         dns_sd_configs:
@@ -51,7 +52,9 @@ spec:
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: config, mountPath: /config}
+            - {name: rules, mountPath: /rules}
             - {name: data, mountPath: /data}
       volumes:
         - {name: config, configMap: {name: prometheus}}
+        - {name: rules, configMap: {name: rules}}
         - {name: data, emptyDir: {}}

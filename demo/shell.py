@@ -4,7 +4,6 @@ import os
 import re
 import shlex
 import subprocess
-import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -66,16 +65,3 @@ class Shell:
                 yield process
             finally:
                 process.terminate()
-
-    @contextmanager
-    def forwarding(self, deployment: str, port: int) -> Iterator[int]:
-        """Forward a free local port to a Deployment in ``monitoring``, and yield its number."""
-        command = f"kubectl port-forward --namespace monitoring deployment/{deployment} :{port}"
-        with self.running(command, stdout=subprocess.PIPE) as process:
-            assert process.stdout is not None
-            address = re.search(r":(\d+) ->", process.stdout.readline())
-            if address is None:
-                raise DemoError(f"`{command}` has opened no port")
-            # kubectl prints a line for each connection, and would block on a full pipe.
-            threading.Thread(target=process.stdout.read, daemon=True).start()
-            yield int(address[1])

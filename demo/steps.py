@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Any
 
 from demo.clusters import NAME, Cluster, WebPage
+from demo.port_forward import forwarding
 from demo.shell import KUBECONFIG, STATE, DemoError, Shell
 from images.build import IMAGES, package_list_path
 
@@ -41,15 +42,25 @@ def run_demo(cluster: Cluster) -> None:
     )
     _load_images(cluster)
 
+    try:
+        _install_and_train(cluster)
+    except DemoError:
+        _show_pods(shell)
+        raise
+
+
+def _install_and_train(cluster: Cluster) -> None:
+    shell = cluster.shell
+
     _announce("3/6 Install the operator")
     shell.run(
         "helm install fedcore charts/fedcore --namespace fedcore-system --create-namespace "
-        f"--values {_VALUES} --wait --hide-notes"
+        f"--values {_VALUES} --wait --hide-notes{cluster.chart_options}"
     )
 
     _announce("4/6 Set up monitoring")
     page = _set_up_monitoring(cluster)
-    with shell.forwarding(page.deployment, page.port) as port:
+    with forwarding(shell, page.deployment, page.port) as port:
         url = f"http://localhost:{port}{page.path}"
 
         _announce("5/6 Train with four workers, one of which is slow")
@@ -87,6 +98,14 @@ def _announce(text: str) -> None:
     print(f"\n==> {text}", flush=True)
 
 
+def _show_pods(shell: Shell) -> None:
+    """Print what explains a failed step, as far as the cluster still answers."""
+    _announce("That step has failed. These are the pods and their events")
+    with suppress(DemoError):
+        shell.run("kubectl get pods --all-namespaces --output wide --request-timeout 20s")
+        shell.run("kubectl events --all-namespaces --request-timeout 20s")
+
+
 def _load_images(cluster: Cluster) -> None:
     archive = STATE / "image.tar"
     # One at a time: given several names, `podman save` saves the first image under all of them.
@@ -104,8 +123,14 @@ def _set_up_monitoring(cluster: Cluster) -> WebPage:
         "kubectl create configmap dashboards --namespace monitoring "
         "--from-file charts/fedcore/files/dashboards"
     )
+    shell.run(
+        "kubectl create configmap rules --namespace monitoring "
+        "--from-file charts/fedcore/files/rules"
+    )
     page = cluster.start_viewer()
-    shell.run("kubectl rollout status deployment --namespace monitoring")
+    shell.run(
+        f"kubectl rollout status deployment --namespace monitoring --timeout {_WAIT_MINUTES}m"
+    )
     return page
 
 
@@ -124,10 +149,8 @@ def _wait_for_job(shell: Shell, until: Callable[[Status], bool]) -> None:
             return
         phase = status.get("phase", "Pending")
         if phase == "Failed":
-            shell.run("kubectl events --for federatedjob/demo")
             raise DemoError(f"the job has failed with {status['reason']}")
         if time.monotonic() > deadline:
-            shell.run("kubectl events")
             raise DemoError(f"the job is still {phase} after {_WAIT_MINUTES} minutes")
         time.sleep(_POLL_SECONDS)
 

@@ -260,7 +260,9 @@ def build(image: Image, reference: str, arguments: dict[str, str], builder: Buil
     if "cert" in settings:
         options.append(f"--secret=id=certificates,src={settings['cert']}")
         settings["cert"] = "/run/secrets/certificates"
-    with tempfile.NamedTemporaryFile("w", suffix=".conf") as pip:
+    # Docker from snap has a /tmp of its own, and cannot read a hidden file in the user's home.
+    (ROOT / "build").mkdir(exist_ok=True)
+    with tempfile.NamedTemporaryFile("w", suffix=".conf", dir=ROOT / "build") as pip:
         pip.write("[global]\n" + "".join(f"{name} = {value}\n" for name, value in settings.items()))
         pip.flush()
         if settings:

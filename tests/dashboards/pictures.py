@@ -12,6 +12,7 @@ import tempfile
 from datetime import datetime
 from pathlib import Path
 
+from demo.port_forward import forwarding
 from demo.shell import DemoError, Shell
 from support.ports import free_port
 from support.prometheus import serve
@@ -60,7 +61,7 @@ def draw_demo(folder):
     """Draw the job that ``make demo`` has run on its cluster."""
     shell = open_shell()
     start, end = read_time_range(shell)
-    with shell.forwarding("prometheus", 9090) as port:
+    with forwarding(shell, "prometheus", 9090) as port:
         return draw_pictures(folder, f"http://127.0.0.1:{port}", start, end)
 
 

@@ -1,15 +1,18 @@
 """What `make demo` does before it builds anything. tests/e2e/test_demo.py runs it whole."""
 
 import json
+import re
 import shlex
 import signal
 import sys
+from functools import reduce
+from operator import getitem
 
 import pytest
 import yaml
 
 from demo import __main__ as command
-from demo.clusters import is_older
+from demo.clusters import KindCluster, is_older
 from demo.shell import KUBECONFIG, STATE, DemoError, Shell
 from tests.cluster.places import REPOSITORY
 from tests.docs.pages import pages
@@ -79,6 +82,28 @@ def test_commands_do_not_inherit_the_users_cluster_or_registry(monkeypatch):
 def test_a_failed_command_stops_the_demo():
     with pytest.raises(DemoError, match="`false` failed"):
         Shell({}).run("false")
+
+
+def test_a_failed_step_prints_the_pods_and_their_events(demo, monkeypatch):
+    commands = []
+
+    def run(_shell, text):
+        commands.append(text)
+        if text.startswith("helm install"):
+            raise DemoError("timed out")
+
+    monkeypatch.setattr(Shell, "run", run)
+    monkeypatch.setattr(Shell, "read", lambda *_: "")
+    monkeypatch.setattr(KindCluster, "find_problems", lambda _: [])
+    monkeypatch.setattr(KindCluster, "load", lambda _, archive: archive.touch())
+    assert demo("up", "--on=docker")[0] == 1
+    install, pods, events = commands[-3:]
+    assert (pods.split()[1:3], events.split()[1]) == (["get", "pods"], "events")
+
+    # kind cannot run here, so at least its options have to be values of the chart.
+    chart = yaml.safe_load((REPOSITORY / "charts/fedcore/values.yaml").read_text())
+    paths = re.findall(r"--set (\S+)=false", install)
+    assert [reduce(getitem, path.split("."), chart) for path in paths] == [True, True]
 
 
 def test_the_readme_shows_the_job_of_the_demo():

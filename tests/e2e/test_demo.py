@@ -7,13 +7,17 @@ import subprocess
 import sys
 from pathlib import Path
 from statistics import median
+from urllib.request import urlopen
 
+import psutil
 import pytest
 
 from demo.clusters import NAME
+from demo.port_forward import forwarding, is_answering
 from demo.shell import STATE
 from support.programs import leave_out
 from support.prometheus import Prometheus
+from support.waiting import eventually
 from tests.cluster import commands, images
 from tests.cluster.demo import DemoTestCluster
 from tests.cluster.places import REPOSITORY, cache
@@ -74,7 +78,7 @@ def read_panel(title, reference):
         for query in queries(load("fedcore-run"), variables)
         if (query.title, query.ref) == (title, reference)
     )
-    with shell.forwarding("prometheus", 9090) as port:
+    with forwarding(shell, "prometheus", 9090) as port:
         return Prometheus(port, None).query_range(query.expr, start, end, step=1)
 
 
@@ -100,6 +104,20 @@ def test_the_demo_starts_over_shows_its_story_and_leaves_nothing(environment, tm
     assert epochs["worker-3"] < epochs["worker-0"] / 2
     [(_, restarted)] = read_panel("Quorum", "E")
     assert (min(restarted), max(restarted)) == (0, 1)
+
+    # Prometheus evaluates the rules, and a forward that dies is replaced on the same port.
+    with forwarding(open_shell(), "prometheus", 9090) as port:
+        (kubectl,) = [one for one in psutil.Process().children() if "port-forward" in one.cmdline()]
+        kubectl.kill()
+        eventually(lambda: not kubectl.is_running() and is_answering(port))
+        with urlopen(f"http://localhost:{port}/api/v1/rules") as reply:
+            rules = [
+                rule for group in json.load(reply)["data"]["groups"] for rule in group["rules"]
+            ]
+    assert {rule["health"] for rule in rules} == {"ok"}
+    assert [rule["state"] for rule in rules if rule["name"] == "FedCoreOperatorDown"] == [
+        "inactive"
+    ]
 
     subprocess.run(DOWN, env=environment, check=True)
     assert not STATE.exists()
