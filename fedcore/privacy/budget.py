@@ -151,7 +151,10 @@ class PrivacyBudget:
         # number of the job's workers that share this ledger.
         steps = options.slots * plan.rounds * self._count_steps(plan.epochs)
         reserve = self._remaining_reserve(charges=[])
-        self._noise = calibrate_noise(self._sampling_rate, steps, plan.epsilon, plan.delta, reserve)
+        self.noise_multiplier = calibrate_noise(
+            self._sampling_rate, steps, plan.epsilon, plan.delta, reserve
+        )
+        """The standard deviation of each step's noise, in units of the clipping norm."""
 
         with open_ledger(self._path) as ledger:
             self.epsilon = self._charged_to_job(ledger.charges)
@@ -159,7 +162,7 @@ class PrivacyBudget:
         log_event(
             "training_private",
             ledger=str(self._path),
-            noise_multiplier=round(self._noise, 4),
+            noise_multiplier=round(self.noise_multiplier, 4),
             spent=round(self.epsilon, 4),
         )
 
@@ -188,7 +191,7 @@ class PrivacyBudget:
         entry = self._make_charge(
             round_number,
             sampling_rate=self._sampling_rate,
-            noise_multiplier=self._noise,
+            noise_multiplier=self.noise_multiplier,
             steps=steps,
         )
         with open_ledger(self._path) as ledger:
@@ -201,7 +204,7 @@ class PrivacyBudget:
             self._sampling_rate,
             steps,
             self._plan.clip,
-            self._noise,
+            self.noise_multiplier,
             GaussianMechanism(),
             self._patients,
         )

@@ -49,6 +49,8 @@ class PrivateRounds(Feature):
         self._protocol = protocol
         self.epsilon: float | None = None
         """The largest epsilon that a worker has reported as spent."""
+        self._noise_multiplier: float | None = None
+        """The smallest that a worker has reported."""
         self._charged_rounds: dict[str, int] = {}
         """The last round for which each worker has reported an epsilon, by `_ledger_owner`."""
 
@@ -70,6 +72,8 @@ class PrivateRounds(Feature):
         if content.epsilon is None:
             return
         self.epsilon = max(self.epsilon or 0.0, content.epsilon)
+        multipliers = filter(None, [self._noise_multiplier, content.noise_multiplier])
+        self._noise_multiplier = min(multipliers, default=None)
         # Simulated clients have a ledger each, so their worker's rounds say nothing about it.
         if self.state.spec.simulation is None:
             self._charged_rounds[_ledger_owner(self.state, worker)] = round_number
@@ -118,16 +122,17 @@ class PrivateRounds(Feature):
         return absent.difference(current.counted)
 
     def summary(self) -> dict[str, Any]:
-        """Return the spent budget."""
-        return {"epsilon": self.epsilon}
+        """Return the spent budget, and the noise."""
+        return {"epsilon": self.epsilon, "noise_multiplier": self._noise_multiplier}
 
     def save(self) -> dict[str, Any]:
         """Save the spent budget."""
-        return {"epsilon": self.epsilon, "charged_rounds": dict(self._charged_rounds)}
+        return {**self.summary(), "charged_rounds": dict(self._charged_rounds)}
 
     def restore(self, saved: Mapping[str, Any]) -> None:
         """Read the spent budget."""
         self.epsilon = saved.get("epsilon")
+        self._noise_multiplier = saved.get("noise_multiplier")
         self._charged_rounds = dict(saved.get("charged_rounds", {}))
 
 

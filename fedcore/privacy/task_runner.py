@@ -145,9 +145,9 @@ class PrivateTaskRunner(TaskRunner):
                     "the task changed the model without calling work.private.noisy_mean, so its "
                     "update has no noise and was not sent"
                 )
-        return report.model_copy(
-            update={"samples": self._budget.samples, "epsilon": self._budget.epsilon}
-        )
+        budget = self._budget
+        spent = {"epsilon": budget.epsilon, "noise_multiplier": budget.noise_multiplier}
+        return report.model_copy(update={"samples": budget.samples, **spent})
 
     def _evaluate_task(self, weights: Weights, order: Order, version: int) -> ClientMetrics:
         values = self._evaluate_records(weights, version)

@@ -528,6 +528,7 @@ class RoundClosed(Event):
             "clients_rejected",
             "clients_spent",
             "epsilon",
+            "noise_multiplier",
             "train_metrics",
             "workers_with_state",
         }
@@ -556,6 +557,8 @@ class RoundClosed(Event):
     """Means of their other training metrics, if there are any."""
     epsilon: float | None = None
     """Maximum privacy budget spent by any worker so far, in a job that has a budget."""
+    noise_multiplier: float | None = None
+    """In such a job, the smallest so far. Sites do not report theirs."""
     clients: int | None = None
     """Number of simulated clients behind the accepted updates, in a simulation."""
     clients_empty: int | None = None

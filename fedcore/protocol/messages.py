@@ -676,6 +676,9 @@ class ReportContent(Message):
     epsilon: float | None = Field(None, ge=0, le=MAX_EPSILON)
     """With a `PrivacyPlan`: how much of the job's budget this worker has spent, including this
     update and the reserve for metrics."""
+    noise_multiplier: float | None = Field(None, gt=0, allow_inf_nan=False)
+    """With a `PrivacyPlan`: that of the training. A site does not send it, because it depends on
+    the exact number of samples."""
     claimed_epsilon: float | None = None
     """For a script that adds its own noise: the epsilon of all its steps so far, by its own
     accountant, at `fedcore.protocol.privacy_delta.DEFAULT_DELTA`."""

@@ -152,6 +152,7 @@ def _facts(summary: RunSummary, history: RunHistory) -> list[tuple[str, str]]:
     # `number` formats None as an empty text, and the last line drops the facts without a text.
     facts = {
         "privacy budget spent, epsilon": number(summary.epsilon),
+        "smallest noise multiplier": number(summary.noise_multiplier),
         "duration": span(summary.duration_s),
         "workers": number(history.declared),
         "of which only evaluate": number(history.evaluators or None),

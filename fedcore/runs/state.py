@@ -128,6 +128,7 @@ class RunState:
     evaluated: VersionEvaluated | None = None
     """The latest of those."""
     epsilon: float | None = None
+    noise_multiplier: float | None = None
     claimed_epsilons: dict[str, float] = field(default_factory=dict)
     """The largest epsilon that each worker's script has claimed, by `display_name`. No rollback
     undoes it."""
@@ -475,6 +476,7 @@ class RunState:
         self.uncompressed.update(event.uncompressed or ())
         self.outweighed.update(event.outweighed or ())
         self.epsilon = event.epsilon
+        self.noise_multiplier = event.noise_multiplier
         self.workers_with_state = event.workers_with_state or 0
         # Simulated clients have no events of their own.
         self._count_updates("rejected", event.clients_rejected)

@@ -166,6 +166,8 @@ class RunSummary(_SummaryModel):
 
     evaluators: int = 0
     epsilon: float | None = None
+    noise_multiplier: float | None = None
+    """With differential privacy, the smallest that was reported."""
     claimed_epsilons: dict[str, float] = {}
     """By worker: the epsilon that its script claims, at ``claimed_delta``."""
     claimed_delta: float | None = None
@@ -309,6 +311,8 @@ def _add_progress(summary: RunSummary, state: RunState) -> None:
         summary.uncompressed = sorted(state.uncompressed)
     if state.epsilon is not None:
         summary.epsilon = state.epsilon
+    if state.noise_multiplier is not None:
+        summary.noise_multiplier = state.noise_multiplier
     # Events after the end only record deliveries to sites, which do not prolong the run.
     until = state.finished or state.last
     summary.duration_s = 0.0 if until is None else round(state.seconds_until(until), 3)

@@ -504,12 +504,14 @@ def _merge_reports(order: Order, reports: Collection[UpdateReport]) -> UpdateRep
     evaluation = combine(metrics for metrics in evaluations if not metrics.is_empty)
     training = combine(map(ClientMetrics.of_training, reports))
     epsilons = [report.epsilon for report in reports if report.epsilon is not None]
+    multipliers = [report.noise_multiplier for report in reports if report.noise_multiplier]
     return UpdateReport(
         base=base_id(order),
         **evaluation.evaluation_fields(),
         **training.training_fields(),
         seconds=math.fsum(report.seconds for report in reports),
         epsilon=max(epsilons, default=None),
+        noise_multiplier=min(multipliers, default=None),
         clients=len(reports),
     )
 

@@ -145,7 +145,8 @@ class Gate:
             sum_answer = allowlist.only(report.sum, allowlist.SUM_ANSWER)
             report = report.model_copy(update={"sum": sum_answer})
         # "detail" may pass, because it was emptied above if the worker distrusts the coordinator.
-        return allowlist.only(report, allowlist.MASKED_REPORT | {"detail"})
+        # A site's gate goes on to remove the noise multiplier.
+        return allowlist.only(report, allowlist.MASKED_REPORT | {"detail", "noise_multiplier"})
 
     def clear_exit(self, status: ExitStatus) -> str:
         """Return what the coordinator is told about the worker's exit."""

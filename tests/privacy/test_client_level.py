@@ -339,5 +339,6 @@ def test_epsilon_is_that_of_dp_accounting_for_the_sampling_rate_across_restarts(
 def test_no_output_has_norms_shares_or_results_by_client(options):
     record = run_job(options | {"privacy.revealMetrics": True})
     assert record.summary["metrics"]
+    assert record.summary["noise_multiplier"] >= 0.5
     assert not {"participation", "goodput", "client_metrics"} & record.summary.keys()
     assert not any(event.get("norm") or event.get("by_client") for event in record.events)

@@ -113,6 +113,11 @@ class Curator:
         )
 
     @property
+    def noise_multiplier(self) -> float:
+        """The standard deviation of each round's noise, in units of the clipping norm."""
+        return self._step.noise_multiplier
+
+    @property
     def has_budget(self) -> bool:
         """Whether one more round stays within the budget."""
         return self.next_epsilon <= self.privacy.epsilon

@@ -118,4 +118,5 @@ class ClientPrivateRounds(PlainRounds):
         """Return the spent budget. An aborted round draws no noise, and spends none."""
         if self.state.early_success is not None:
             self.epsilon = self._curator.epsilon
-        return {"epsilon": self.epsilon, "redacted": True}
+        noise = self._curator.noise_multiplier
+        return {"epsilon": self.epsilon, "noise_multiplier": noise, "redacted": True}

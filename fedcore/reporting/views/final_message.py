@@ -112,6 +112,8 @@ def _result_line(summary: RunSummary) -> str:
     parts += describe_metrics(summary.metrics or {}, summary.main_metric)
     if summary.epsilon is not None:
         parts.append(f"epsilon {summary.epsilon:.2f}")
+    if summary.noise_multiplier is not None:
+        parts.append(f"noise multiplier {summary.noise_multiplier:.3g}")
     if completed:
         with_quorum = summary.quorum.rounds_with_quorum
         parts.append(f"quorum in {with_quorum} of {count(completed, 'round')}")

@@ -38,6 +38,9 @@ def test_a_job_spends_its_budget_and_its_seed_does_not_repeat_the_noise(runs):
     assert "privacy budget spent" in (runs.run_dir / "report.html").read_text()
     shown = json.loads(runs.command("privacy", "run/state/worker-0.ledger", "--json").stdout)
     assert (shown["epsilon"], shown["runs"][0]["steps"]) == (done.summary["epsilon"], 15)
+    noise = read_ledger(runs.run_dir / "state/worker-0.ledger")[0].noise_multiplier
+    assert done.summary["noise_multiplier"] == noise
+    assert f"noise multiplier {noise:.3g}" in " ".join((done.stdout + done.stderr).split())
     mean = final_mean(runs)
     assert mean == pytest.approx(0.5, abs=0.1)
     shutil.rmtree(runs.run_dir)
@@ -47,6 +50,7 @@ def test_a_job_spends_its_budget_and_its_seed_does_not_repeat_the_noise(runs):
 
 def test_a_training_that_was_killed_is_spent_and_the_job_succeeds_a_round_early(runs):
     done = runs.run(*PRIVATE, *MASKED, "--set=spec.task.parameters.dies=2")
+    assert done.summary["noise_multiplier"] >= 0.5
     assert (done.exit_code, done.summary["reason"], done.summary["rounds_completed"]) == (
         0,
         "PrivacyBudgetSpent",
