@@ -53,9 +53,9 @@ nav:
           - Compare settings: guides/sweeps.md
           - Write your own algorithm: guides/strategies.md
           - Add differential privacy: guides/differential-privacy.md
-          - Speed up a job with slow workers: guides/slow-workers.md
-          - See what a failure costs: guides/failures.md
-          - Handle outliers and hung workers: guides/unreliable-workers.md
+          - Speed up a job with stragglers: guides/slow-workers.md
+          - Recover from crashes and client dropout: guides/failures.md
+          - Limit outliers and poisoned updates: guides/outliers.md
           - Train over a slow link: guides/compression.md
       - For study organizers:
           - Invite sites to a federation: guides/federation.md
@@ -82,8 +82,7 @@ nav:
           - Offer GPUs and data through profiles: guides/profiles.md
           - Connect outside sites to a cluster: guides/gateway.md
           - Run on spot and unreliable nodes: guides/spot-nodes.md
-          - Queue jobs with Kueue: guides/kueue.md
-          - Queue jobs with gang scheduling: guides/gang-scheduling.md
+          - Queue jobs with Kueue or gang scheduling: guides/queues.md
           - Work with meshes, policies and GitOps: guides/cluster-tools.md
           - Connect through a proxy: guides/proxies.md
       - Troubleshoot a job: guides/troubleshooting.md
@@ -113,6 +112,7 @@ nav:
       - Codebook and mapping: reference/codebook.md
       - Table formats: reference/tables.md
       - Site policy: reference/site-policy.md
+      - Timeouts, recovery and balancing: reference/timing.md
       - Run directory and exit codes: reference/run-directory.md
       - Helm chart: reference/chart.md
       - Prometheus metrics: reference/metrics.md

@@ -10,7 +10,7 @@ crds:
 rbac:
   create: true
   aggregate: true                  # create the ClusterRoles NAMESPACE-RELEASE-view, -edit and -submit; the first two extend the built-in ones
-  kueue: auto                      # a ClusterRole to read flavors and priority classes (docs/guides/kueue.md). auto: unless namespaces is set; always; never
+  kueue: auto                      # a ClusterRole to read flavors and priority classes (docs/guides/queues.md). auto: unless namespaces is set; always; never
 serviceAccount: {create: true, name: "", annotations: {}}
 
 replicas: 1                        # only one replica is active; the others take over if it fails
@@ -95,7 +95,7 @@ jobs:
   admissionPolicy: true            # allow the operator to create only job pods that meet the restricted pod security level, and no jobs but those of `helm test`
   logFormat: text                  # of coordinators, strategies and workers: text or json
   disruptionBudget: true           # create a PodDisruptionBudget for the workers of each job
-  gangScheduler: ""                # scheduler with the Coscheduling plugin, which starts a job only if its quorum fits (docs/guides/gang-scheduling.md)
+  gangScheduler: ""                # scheduler with the Coscheduling plugin, which starts a job only if its quorum fits (docs/guides/queues.md)
   networkPolicy: {enabled: true}   # create NetworkPolicies for the pods of each job
 
 # `helm test` tries each profile in this namespace, or in one that the profile lists. Empty: the first of `namespaces`, or else default;

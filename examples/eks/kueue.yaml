@@ -1,4 +1,4 @@
-# A queue for the namespace training, with room for four GPUs (docs/guides/kueue.md).
+# A queue for the namespace training, with room for four GPUs (docs/guides/queues.md).
 # The profiles choose between spot and on-demand nodes, so one flavor without node labels is enough.
 apiVersion: kueue.x-k8s.io/v1beta2
 kind: ResourceFlavor

@@ -82,7 +82,7 @@ class SiteDataset(Model):
     unset, what the study's terms say, or else ``all`` with up to four sites."""
     clip_norm: float | None = Field(None, gt=0)
     """Clip the delta between an update and the global model to this L2 norm
-    (docs/guides/unreliable-workers.md)."""
+    (docs/guides/outliers.md)."""
     evaluate_only: bool = False
     """Use the data only for external validation (``workers.evaluators``), and never to train."""
 
