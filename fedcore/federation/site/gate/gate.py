@@ -5,7 +5,8 @@ A site runs one worker for each of its *slots*, which are its indexes in the job
 The last may also ask for a *baseline*, which the site trains alone to compare with that model.
 
 Each request is *charged* to the approval before the task runs. A `Ticket` identifies it, and
-`RequestCounts.latest` has the last ticket that was charged for each kind of request.
+`RequestCounts.latest` has the last ticket that was charged for each kind of request. To *clear* a
+message is to let it leave, as customs would.
 
 Whatever the organizer can see and no mask hides may carry information about the records: a crash, a
 refusal, a count that changes. Each such event is a *failure*, and `MAX_FAILURES` stop the worker.
@@ -226,10 +227,11 @@ class PolicyGate(Gate):
         """Count a failure if the task counts other samples than last time, in the same files."""
         shown = self._counts.shown
         if shown.get("samples") != _digest(sample_counts):
-            # Files may also have arrived while the task was being created.
-            listings = {shown.get("files"), self._files_at_start, self._hash_data_files()}
-            has_other_files = len(listings) > 1
-            if has_other_files:
+            files_last_time = shown.get("files")
+            files_now = self._hash_data_files()  # some may have arrived while the task was loading
+            has_same_files = files_last_time == self._files_at_start == files_now
+            # Other files explain other counts. Accept these, so that no failure is counted below.
+            if not has_same_files:
                 shown["samples"] = _digest(sample_counts)
         shown["files"] = self._files_at_start
         self._count_failure_if_changed("samples", sample_counts, "the sample counts have changed")
@@ -382,7 +384,10 @@ class PolicyGate(Gate):
         return order
 
     def _require_rows(self, order: Order) -> Order:
-        """Refuse a training on too few rows, and let no other stop before it has enough."""
+        """Refuse a training that would use too few rows even if it did all its work.
+
+        Return any other order, with a ``min_fraction`` that keeps it from stopping too early.
+        """
         # Only `_check_answer` can judge a task that learns its count by training.
         if order.kind is not OrderKind.TRAIN or self._registered.samples_unknown:
             return order
@@ -401,7 +406,10 @@ class PolicyGate(Gate):
         return RowMinimum(needed, samples, self._registered.batch_size, self._welcome.local_steps)
 
     def _roll_back_or_stop(self, order: Order) -> None:
-        """Allow earlier rounds once more if a person has approved that, or else stop the worker."""
+        """Handle an order for a round that was answered before, as after a restored backup.
+
+        Stop the worker, unless a person has approved this *rollback*.
+        """
         # An evaluation names a version of the model, and round r starts from version r - 1.
         first_round = order.round + 1 if order.kind is OrderKind.EVALUATE else order.round
         # Each rollback has a higher number than the last, so that no approval serves twice.
@@ -488,6 +496,8 @@ class PolicyGate(Gate):
         kind = order.kind
         report = answer.report
         file = answer.weights or answer.body
+
+        # 1. Record the task's answer as it is.
         self._log(
             "answered",
             sync=False,
@@ -498,7 +508,7 @@ class PolicyGate(Gate):
             **describe_arrays(file),
         )
 
-        # The site keeps each model that it is handed, but reports only on the first.
+        # 2. The site keeps each final model that it is handed, but reports only on the first.
         if kind is OrderKind.FINISH:
             if not self._is_first_final_model():
                 return Contribution(
@@ -508,11 +518,13 @@ class PolicyGate(Gate):
             if stored is not None:
                 return stored
 
-        # A decline is not stored, so that the site can correct its data.
+        # 3. Decline if the answer may not leave. That is not stored, so that the site can correct
+        #    its data.
         declined = self._check_answer(order, answer)
         if declined and kind is not OrderKind.FINISH:
             return Contribution(UpdateReport(base=report.base, declined=declined))
 
+        # 4. Store what may leave, for a repetition of the request.
         answer = replace(answer, report=self._apply_thresholds(report))
         self._record.save()
         if not report.rejection:  # only the failure leaves, and a second training may succeed
@@ -530,7 +542,9 @@ class PolicyGate(Gate):
         if has_update:
             reply_bytes = _data_bytes(answer.weights)
             self._refuse_any(self._policy.limits.check_reply(self._request.method, reply_bytes))
-            problem = self._check_samples(report.samples) or self._check_rows(order, answer)
+            problem = self._describe_bad_count(report.samples) or self._describe_few_rows(
+                order, answer
+            )
             if problem:
                 log_event("declined", at="warning", round=order.round, reason=problem)
                 self._count_failure(problem)
@@ -551,7 +565,7 @@ class PolicyGate(Gate):
             return ""
         return f"{count(samples, 'sample')}, at least {count(needed, 'is', 'are')} needed"
 
-    def _check_samples(self, samples: int) -> str:
+    def _describe_bad_count(self, samples: int) -> str:
         """Return why a reply with this many samples may not leave, or an empty string."""
         method = self._request.method
         shortage = self._describe_shortage(method, samples)
@@ -571,13 +585,15 @@ class PolicyGate(Gate):
             "counts as arrays"
         )
 
-    def _check_rows(self, order: Order, answer: Contribution) -> str:
+    def _describe_few_rows(self, order: Order, answer: Contribution) -> str:
         """Return why the work that the task has done is too little, or an empty string."""
         assert order.work is not None
         report = answer.report
+        # Some tasks learn their number of samples only by training.
         samples = report.samples if self._registered.samples_unknown else self._unrounded_samples
         minimum = self._find_row_minimum(samples)
-        # The weight of a stream says nothing about its size, so a script counts what it has read.
+        # A script that reads a stream has counted its rows. For all others, they follow from the
+        # ordered work, and from the fraction of it that was done.
         if answer.rows is not None:
             return minimum.describe_rows(answer.rows)
         return minimum.describe_shortage(order.work, report.fraction)
@@ -724,7 +740,7 @@ class PolicyGate(Gate):
             self._last_sum = this_sum
 
     def clear_exit(self, status: ExitStatus) -> str:
-        """Count an error of the task, and return a fixed sentence.
+        """Return the fixed sentence that may leave as the reason, and count an error of the task.
 
         A worker that cannot record its exit still reports it.
         """

@@ -270,7 +270,7 @@ class _SyncLoop(Loop):
             raise TaskRefusedError("pass the same plain values to every call of fedcore.sync")
         _check_passed_before(list(filter(has_state, objects)), self.objects)
         self._check_result_was_used()
-        self._check_ends()
+        self._refuse_endless_training()
 
         self._plain.by_position = plain
         if self.is_between_steps:
@@ -306,15 +306,16 @@ class _SyncLoop(Loop):
         if "objects" in unread and self._plain.by_position:
             raise TaskRefusedError("go on with the restored values in fedcore.sync(...).objects")
 
-    def _check_ends(self) -> None:
+    def _refuse_endless_training(self) -> None:
         """Stop a script that would train on for long after the job is over.
 
-        A script that is as long as the job has epochs left if it was restarted or has missed
-        rounds. It may run them, and gets the final model again after each.
+        After a restart or missed rounds, a script's loop may have epochs left when the job ends. It
+        may run them, and gets the final model again after each.
         """
         knows_job_is_over = self._last_result is not None and self._last_result.is_over
         if self.job.steps:
-            # Allow for calls in the last batch, after the batches, and after the loop.
+            # Each call of `sync` counts as an epoch. Allow for one in the last batch, one after the
+            # batches, and one after the loop.
             limit: float = self.position.epoch + _CALLS_AFTER_STEPS
         else:
             limit = self.job.epochs or 0
