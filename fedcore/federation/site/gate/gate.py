@@ -518,16 +518,19 @@ class PolicyGate(Gate):
             if stored is not None:
                 return stored
 
-        # 3. Decline if the answer may not leave. That is not stored, so that the site can correct
-        #    its data.
+        # 3. Count any failure, and decline if the answer may not leave. A decline is not stored, so
+        #    that the site can correct its data. The answer to an order to finish has no update to
+        #    withhold, and goes through the thresholds even if the task has declined.
         declined = self._check_answer(order, answer)
         if declined and kind is not OrderKind.FINISH:
             return Contribution(UpdateReport(base=report.base, declined=declined))
 
-        # 4. Store what may leave, for a repetition of the request.
+        # 4. Store what may leave, for a repetition of the request. An invalid update, such as one
+        #    with NaN, is neither sent nor stored, so a second training may succeed.
         answer = replace(answer, report=self._apply_thresholds(report))
         self._record.save()
-        if not report.rejection:  # only the failure leaves, and a second training may succeed
+        is_invalid = bool(report.rejection)
+        if not is_invalid:
             self._record.store(kind, self._answer_key, answer)
         return answer
 
@@ -571,18 +574,19 @@ class PolicyGate(Gate):
         shortage = self._describe_shortage(method, samples)
         if shortage:
             return shortage
-        sent = self._public_count(method, samples)
-        if sent == self.rounded(samples):
+        # The count that leaves is fixed for the job, so it may differ from the task's.
+        public_count = self._public_count(method, samples)
+        if public_count == self.rounded(samples):
             return ""
 
-        # Another count will leave than the task has reported. That only changes the weight of a
-        # plain update, but a strategy may compute with the count that its own method reports.
+        # For `train`, that only changes the weight of the update.
         if method == "train":
-            log_event("samples_replaced", at="warning", reported=samples, sent=sent)
+            log_event("samples_replaced", at="warning", reported=samples, sent=public_count)
             return ""
+        # A strategy may compute with the count of any other method, and would get a wrong result.
         return (
-            f"{method}() reported {count(samples, 'sample')} instead of {sent}; return other "
-            "counts as arrays"
+            f"{method}() reported {count(samples, 'sample')} instead of {public_count}; return "
+            "other counts as arrays"
         )
 
     def _describe_few_rows(self, order: Order, answer: Contribution) -> str:
