@@ -60,7 +60,7 @@ class Gate:
         """Prepare for requests. The worker holds the lock of its state directory by now."""
         self._protection = protection
 
-    def check_sum(self, layout: SumLayout, position: int) -> None:
+    def compare_sum_layout(self, layout: SumLayout, position: int) -> None:
         """Admit the question for the task's sum across sites with this number, from 0."""
 
     def admit_sum(self, layout: SumLayout, values: Sequence[float], packed: bytes) -> bytes:  # noqa: ARG002 - for the subclass

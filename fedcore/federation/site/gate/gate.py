@@ -238,8 +238,12 @@ class PolicyGate(Gate):
 
     # -- sums across sites -------------------------------------------------------------------------
 
-    def check_sum(self, layout: SumLayout, position: int) -> None:
-        """Count a failure if the code's sum at this position has changed its name or shape."""
+    def compare_sum_layout(self, layout: SumLayout, position: int) -> None:
+        """Count a failure if the task asks for another sum across sites than before its restart.
+
+        ``position`` counts the task's calls of `fedcore.sum_across_sites`. The organizer sees the
+        name and the shapes of each sum, so a change could tell something about the records.
+        """
         subject = f"sum {position} of {self._policy.approved.code_sha256}"
         self._count_failure_if_changed(
             subject, str(layout), "the name or shape of a sum has changed"
@@ -485,10 +489,13 @@ class PolicyGate(Gate):
             return registered.eval_samples
         if method != _EVALUATION and not registered.samples_unknown:
             return registered.samples
-        # The task learns its count only by working. Masks do not hide the count, so with them, the
-        # first one stands for all later ones.
-        if self._protection.hides_metrics:
-            return self._counts.samples.setdefault(method, self.rounded(max(samples, 1)))
+
+        # Otherwise, the task learns its count only by working. With secure aggregation, that count
+        # is all that leaves unmasked, so it must not vary with the model: always send the first.
+        is_masked = self._protection.hides_metrics
+        if is_masked:
+            weight = self.rounded(max(samples, 1))  # 0 would leave the site out of all later sums
+            return self._counts.samples.setdefault(method, weight)
         return self.rounded(samples)
 
     def settle(self, order: Order, answer: Contribution) -> Contribution:
