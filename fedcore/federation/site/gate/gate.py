@@ -138,7 +138,7 @@ class PolicyGate(Gate):
             raise self._refusal(str(error)) from None
 
         # The index selects the task's share of the data, so it must be that of this worker's slot.
-        # An evaluator's number, which counts on from the workers that train, must agree too.
+        # An evaluator also has a number among the evaluators, whose slots come after the others.
         indexes = [welcome.index]
         if welcome.evaluator is not None:
             indexes.append(welcome.replicas + welcome.evaluator)
@@ -166,8 +166,8 @@ class PolicyGate(Gate):
         self._record = RequestRecord(self._state_dir / f".{self._options.display_name}.requests")
         self._counts = self._record.counts
         self._forgive_reviewed_failures()
-        self._count_failure_if_terms_changed()
-        # New files explain a new sample count in `_compare_samples`.
+        self._handle_changed_terms()
+        # New files explain a new sample count in `_compare_sample_counts`.
         self._files_at_start = self._hash_data_files()
 
     def _forgive_reviewed_failures(self) -> None:
@@ -176,8 +176,11 @@ class PolicyGate(Gate):
         reviewed = min(self._options.approve_failures, counts.failures)
         counts.approved_failures = max(counts.approved_failures, reviewed)
 
-    def _count_failure_if_terms_changed(self) -> None:
-        """Count a failure if the job's terms are not those that the last process was given."""
+    def _handle_changed_terms(self) -> None:
+        """Compare the job's terms with those from before this worker's restart.
+
+        If they differ, count a failure, and let no earlier request be repeated.
+        """
         job_terms = {name: value for name, value in self._welcome.terms.items() if name != "run_id"}
         terms = [self._grant.name, job_terms]
         # A stored answer may lack a protection that the new terms require, so none is sent again.
@@ -220,12 +223,12 @@ class PolicyGate(Gate):
             samples=self.rounded(abilities.samples),
             eval_samples=self.rounded(abilities.eval_samples),
         )
-        self._compare_samples([self._registered.samples, self._registered.eval_samples])
+        self._compare_sample_counts([self._registered.samples, self._registered.eval_samples])
         return self._registered
 
-    def _compare_samples(self, sample_counts: list[int]) -> None:
-        """Count a failure if the task counts other samples than last time, in the same files."""
-        shown = self._counts.shown
+    def _compare_sample_counts(self, sample_counts: list[int]) -> None:
+        """Count a failure if the sample counts have changed although the data files have not."""
+        shown = self._counts.shown  # has the checksums of both, from the last registration
         if shown.get("samples") != _digest(sample_counts):
             files_last_time = shown.get("files")
             files_now = self._hash_data_files()  # some may have arrived while the task was loading
@@ -252,11 +255,13 @@ class PolicyGate(Gate):
     def admit_sum(self, layout: SumLayout, values: Sequence[float], packed: bytes) -> bytes:
         """Refuse a sum that exceeds the approval, and charge any other durably.
 
-        ``values`` are for the audit log, and ``packed`` is their form on the wire. Return the
-        packed values of the first attempt, so that the totals of two cannot be subtracted.
+        ``values`` are for the audit log, and ``packed`` is their form on the wire.
+
+        If the sum is repeated, return the packed values of its first attempt. Otherwise, the
+        organizer could subtract the two totals, and see how this site's values have changed.
         """
         approved = self._policy.approved
-        ticket = _digest([approved.code_sha256, self._counts.shown["terms"], layout.model_dump()])
+        key = _digest([approved.code_sha256, self._counts.shown["terms"], layout.model_dump()])
         sizes = self._counts.sums.setdefault(approved.code_sha256, {})
 
         # 1. Refuse it after a training, when the code could compute values from a crafted model.
@@ -265,15 +270,15 @@ class PolicyGate(Gate):
             raise self._refusal(f"a request to add to the sum {layout.name!r} after a training")
 
         # 2. Charge a new sum, and record its values.
-        if ticket not in sizes:
+        if key not in sizes:
             self._check_failures()
             try:
                 check_allowance([*sizes.values(), layout.size], approved.sums)
             except TaskRefusedError as error:
                 self._log("refused", problem=str(error))
                 raise WorkerExitError.invalid(error.message, PublicCause.SUMS) from None
-            self._record.store_sum(ticket, packed)
-            sizes[ticket] = layout.size
+            self._record.store_sum(key, packed)
+            sizes[key] = layout.size
             self._record.save()
             self._log(
                 "contributed",
@@ -282,7 +287,7 @@ class PolicyGate(Gate):
                 values=values,
                 masked=self._protection.hides_metrics,
             )
-        return self._record.recall_sum(ticket)
+        return self._record.recall_sum(key)
 
     def note_sum_members(self, layout: SumLayout, order: SumOrder) -> None:
         """Record the members of a masked sum across sites."""
@@ -339,7 +344,8 @@ class PolicyGate(Gate):
 
     def _make_ticket(self, order: Order, model_sha256: str | None) -> Ticket:
         """Return what identifies an order: its round, and the model that it is about."""
-        # The start and the end come once, whatever round they name.
+        # An approval covers one order to initialize, and one to finish. Their numbers are fixed, so
+        # that naming another round does not make them new requests.
         fixed_numbers = {OrderKind.INIT: 0, OrderKind.FINISH: self._policy.limits.rounds}
         # A request for initial weights has no model.
         digest = model_sha256 or f"{order.seed} {order.layout_only}"
@@ -380,8 +386,8 @@ class PolicyGate(Gate):
         if kind is OrderKind.FINISH and order.baseline is not None:
             order = self._charge_baseline(order)
 
-        # 3. Any other request may discard the client state of the stored update, which therefore
-        #    cannot be sent again.
+        # 3. A task may keep state between rounds, which belongs to its last update. Any request but
+        #    a training may discard that state, so the update must not be sent again.
         if kind is not OrderKind.TRAIN:
             counts.forbid_repeat(OrderKind.TRAIN)
         self._record.save()
@@ -447,13 +453,14 @@ class PolicyGate(Gate):
         """
         # Attempts are limited, because even a canceled one can show by its duration whether the
         # task fails on a chosen model.
-        has_attempts_left = self._counts.baselines.count(self._request.ticket.number) < MAX_FAILURES
+        approved_rounds = self._request.ticket.number  # attempts are counted for each approval
+        has_attempts_left = self._counts.baselines.count(approved_rounds) < MAX_FAILURES
         if (
             self._is_first_final_model()
             and has_attempts_left
             and not self._has_answered(order.kind)
         ):
-            self._counts.baselines.append(self._request.ticket.number)
+            self._counts.baselines.append(approved_rounds)
             return order
         why = "the policy allows one comparison for its number of rounds"
         log_event("baseline_skipped", at="warning", why=why)
@@ -478,7 +485,11 @@ class PolicyGate(Gate):
         return samples if samples <= 0 else max(step, (samples + step // 2) // step * step)
 
     def as_reported(self, report: UpdateReport) -> UpdateReport:
-        """Use the registered count, since the task's own could depend on the model."""
+        """Return a training's report with the sample count and the fraction that will be sent.
+
+        The worker weights its update by them, as the coordinator will. The task's own count is not
+        used, because it could depend on the model.
+        """
         samples = self._public_count(self._request.method, report.samples)
         return _with_rounded_fraction(report).model_copy(update={"samples": samples})
 
@@ -499,7 +510,7 @@ class PolicyGate(Gate):
         return self.rounded(samples)
 
     def settle(self, order: Order, answer: Contribution) -> Contribution:
-        """Apply the thresholds, count a failure, and store the answer durably."""
+        """Record the task's answer, and return the part of it that may leave the site."""
         kind = order.kind
         report = answer.report
         file = answer.weights or answer.body
@@ -673,7 +684,7 @@ class PolicyGate(Gate):
     # -- messages ----------------------------------------------------------------------------------
 
     def clear_hello(self, hello: Hello) -> Hello:
-        """Return the listed fields of a registration, and record them."""
+        """Return the allowlisted fields of a registration, and record them."""
         hello = allowlist.only(super().clear_hello(hello), allowlist.HELLO)
         self._log(
             "registered",
@@ -691,16 +702,18 @@ class PolicyGate(Gate):
         return round(done, _FRACTION_DIGITS) if self._request.is_training else 0.0
 
     def clear_report(self, order: Order, answer: Contribution) -> UpdateReport:
-        """Return the listed fields of a report, once the audit log has them on disk."""
+        """Return the allowlisted fields of a report, once the audit log has them on disk."""
         report = allowlist.only(super().clear_report(order, answer), allowlist.PLAIN_REPORT)
         report = _with_rounded_fraction(report)
-        is_protocol_step = order.kind is OrderKind.SUM and answer.body is None
-        if is_protocol_step:
-            self._log_sum(order, report)
+        # Most steps of secure aggregation send keys or masked metrics, but no update.
+        is_step_without_update = order.kind is OrderKind.SUM and answer.body is None
+        if is_step_without_update:
+            self._log_sum_members(order, report)
             return report
         self._check_masked_metrics(report)
 
-        # Receipts count the lines with `round` as updates, so other messages use other keys.
+        # The steward's receipt counts the updates by the lines that have the key `round`. So a
+        # decline or an evaluation is logged with another key.
         sent = describe_bytes(answer.body)
         if report.declined and order.kind is OrderKind.TRAIN:
             sent["declined_round"] = order.round
@@ -716,7 +729,8 @@ class PolicyGate(Gate):
 
         Masks hide the values of the metrics, but not which of them there are.
         """
-        # A reply with an offer of keys is the one that names the metrics.
+        # Secure aggregation takes several replies. Only the first, with the `offer` of the worker's
+        # public keys, names the metrics.
         if report.sum is None or report.sum.offer is None:
             return
         # A private task always sends the metrics that the job has declared.
@@ -724,14 +738,16 @@ class PolicyGate(Gate):
             return
         request = self._request
         kind_of_reply = f"{request.is_training} {request.method} {bool(report.eval_samples)}"
+        # The organizer also sees whether the task keeps state between rounds.
         visible = [*report.sum.metric_weights, report.has_state]
         self._count_failure_if_changed(
             kind_of_reply, visible, "different metrics than before are missing or not finite"
         )
 
-    def _log_sum(self, order: Order, report: UpdateReport) -> None:
-        """Record the members of the sums that a step of secure aggregation lets the coordinator
-        unmask.
+    def _log_sum_members(self, order: Order, report: UpdateReport) -> None:
+        """Record which slots' metrics or updates secure aggregation adds to this worker's.
+
+        A sum is recorded when the worker sends something that helps to unmask it.
         """
         step = order.sum
         answer = report.sum
@@ -743,7 +759,8 @@ class PolicyGate(Gate):
             holders = {name: sorted(set(step.holders.get(name, ()))) for name in names}
             self._log("summed", round=order.round, metrics=holders)
 
-        # Both a signature and shares of keys help to unmask the updates. Record their sum once.
+        # To unmask the sum of the updates, the coordinator needs a signature, and in a later step
+        # shares of keys. Record the members only the first time.
         this_sum = (order.round, order.base, step.counted)
         if (answer.signature or answer.shares) and this_sum != self._last_sum:
             members = self._protection.summed_with(step.counted)
