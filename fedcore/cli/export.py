@@ -99,10 +99,14 @@ def _export_with_script(
     if result.with_global_model:
         files = first_names(result.with_global_model, _MAX_FILES)
         print(printable(f"the global weights are in {files}"))
-    print(
-        "a scaler, or anything else that the script derives from data, is not the sites', even "
-        "inside a checkpoint; if the model needs one, train with the same values at all sites"
-    )
+    if result.sums:
+        sums = first_names(result.sums, _MAX_FILES)
+        print(printable(f"the script got the sites' totals for {sums}"))
+    else:
+        print(
+            "if the script fits a scaler, even inside a checkpoint, that is not the sites'; to "
+            "export theirs, train with fedcore.fit_across_sites"
+        )
     for remark in result.remarks:
         print(printable(remark), file=sys.stderr)
 

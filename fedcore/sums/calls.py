@@ -74,12 +74,12 @@ def sum_across_sites(name: str, values: _Values) -> _Values:
 
     if not isinstance(values, Mapping):
         total = sums.add_up(name, {_ONLY_KEY: _to_array(name, values)})[_ONLY_KEY]
-        return cast("_Values", _convert_like(values, total))
+        return cast("_Values", _convert_like(name, values, total))
     arrays = {str(key): _to_array(name, value) for key, value in values.items()}
     if len(arrays) < len(values):
         raise TaskRefusedError(f"the keys of the sum {name!r} must differ as strings")
     totals = sums.add_up(name, arrays)
-    results = {key: _convert_like(value, totals[str(key)]) for key, value in values.items()}
+    results = {key: _convert_like(name, value, totals[str(key)]) for key, value in values.items()}
     return cast("_Values", results)
 
 
@@ -136,13 +136,23 @@ def _to_array(name: str, value: Any) -> Array:
     return array.astype(np.int64)
 
 
-def _convert_like(value: Any, total: Array) -> Any:
+def _convert_like(name: str, value: Any, total: Array) -> Any:
     """Return a total, of the value's shape, as the same kind of object as the value."""
     if _is_tensor(value):
-        dtype = value.dtype if value.is_floating_point() else None
-        return sys.modules["torch"].tensor(total, dtype=dtype, device=value.device)
+        torch = sys.modules["torch"]
+        if not value.is_floating_point():
+            return torch.tensor(total, device=value.device)
+        _check_range(name, total, torch.finfo(value.dtype).max)
+        return torch.tensor(total, dtype=value.dtype, device=value.device)
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "f":
+        _check_range(name, total, float(np.finfo(value.dtype).max))
         total = total.astype(value.dtype)
     if isinstance(value, np.generic):
         return total[()]
     return total.item() if isinstance(value, int | float) else total
+
+
+def _check_range(name: str, total: Array, largest: float) -> None:
+    """Raise `TaskRefusedError` if a total of any shape would overflow its dtype."""
+    if (np.abs(total) > largest).any():
+        raise TaskRefusedError(f"the total of {name!r} is too large for its dtype; pass float64")

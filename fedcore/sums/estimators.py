@@ -13,8 +13,10 @@ from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import Array
+    from fedcore.tasks.sums import Sums
 
 _Estimator = TypeVar("_Estimator")
+_FLOAT32_ERROR = float(np.finfo(np.float32).eps)
 _REMEDIES = {
     "Pipeline": "fit its steps one after the other",
     "ColumnTransformer": "fit a scaler or an imputer on the numeric columns",
@@ -41,7 +43,8 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
 
     This is built on `sum_across_sites`, whose rules apply. The organizer and all sites see the
     count and the mean of each column, and for a scaler its variance. A site contributes nothing
-    for a column in which it has fewer values than its ``minCount``.
+    for a column in which it has fewer values than its ``minCount``. A scaler treats those values as
+    missing even after such an imputer has filled the column.
 
     Parameters
     ----------
@@ -61,7 +64,8 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     Raises
     ------
     TaskRefusedError
-        The estimator is of another kind, ``x`` is sparse, or the sum is refused.
+        The estimator is of another kind, ``x`` is sparse, the sum is refused, or a column has too
+        few values at every site.
 
     References
     ----------
@@ -92,16 +96,50 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     is_present = ~np.isnan(columns)
     if is_imputer and isinstance(model.missing_values, int | float | np.number):
         is_present &= columns != model.missing_values
-    is_present[is_present.sum(axis=1) < sums.min_count] = False
+    columns = _hide_values_among_fills(columns, is_present, sums)
+    own_counts = is_present.sum(axis=1)
+    is_withheld = (own_counts > 0) & (own_counts < sums.min_count)
+    is_present[is_withheld] = False
 
     # 3. Replace what the local fit has found.
     pooled = _pool_means(name, model, columns, is_present)
     if is_imputer:
         if_empty = 0.0 if model.keep_empty_features else np.nan
         model.statistics_ = np.where(pooled.counts > 0, pooled.means, if_empty)
+        sums.withheld_fills.extend(model.statistics_[is_withheld])
     else:
         _set_scaler(name, model, columns, is_present, pooled)
+
+    # 4. Say what was withheld. If no site has contributed a column, only dropping it is harmless.
+    drops_empty_columns = is_imputer and not model.keep_empty_features
+    unfitted = np.flatnonzero(is_withheld & (pooled.counts == 0)).tolist()
+    if unfitted and not drops_empty_columns:
+        raise TaskRefusedError(
+            f"no site has enough values (minCount) to fit {name!r} to every column; leave out the "
+            "columns that are nearly always missing",
+            f"they include the columns {unfitted}, counted from 0",
+        )
+    if is_withheld.any():
+        warnings.warn(
+            f"{name!r} is fitted without this site's columns {np.flatnonzero(is_withheld).tolist()}"
+            f", counted from 0, which have fewer than {sums.min_count} values (minCount)",
+            stacklevel=2,
+        )
     return estimator
+
+
+def _hide_values_among_fills(columns: Array, is_present: Array, sums: Sums) -> Array:
+    """Return the columns as if the values that an imputer has withheld had been missing.
+
+    After the imputation, such a column looks full, and its sum would reveal those few values. All
+    arrays are (n_features, n_samples).
+    """
+    for fill in sums.withheld_fills:
+        is_fill = np.isclose(columns, fill, rtol=_FLOAT32_ERROR, atol=0)
+        is_other = is_present & ~is_fill
+        has_few_others = is_fill.any(axis=1) & (is_other.sum(axis=1) < sums.min_count)
+        columns = np.where(is_other & has_few_others[:, None], fill, columns)
+    return columns
 
 
 def _check_kind(estimator: Any, x: Any) -> bool:
@@ -139,7 +177,7 @@ def _pool_means(name: str, estimator: Any, columns: Array, is_present: Array) ->
     # A key without values makes the job fail if the sites' columns differ in names or order.
     if hasattr(estimator, "feature_names_in_"):
         digest = hashlib.sha256(repr(list(estimator.feature_names_in_)).encode()).hexdigest()
-        local[f"column names {digest[:8]}"] = np.zeros(0)
+        local[f"names and order of the columns #{digest[:8]}"] = np.zeros(0)
     totals = sum_across_sites(f"{name} mean", local)
     return _PooledMean(totals["count"], _divide(totals["sum"], totals["count"]))
 

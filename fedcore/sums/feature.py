@@ -82,6 +82,7 @@ class SumsAcrossSites(Feature):
     def __init__(self, state: SharedState, stored: str = "") -> None:
         super().__init__(state)
         self._totals = parse_totals(stored)
+        self._inherited = set(self._totals)
         self._has_recorded: set[str] = set()
         self._askers: dict[int, _Asker] = {}
         """The workers that wait for a sum which has not been made yet."""
@@ -125,7 +126,9 @@ class SumsAcrossSites(Feature):
         name = total.layout.name
         if name not in self._has_recorded:
             self._has_recorded.add(name)
-            self.state.record(SumMade(name=name, size=total.layout.size, workers=total.workers))
+            origin = " (start file)" if name in self._inherited else ""
+            workers = tuple(worker + origin for worker in total.workers)
+            self.state.record(SumMade(name=name, size=total.layout.size, workers=workers))
 
     # -- a request ---------------------------------------------------------------------------------
 
@@ -224,7 +227,7 @@ class SumsAcrossSites(Feature):
                 f"{self.state.display_name(worker.index)} makes the sum "
                 f"{str(layout)[:_MAX_LAYOUT_CHARS]}, but {self.state.display_name(index)} makes "
                 f"{other_sum}; all workers must make the same calls in the same order, with the "
-                "same columns and classes"
+                "same columns and classes, for example with minlength"
             )
 
     # -- one attempt -------------------------------------------------------------------------------

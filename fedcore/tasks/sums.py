@@ -50,6 +50,8 @@ class Sums:
     """The fewest values that a column must have for this site to contribute it."""
     names: set[str] = field(default_factory=set)
     """Those that the task has used."""
+    withheld_fills: list[float] = field(default_factory=list)
+    """What an imputer fills in for each column in which this site had too few values."""
 
 
 def describe_sum(name: str, arrays: Weights) -> SumLayout:

@@ -1,6 +1,7 @@
 """`fit_across_sites` against scikit-learn on the pooled rows."""
 
 import warnings
+from contextlib import contextmanager
 from dataclasses import replace
 
 import numpy as np
@@ -41,6 +42,14 @@ def admit(table, min_count):
     return np.where(np.isfinite(table).sum(axis=0) >= min_count, table, np.nan)
 
 
+@contextmanager
+def at_site(context, min_count):
+    sums = replace(context.sums, min_count=min_count)
+    with creating_task(replace(context, sums=sums)), warnings.catch_warnings(record=True) as said:
+        warnings.simplefilter("always")
+        yield said
+
+
 @pytest.mark.parametrize("seed", slow_except(range(200), range(8)))
 def test_the_results_are_those_of_the_pooled_rows(run, seed):
     generator = np.random.default_rng(seed)
@@ -54,7 +63,7 @@ def test_the_results_are_those_of_the_pooled_rows(run, seed):
 
     def prepare(context):
         table = tables[context.index]
-        with creating_task(replace(context, sums=replace(context.sums, min_count=min_count))):
+        with at_site(context, min_count):
             scaler, imputer = make()
             fedcore.fit_across_sites("scaler", scaler, table)
             return scaler, fedcore.fit_across_sites("imputer", imputer, table)
@@ -64,12 +73,38 @@ def test_the_results_are_those_of_the_pooled_rows(run, seed):
     with warnings.catch_warnings(action="ignore"):
         scaler, imputer = (estimator.fit(pooled) for estimator in make())
 
+    has_values = np.isfinite(np.concatenate(tables)).any(axis=0)
+    if (has_values & np.isnan(pooled).all(axis=0)).any():
+        assert "no site has enough values" in record.message
+        return
     assert (record.message, len(record.results)) == ("", len(tables))
     for [(our_scaler, our_imputer)] in record.results.values():
         np.testing.assert_array_equal(our_scaler.n_samples_seen_, scaler.n_samples_seen_)
         np.testing.assert_allclose(our_scaler.mean_, scaler.mean_, 1e-9)
         np.testing.assert_allclose(our_imputer.statistics_, imputer.statistics_, 1e-9)
         np.testing.assert_allclose(our_scaler.scale_, scaler.scale_, 1e-9)
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("secret", [1.0, 700.0])
+def test_a_scaler_after_an_imputer_does_not_reveal_the_withheld_values(run, dtype, secret):
+    tables = np.random.default_rng(0).normal(5, 1, (3, 20, 3)).astype(dtype)
+    tables[:, :, 0] = np.nan  # the imputer drops it, so the other columns move
+    tables[1, :, 2] = [secret, 2 * secret] + [np.nan] * 18
+
+    def prepare(context):
+        table = tables[context.index]
+        with at_site(context, 10) as said:
+            imputer = fedcore.fit_across_sites("imputer", SimpleImputer(), table)
+            scaler = fedcore.fit_across_sites("scaler", StandardScaler(), imputer.transform(table))
+        return scaler, sum("without this site's columns [2]" in str(one.message) for one in said)
+
+    results = run(prepare, **MASKED).results
+    admitted = np.concatenate([admit(table, 10) for table in tables])[:, 1:]
+    expected = StandardScaler().fit(SimpleImputer().fit_transform(admitted))
+    np.testing.assert_allclose(results[0][0][0].mean_, expected.mean_, 1e-6)
+    np.testing.assert_allclose(results[0][0][0].scale_, expected.scale_, 1e-6)
+    assert [results[index][0][1] for index in range(3)] == [0, 1, 0]
 
 
 @pytest.mark.parametrize(
@@ -96,7 +131,7 @@ def test_columns_in_another_order_fail_the_job(run):
         names = sorted(table.columns, reverse=context.index == 2)
         fedcore.fit_across_sites("scaler", StandardScaler(), table.select(names))
 
-    assert "column names" in run(prepare).message
+    assert "names and order of the columns" in run(prepare).message
 
 
 @pytest.mark.parametrize(

@@ -132,7 +132,8 @@ def test_a_model_is_validated_and_continued_elsewhere_with_its_own_totals(run, r
     record = run(make_two_sums, 2, start_file=trained.file, **role, **{"quorum.percent": None})
     assert_all_have(record, 2)
     assert not has_sent_values(record)
-    assert record.summary["sums"] == trained.summary["sums"]
+    origins = [f"worker-{index} (start file)" for index in range(3)]
+    assert record.summary["sums"] == {"classes": origins, "second": origins}
 
 
 def test_a_model_without_the_total_cannot_be_validated(run):
@@ -177,6 +178,11 @@ def test_invalid_values_of_one_worker_fail_the_job(run, value, problem):
     record = run(prepare, **{"quorum.percent": 50})
     assert problem in record.message
     assert not has_sent_values(record)
+
+
+@pytest.mark.parametrize("value", [np.float16(30_000), np.float32([-2e38])])
+def test_a_total_that_would_overflow_fails_the_job(run, value):
+    assert "too large for its dtype" in run(lambda _: fedcore.sum_across_sites("x", value)).message
 
 
 def test_a_name_is_used_once(run):

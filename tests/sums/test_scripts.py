@@ -59,7 +59,8 @@ def test_restarted_scripts_and_the_export_have_the_total(tmp_path, monkeypatch):
     (project / "train.py").write_text(script())
     task = {"script": {"path": "train.py", "args": ["{index}"]}}
     spec = Spec.model_validate({"rounds": 2, "task": task, "workers": {"replicas": 3}})
-    export_script(spec, project, tmp_path / "run/model.safetensors", None, tmp_path / "out")
+    model = tmp_path / "run/model.safetensors"
+    assert export_script(spec, project, model, None, tmp_path / "out").sums == ["total"]
     assert json.loads((tmp_path / "out/total-1.json").read_text()) == 6
 
 

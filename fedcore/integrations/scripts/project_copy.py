@@ -122,8 +122,8 @@ def explain_denial(error: BaseException, *, is_export: bool) -> str:
         return ""
     if is_export:
         return (
-            "; an export can write only to its copy of the project, so use a relative path that "
-            "does not lead out of it, or into the data"
+            "; an export can write only to its copy of the project, so save to a path inside "
+            "the project, and not in the folder of the data"
         )
     return (
         "; a baseline can write only to its copy of the project, so use a relative path, or write "

@@ -228,15 +228,15 @@ class PolicyGate(Gate):
 
     def _compare_sample_counts(self, sample_counts: list[int]) -> None:
         """Count a failure if the sample counts have changed although the data files have not."""
-        shown = self._counts.shown  # has the checksums of both, from the last registration
-        if shown.get("samples") != _digest(sample_counts):
-            files_last_time = shown.get("files")
+        shown = self._counts.shown
+        files_last_time = shown.get("files")
+        shown["files"] = self._files_at_start
+        has_other_counts = shown.get("samples") != _digest(sample_counts)
+        if has_other_counts:
             files_now = self._hash_data_files()  # some may have arrived while the task was loading
             has_same_files = files_last_time == self._files_at_start == files_now
-            # Other files explain other counts. Accept these, so that no failure is counted below.
             if not has_same_files:
-                shown["samples"] = _digest(sample_counts)
-        shown["files"] = self._files_at_start
+                shown.pop("samples", None)  # the old counts are not comparable, so forget them
         self._count_failure_if_changed("samples", sample_counts, "the sample counts have changed")
 
     # -- sums across sites -------------------------------------------------------------------------
@@ -439,7 +439,8 @@ class PolicyGate(Gate):
 
     def _is_first_final_model(self) -> bool:
         """Return whether the current order to finish has the same model as the first such order."""
-        # All orders to finish have the same number, so none replaces the ticket of the first.
+        # A ticket has a number and the model's checksum. `latest` changes only for a higher number.
+        # All orders to finish have the same one, so it still holds the ticket of the first.
         return self._request.ticket == self._counts.latest[OrderKind.FINISH]
 
     def _has_answered(self, kind: OrderKind) -> bool:
@@ -745,22 +746,20 @@ class PolicyGate(Gate):
         )
 
     def _log_sum_members(self, order: Order, report: UpdateReport) -> None:
-        """Record which slots' metrics or updates secure aggregation adds to this worker's.
-
-        A sum is recorded when the worker sends something that helps to unmask it.
-        """
+        """Write to the audit log which slots are in each masked sum with this worker."""
         step = order.sum
         answer = report.sum
         if step is None or answer is None:
             return
-        # Each metric is summed over its holders: the slots that have reported it.
+
+        # 1. Each masked metric is summed over its holders: the slots that have reported it.
         names = [*answer.metrics, *answer.statistics]
         if names:
             holders = {name: sorted(set(step.holders.get(name, ()))) for name in names}
             self._log("summed", round=order.round, metrics=holders)
 
-        # To unmask the sum of the updates, the coordinator needs a signature, and in a later step
-        # shares of keys. Record the members only the first time.
+        # 2. The updates of the slots in `step.counted` are summed. To unmask that sum, the worker
+        #    sends a signature, and later shares of keys. Log it only the first time.
         this_sum = (order.round, order.base, step.counted)
         if (answer.signature or answer.shares) and this_sum != self._last_sum:
             members = self._protection.summed_with(step.counted)

@@ -63,6 +63,8 @@ class ScriptExport(NamedTuple):
     """Those in which a sample of the global weights was found."""
     remarks: list[str]
     """Lines that start with ``warning:`` or ``note:``."""
+    sums: list[str]
+    """The names of the sums across sites whose totals are stored with the model."""
 
 
 def export_script(
@@ -93,12 +95,13 @@ def export_script(
     try:
         file = WeightsFile(bytearray(model.read_bytes()))
         weights = file.tensors()
-        sums = Sums(partial(look_up, parse_totals(file.layout.totals)))
+        totals = parse_totals(file.layout.totals)
     except (WeightsFormatError, ValueError) as error:
         raise ExportError(f"{model} is damaged, or is not a model of FedCore") from error
     with TemporaryDirectory(prefix="fedcore-export-") as temporary:
         # 1. Run the script up to its loop, and then from there with the global model.
         state_dir = Path(temporary)
+        sums = Sums(partial(look_up, totals))
         context = replace(_first_workers_context(spec, data, state_dir), sums=sums)
         with _explaining(_BEFORE_THE_LOOP):
             copy = copy_project(project, state_dir, data)
@@ -127,7 +130,7 @@ def export_script(
         return sorted(str(path.relative_to(root)) for path in paths)
 
     remarks = _remarks(exported, names(trained), names(untrained))
-    return ScriptExport(names(written), names(trained), list(remarks))
+    return ScriptExport(names(written), names(trained), list(remarks), list(totals))
 
 
 def _first_workers_context(spec: Spec, data: Path | None, state_dir: Path) -> Context:
