@@ -100,8 +100,8 @@ class Federation:
 
 def _shrink(images: NDArray[np.uint8]) -> NDArray[Any]:
     blocks = images.reshape(-1, SIDE, 2, SIDE, 2)
-    means = np.asarray(blocks.mean(axis=(2, 4), dtype=np.float32))
-    return means.reshape(-1, SIDE * SIDE) / 255
+    means = blocks.mean(axis=(2, 4), dtype=np.float32)
+    return np.asarray(means.reshape(-1, SIDE * SIDE) / 255)
 
 
 class Perceptron:

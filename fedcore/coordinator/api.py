@@ -54,7 +54,7 @@ from fedcore.protocol.messages import (
 )
 from fedcore.protocol.reasons import Rejection, Result, Uncompressed
 from fedcore.protocol.run_files import worker_name
-from fedcore.protocol.sums import SumRequest
+from fedcore.protocol.sums import TotalRequest
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -212,7 +212,7 @@ class Api:
                     waiting,
                 )
             case "fedcore.sum", [dict(fields)]:
-                request = _parse_struct(SumRequest.model_validate, fields)
+                request = _parse_struct(TotalRequest.model_validate, fields)
                 return await self._ask(lambda ticket: msg.AskSum(session, ticket, request), waiting)
             case "fedcore.submit", [int(round_number), dict(update)]:
                 return await self._submit_call(session, round_number, update, waiting)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from fedcore.engine.state import EndRequest, SharedState
     from fedcore.protocol.events import VersionEvaluated
     from fedcore.protocol.messages import Hello, Order, OrderKind, ReportContent, Welcome
-    from fedcore.protocol.sums import SumReply, SumRequest
+    from fedcore.protocol.sums import TotalReply, TotalRequest
     from fedcore.spec import Spec
 
 RETAINED = "retained"
@@ -60,7 +60,7 @@ class Feature:
         """
         return welcome
 
-    def on_sum(self, worker: Worker, request: SumRequest) -> SumReply | None:
+    def on_sum(self, worker: Worker, request: TotalRequest) -> TotalReply | None:
         """Return the reply to a request for a sum across sites, or None to leave it to another."""
         return None
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
         Welcome,
     )
     from fedcore.protocol.reasons import Phase
-    from fedcore.protocol.sums import SumReply, SumRequest
+    from fedcore.protocol.sums import TotalReply, TotalRequest
     from fedcore.spec import Spec
 
 
@@ -80,7 +80,7 @@ class AskSum:
 
     session: str
     ticket: int
-    request: SumRequest
+    request: TotalRequest
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,7 +310,7 @@ class Empty:
 
 
 Reply: TypeAlias = (
-    "Welcome | SumReply | Order | HeartbeatReply | SubmitReply | UploadAnswer | Fault | Empty"
+    "Welcome | TotalReply | Order | HeartbeatReply | SubmitReply | UploadAnswer | Fault | Empty"
 )
 
 

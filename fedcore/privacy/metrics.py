@@ -103,7 +103,7 @@ def _scaled_contributions(
     has_value = ~np.isnan(scaled)
     scaled = scaled[has_value]
     if patients is None:
-        return scaled
+        return np.asarray(scaled)
     counts = np.bincount(patients[has_value])
     totals = np.bincount(patients[has_value], weights=scaled)
     patient_means: NDArray[Any] = totals[counts > 0] / counts[counts > 0]

@@ -296,7 +296,7 @@ class SumMade(Event):
     name: str
     size: int
     """The number of its values."""
-    workers: tuple[str, ...]
+    workers: list[str]
     """The workers or sites whose data is in it."""
 
 

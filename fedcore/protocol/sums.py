@@ -88,19 +88,19 @@ class Total(Message):
         return self
 
 
-class SumRequest(Message):
+class TotalRequest(Message):
     """Parameter of ``fedcore.sum``. At first it has only the layout, and so no value leaves."""
 
     layout: SumLayout
     attempt: int = 0
-    """That of the `SumReply` which this answers."""
+    """That of the `TotalReply` which this answers."""
     values: str | None = None
     """Without secure aggregation: the result of `pack_values`, in base64."""
     sum: SumAnswer | None = None
     """With it: an offer of keys, and later the masked values."""
 
 
-class SumReply(Message):
+class TotalReply(Message):
     """Result of ``fedcore.sum``. If nothing is set, the worker asks again a little later."""
 
     total: str | None = None

@@ -341,7 +341,7 @@ class RunState:
             case ModelDelivered():
                 self._deliver_model(event)
             case SumMade():
-                self.sums[event.name] = list(event.workers)
+                self.sums[event.name] = event.workers
 
     def _feed_sites(self, event: Event) -> None:
         match event:

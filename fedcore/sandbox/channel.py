@@ -93,7 +93,7 @@ def receive(
 def decode(
     read: Reader, max_bytes: float, reusable: Weights, max_json_bytes: float = MAX_JSON_BYTES
 ) -> tuple[bytearray, ArrayGroups]:
-    """Do what `receive` does, with another source than a socket."""
+    """Return a message with its arrays, of any shape and dtype, as `receive` does."""
     text, _, layout = _read_head(read, max_bytes, max_json_bytes)
     groups: dict[str, Weights] = defaultdict(dict)
     if layout is None:

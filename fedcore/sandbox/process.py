@@ -54,11 +54,13 @@ class ChildSetup(Model):
     models: tuple[str, ...] = ()
 
 
-class Child(Protocol):
+class TaskChild(Protocol):
     """What a worker needs of its child, wherever that runs. `TaskProcess` describes the methods."""
 
     def send(self, message: BaseModel, groups: ArrayGroups) -> None: ...  # noqa: D102
-    def receive(self, reusable: Weights) -> tuple[bytearray, ArrayGroups]: ...  # noqa: D102
+    def receive(self, reusable: Weights) -> tuple[bytearray, ArrayGroups]:
+        """Return the next message with its arrays, of any shape and dtype."""
+
     def expect_progress(self) -> None: ...  # noqa: D102
     def allow_rest(self) -> None: ...  # noqa: D102
     def kill(self) -> None: ...  # noqa: D102
@@ -166,7 +168,7 @@ class TaskProcess:
             raise self.explain_end() from None
 
     def receive(self, reusable: Weights) -> tuple[bytearray, ArrayGroups]:
-        """Return the child's next message, as `fedcore.sandbox.channel.receive` does.
+        """Return the child's next message with its arrays, of any shape and dtype.
 
         Raise `WorkerExitError` if the child has ended.
         """

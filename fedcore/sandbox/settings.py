@@ -45,7 +45,7 @@ class LauncherSettings(Model):
         return shlex.split(command) if isinstance(command, str) else command
 
 
-class Launcher(Model):
+class JobLauncher(Model):
     """`LauncherSettings`, for one job of one site."""
 
     command: tuple[str, ...]

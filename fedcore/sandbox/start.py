@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from pathlib import Path
 
-    from fedcore.sandbox.settings import Launcher, SandboxSettings
+    from fedcore.sandbox.settings import JobLauncher, SandboxSettings
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
 
@@ -33,7 +33,7 @@ def start_task(
     models: Sequence[str] = (),
     *,
     link_targets: Sequence[Path] = (),
-    launcher: Launcher | None = None,
+    launcher: JobLauncher | None = None,
     stopping: Event | None = None,
 ) -> Task:
     """Start a child, and let it import the entrypoint and create the task.
@@ -67,7 +67,7 @@ def start_task(
     return cast("Task", task)
 
 
-def _provide_state_dir(local: Path, launcher: Launcher | None, context: Context) -> Path:
+def _provide_state_dir(local: Path, launcher: JobLauncher | None, context: Context) -> Path:
     """Return the child's own folder. With a launcher, ``local`` becomes a link to a shared one.
 
     Through that link, a job keeps its state if the site's launcher is changed or removed.

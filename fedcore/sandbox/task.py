@@ -26,7 +26,7 @@ from fedcore.sandbox.messages import (
     TaskFailure,
     TaskProgress,
 )
-from fedcore.sandbox.process import Child, reject_reply
+from fedcore.sandbox.process import TaskChild, reject_reply
 from fedcore.tasks.errors import DeclinedError, TaskRefusedError
 from fedcore.tasks.seeds import export_seed
 from fedcore.tasks.stall_clock_reset import report_progress
@@ -61,7 +61,7 @@ class IsolatedTask:
     """
 
     def __init__(
-        self, process: Child, entrypoint: str, context: Context, ledger: StepLedger
+        self, process: TaskChild, entrypoint: str, context: Context, ledger: StepLedger
     ) -> None:
         self._process = process
         weakref.finalize(self, process.close)

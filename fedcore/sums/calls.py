@@ -145,8 +145,9 @@ def _convert_like(name: str, value: Any, total: Array) -> Any:
         _check_range(name, total, torch.finfo(value.dtype).max)
         return torch.tensor(total, dtype=value.dtype, device=value.device)
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind == "f":
-        _check_range(name, total, float(np.finfo(value.dtype).max))
-        total = total.astype(value.dtype)
+        dtype: np.dtype[Any] = value.dtype
+        _check_range(name, total, float(np.finfo(dtype).max))
+        total = total.astype(dtype)
     if isinstance(value, np.generic):
         return total[()]
     return total.item() if isinstance(value, int | float) else total

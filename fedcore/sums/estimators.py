@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import numpy as np
 
+from fedcore._util.process.log import log_event
 from fedcore.sums.calls import find_sums, sum_across_sites
 from fedcore.tasks.errors import TaskRefusedError
 
@@ -120,11 +121,9 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
             f"they include the columns {unfitted}, counted from 0",
         )
     if is_withheld.any():
-        warnings.warn(
-            f"{name!r} is fitted without this site's columns {np.flatnonzero(is_withheld).tolist()}"
-            f", counted from 0, which have fewer than {sums.min_count} values (minCount)",
-            stacklevel=2,
-        )
+        withheld = np.flatnonzero(is_withheld).tolist()
+        why = f"they have fewer than {sums.min_count} values (minCount)"
+        log_event("columns_withheld", at="warning", name=name, columns=withheld, why=why)
     return estimator
 
 

@@ -32,8 +32,8 @@ from fedcore.protocol.sums import (
     MAX_SUMS,
     MAX_VALUES,
     SumLayout,
-    SumReply,
     Total,
+    TotalReply,
     add_packed,
     dump_totals,
     parse_totals,
@@ -45,11 +45,11 @@ if TYPE_CHECKING:
     from fedcore.engine.membership import Worker
     from fedcore.engine.state import SharedState
     from fedcore.protocol.messages import Hello, SumAnswer, Welcome
-    from fedcore.protocol.sums import SumRequest
+    from fedcore.protocol.sums import TotalRequest
 
 TOTALS = "totals"
 """The entry of a checkpoint that has the result of `dump_totals`."""
-_WAIT = SumReply()
+_WAIT = TotalReply()
 _MAX_NAMES = 5
 _MAX_LAYOUT_CHARS = 300
 _INT64 = range(-(2**63), 2**63)
@@ -127,17 +127,17 @@ class SumsAcrossSites(Feature):
         if name not in self._has_recorded:
             self._has_recorded.add(name)
             origin = " (start file)" if name in self._inherited else ""
-            workers = tuple(worker + origin for worker in total.workers)
+            workers = [worker + origin for worker in total.workers]
             self.state.record(SumMade(name=name, size=total.layout.size, workers=workers))
 
     # -- a request ---------------------------------------------------------------------------------
 
-    def on_sum(self, worker: Worker, request: SumRequest) -> SumReply:
+    def on_sum(self, worker: Worker, request: TotalRequest) -> TotalReply:
         """Take a worker one step closer to its total, and return the reply."""
         name = request.layout.name
         if name not in self._totals:
             if self._is_too_late(worker):
-                return SumReply(refusal=f"the global model was made without the sum {name!r}")
+                return TotalReply(refusal=f"the global model was made without the sum {name!r}")
             if not worker.trains:
                 return _WAIT
             try:
@@ -149,7 +149,7 @@ class SumsAcrossSites(Feature):
                 return reply
         total = self._totals[name]
         self._record(total)
-        return SumReply(total=dump_totals([total]))
+        return TotalReply(total=dump_totals([total]))
 
     def _is_too_late(self, worker: Worker) -> bool:
         """Return whether this worker asks for a sum that the job is not going to make."""
@@ -159,7 +159,7 @@ class SumsAcrossSites(Feature):
         # A worker that trains is live only once it has made all its sums.
         return not worker.trains and state.members.live_count > 0
 
-    def _collect(self, worker: Worker, request: SumRequest) -> SumReply | None:
+    def _collect(self, worker: Worker, request: TotalRequest) -> TotalReply | None:
         """Return what a worker has to do next, or None if its request has completed the sum."""
         self._askers[worker.index] = _Asker(worker.session, request.layout)
         self.state.awaited_sums[worker.index] = request.layout.name
@@ -232,7 +232,7 @@ class SumsAcrossSites(Feature):
 
     # -- one attempt -------------------------------------------------------------------------------
 
-    def _take(self, index: int, request: SumRequest) -> None:
+    def _take(self, index: int, request: TotalRequest) -> None:
         """Store a worker's values, keys or masked values."""
         attempt = self._attempt
         if self.state.spec.masking is None:
@@ -245,14 +245,14 @@ class SumsAcrossSites(Feature):
             if attempt.offers.keys() == attempt.sessions.keys():
                 attempt.masked = self._begin_masked_sum(request.layout.name)
 
-    def _instruct(self, index: int) -> SumReply:
+    def _instruct(self, index: int) -> TotalReply:
         attempt = self._attempt
         if attempt.masked is not None:
             is_sharing = attempt.masked.step is SumStep.SHARE
             order = attempt.masked.order(index) if is_sharing else None
-            return SumReply(attempt=attempt.number, order=order)
+            return TotalReply(attempt=attempt.number, order=order)
         has_contributed = index in attempt.values or index in attempt.offers
-        return SumReply(attempt=attempt.number, wants_contribution=not has_contributed)
+        return TotalReply(attempt=attempt.number, wants_contribution=not has_contributed)
 
     def _begin_masked_sum(self, name: str) -> SecureSum:
         spec = self.state.spec

@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
 
 def own_values(name: str, arrays: Weights) -> Weights:
-    """Return the arrays, of any shape, as the total of a site that is alone."""
+    """Return int64 or float64 arrays, of any shape, as the total of a site that is alone."""
     describe_sum(name, arrays)
     return arrays
 
 
 def refuse_in_simulation(name: str, _arrays: Weights) -> NoReturn:
-    """Raise `TaskRefusedError`, because simulated clients are created one after the other."""
+    """Refuse arrays of any shape and dtype: simulated clients are created one after the other."""
     raise TaskRefusedError(
         f"simulated clients cannot make the sum {name!r}; compute it from the whole dataset, or "
         "remove spec.simulation"
@@ -55,9 +55,9 @@ class Sums:
 
 
 def describe_sum(name: str, arrays: Weights) -> SumLayout:
-    """Return the layout of arrays of any shape. Raise `TaskRefusedError` unless they can be summed.
+    """Return the layout of int64 or float64 arrays of any shape.
 
-    The message does not depend on the values.
+    Raise `TaskRefusedError` unless they can be summed. Its message does not depend on the values.
     """
     for text in name, *arrays:
         if not 0 < len(text) <= MAX_NAME_CHARS or not text.isprintable():

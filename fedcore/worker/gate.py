@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fedcore.client.lifecycle import Contribution
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.messages import Hello, Order, SumOrder, UpdateReport, Welcome
-    from fedcore.protocol.sums import SumLayout, SumRequest
+    from fedcore.protocol.sums import SumLayout, TotalRequest
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
 
@@ -70,7 +70,7 @@ class Gate:
     def note_sum_members(self, layout: SumLayout, order: SumOrder) -> None:
         """Record with whom those values are about to be added up, under masks."""
 
-    def clear_sum(self, request: SumRequest) -> SumRequest:
+    def clear_sum(self, request: TotalRequest) -> TotalRequest:
         """Return the request for a sum to send."""
         if request.sum is None:
             return request

@@ -55,7 +55,7 @@ from fedcore.protocol.messages import (
 )
 from fedcore.protocol.methods import method_label
 from fedcore.protocol.reasons import Result
-from fedcore.protocol.sums import SumReply, SumRequest
+from fedcore.protocol.sums import TotalReply, TotalRequest
 from fedcore.version import build_version
 from fedcore.worker.contract import find_breach
 from fedcore.worker.errors import ModelGoneError, SessionLostError
@@ -189,9 +189,9 @@ class Session:
                 self._stopping.wait(_MIN_POLL_SECONDS)  # in case the next one is lost at once
                 self._register()
 
-    def ask_for_sum(self, request: SumRequest) -> SumReply:
+    def ask_for_sum(self, request: TotalRequest) -> TotalReply:
         """Ask for a sum across sites, or add to it."""
-        return self._call(SumReply, "fedcore.sum", self._gate.clear_sum(request).to_wire())
+        return self._call(TotalReply, "fedcore.sum", self._gate.clear_sum(request).to_wire())
 
     def next_task(self) -> Order:
         """Return the next order; wait for one up to a heartbeat interval."""

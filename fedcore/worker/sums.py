@@ -11,8 +11,8 @@ from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus
 from fedcore.client.protection import Protection
 from fedcore.protocol.sums import (
     MAX_VALUES,
-    SumReply,
-    SumRequest,
+    TotalReply,
+    TotalRequest,
     dump_totals,
     pack_values,
     parse_totals,
@@ -92,7 +92,7 @@ class WorkerSums:
 
     def _fetch(self, layout: SumLayout, arrays: Weights) -> Total:
         """Ask for a total until it comes, and contribute to it if the coordinator wants that."""
-        question = SumRequest(layout=layout)
+        question = TotalRequest(layout=layout)
         request = question
         pause_seconds = _FIRST_PAUSE_SECONDS
         while True:
@@ -110,7 +110,7 @@ class WorkerSums:
             elif reply.order is not None:
                 answer = self._protection.mask_total(reply.order)
                 self._gate.note_sum_members(layout, reply.order)
-                request = SumRequest(layout=layout, attempt=reply.attempt, sum=answer)
+                request = TotalRequest(layout=layout, attempt=reply.attempt, sum=answer)
             else:
                 request = question
                 self._stopping.wait(pause_seconds)
@@ -118,14 +118,14 @@ class WorkerSums:
             if self._stopping.is_set():
                 raise WorkerExitError(ASKED_TO_STOP)
 
-    def _send(self, request: SumRequest) -> SumReply:
+    def _send(self, request: TotalRequest) -> TotalReply:
         try:
             return self._session.ask_for_sum(request)
         except SessionLostError as error:
             self._session.renew(error.session)
-            return SumReply()
+            return TotalReply()
 
-    def _contribute(self, layout: SumLayout, arrays: Weights, attempt: int) -> SumRequest:
+    def _contribute(self, layout: SumLayout, arrays: Weights, attempt: int) -> TotalRequest:
         """Return the request with this worker's values, or with the keys that will mask them."""
         welcome = self._session.welcome
         # The coordinator is not trusted to have refused this.
@@ -136,8 +136,10 @@ class WorkerSums:
         packed = self._gate.admit_sum(layout, values, pack_values(values))
         if self._protection.hides_metrics:
             offer = self._protection.offer_total(layout.name, packed)
-            return SumRequest(layout=layout, attempt=attempt, sum=offer)
-        return SumRequest(layout=layout, attempt=attempt, values=base64.b64encode(packed).decode())
+            return TotalRequest(layout=layout, attempt=attempt, sum=offer)
+        return TotalRequest(
+            layout=layout, attempt=attempt, values=base64.b64encode(packed).decode()
+        )
 
 
 def _read_total(text: str, name: str) -> Total:

@@ -84,7 +84,7 @@ def test_each_test_comes_first_at_some_commit(shuffle):
 
 def test_the_sample_draws_from_all_slow_shards_that_install_no_environment():
     slow = {shard.name for shard in SHARDS if set(shard.tiers.split()) <= {"slow", "long"}}
-    assert set(SAMPLED) == slow - {"floors"}
+    assert set(SAMPLED) == slow - {"floors", "slurm"}
 
 
 @pytest.mark.slow

@@ -150,6 +150,7 @@ NOT_DRAWN = {
     },
     "study.codebook": "only analyses of tables use it; see tests/analyses/test_random_studies.py",
     "study.pretrainedModels": "only a site's sandbox uses them; see tests/sandbox",
+    "study.sums": "only a site's gate enforces it; see tests/sums",
     "study.terms": "they decide whether a job is admitted; see tests/federation/site",
     **dict.fromkeys(["project.configMaps", "project.sha256", "project.requirements"], _KUBERNETES),
     **dict.fromkeys(["profile", "coordinator.image", "coordinator.template"], _KUBERNETES),

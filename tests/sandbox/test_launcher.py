@@ -10,7 +10,7 @@ import pytest
 from fedcore.client.errors import TaskInterruptedError, WorkerExitError
 from fedcore.client.exit_status import ExitReason, PublicCause
 from fedcore.sandbox.launcher import slurm
-from fedcore.sandbox.settings import Launcher, SandboxSettings
+from fedcore.sandbox.settings import JobLauncher, SandboxSettings
 from fedcore.sandbox.start import start_task
 from fedcore.tasks import Context, Work
 from support.programs import program
@@ -42,7 +42,7 @@ def start(folder, training="", *, command=("env",), idle_seconds=1000, script=""
     source = TASK.replace("return 40", "return 40 + len(os.listdir(os.environ['FEDCORE_DATA']))")
     source = script or source.format(textwrap.indent(training, " " * 8))
     (folder / "project/task.py").write_text(source)
-    launcher = command and Launcher(
+    launcher = command and JobLauncher(
         command=command,
         idle_seconds=idle_seconds,
         site_dir=folder / "site",

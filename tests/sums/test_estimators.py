@@ -1,7 +1,6 @@
 """`fit_across_sites` against scikit-learn on the pooled rows."""
 
 import warnings
-from contextlib import contextmanager
 from dataclasses import replace
 
 import numpy as np
@@ -42,12 +41,8 @@ def admit(table, min_count):
     return np.where(np.isfinite(table).sum(axis=0) >= min_count, table, np.nan)
 
 
-@contextmanager
 def at_site(context, min_count):
-    sums = replace(context.sums, min_count=min_count)
-    with creating_task(replace(context, sums=sums)), warnings.catch_warnings(record=True) as said:
-        warnings.simplefilter("always")
-        yield said
+    return creating_task(replace(context, sums=replace(context.sums, min_count=min_count)))
 
 
 @pytest.mark.parametrize("seed", slow_except(range(200), range(8)))
@@ -85,26 +80,26 @@ def test_the_results_are_those_of_the_pooled_rows(run, seed):
         np.testing.assert_allclose(our_scaler.scale_, scaler.scale_, 1e-9)
 
 
+@pytest.mark.filterwarnings("ignore:Skipping features")
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("secret", [1.0, 700.0])
-def test_a_scaler_after_an_imputer_does_not_reveal_the_withheld_values(run, dtype, secret):
+def test_a_scaler_after_an_imputer_does_not_reveal_the_withheld_values(run, capsys, dtype, secret):
     tables = np.random.default_rng(0).normal(5, 1, (3, 20, 3)).astype(dtype)
     tables[:, :, 0] = np.nan  # the imputer drops it, so the other columns move
     tables[1, :, 2] = [secret, 2 * secret] + [np.nan] * 18
 
     def prepare(context):
         table = tables[context.index]
-        with at_site(context, 10) as said:
+        with at_site(context, 10):
             imputer = fedcore.fit_across_sites("imputer", SimpleImputer(), table)
-            scaler = fedcore.fit_across_sites("scaler", StandardScaler(), imputer.transform(table))
-        return scaler, sum("without this site's columns [2]" in str(one.message) for one in said)
+            return fedcore.fit_across_sites("scaler", StandardScaler(), imputer.transform(table))
 
     results = run(prepare, **MASKED).results
     admitted = np.concatenate([admit(table, 10) for table in tables])[:, 1:]
     expected = StandardScaler().fit(SimpleImputer().fit_transform(admitted))
-    np.testing.assert_allclose(results[0][0][0].mean_, expected.mean_, 1e-6)
-    np.testing.assert_allclose(results[0][0][0].scale_, expected.scale_, 1e-6)
-    assert [results[index][0][1] for index in range(3)] == [0, 1, 0]
+    np.testing.assert_allclose(results[0][0].mean_, expected.mean_, 1e-6)
+    np.testing.assert_allclose(results[0][0].scale_, expected.scale_, 1e-6)
+    assert capsys.readouterr().err.count("columns_withheld name=imputer columns=[2]") == 1
 
 
 @pytest.mark.parametrize(

@@ -8,10 +8,10 @@ from safetensors.numpy import load_file
 
 import fedcore
 from fedcore.client.exit_status import PublicCause
-from fedcore.protocol.sums import SumRequest, Total, dump_totals, pack_values
+from fedcore.jobs.errors import JobError
+from fedcore.protocol.sums import Total, TotalRequest, dump_totals, pack_values
 from fedcore.shipping.archive import pack_files
 from fedcore.spec import StudySpec
-from fedcore.spec.loading import InvalidJobError
 from support.federation import WarmFederation
 from support.json_lines import read_json_lines
 from support.local_federation import write_project
@@ -41,7 +41,7 @@ class SummingOrganizer(Organizer):
     def call(self, method, params, **timeouts):
         if method != "fedcore.sum":
             return super().call(method, params, **timeouts)
-        request = SumRequest.model_validate(params[1])
+        request = TotalRequest.model_validate(params[1])
         if not request.attempt:
             return {"attempt": 1, "wants_contribution": True}
         self.received.append(request.sum or base64.b64decode(request.values))
@@ -86,7 +86,7 @@ def test_no_sum_follows_a_training(lead):
     lead.sums = sums
     lead.ask()
     assert not lead.received
-    assert "after a training" in lead.audit("refused")[0]["problem"]
+    assert "after training" in lead.audit("refused")[0]["problem"]
 
 
 def test_an_evaluator_adds_nothing(lead):
@@ -105,7 +105,7 @@ def test_a_single_job_asks_for_the_sums_of_its_code(tmp_path):
     assert federation.add_job(file).read_request().parse().spec.study.sums == 10_000
 
     spec["study"] = {"purpose": "Try the hub.", "contact": "Study office", "sums": 0}
-    with pytest.raises(InvalidJobError, match="sums: the code makes sums"):
+    with pytest.raises(JobError, match="sums: the code makes sums"):
         federation.add_job(write_project(tmp_path / "other", spec, {"train.py": SCRIPT}))
 
 

@@ -71,7 +71,7 @@ def exit_after_detaching(context: typer.Context) -> None:
     if is_in_background:
         return
     messenger = TerminalMessenger()
-    arguments = [context.info_name, *context.meta[ARGUMENTS]]
+    arguments = [str(context.info_name), *context.meta[ARGUMENTS]]
     run_dir = start_in_background(arguments, messenger, detach=True)
     raise typer.Exit(print_detached(LocalJob(run_dir, messenger)))
 

@@ -14,7 +14,7 @@ from fedcore.client.errors import TaskInterruptedError, WorkerExitError
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from fedcore.sandbox.settings import Launcher, SandboxSettings
+    from fedcore.sandbox.settings import JobLauncher, SandboxSettings
 
 _RETRY_SECONDS = 120.0
 
@@ -26,7 +26,7 @@ class LauncherCheck:
         self.problem = ""
         """Why the launcher does not work, with the remedy. Empty until it has failed."""
         self._wake = wake
-        self._subject: tuple[Launcher | None, SandboxSettings] | None = None
+        self._subject: tuple[JobLauncher | None, SandboxSettings] | None = None
         self._retry_at = math.inf
         self._thread: threading.Thread | None = None
         self._canceled = threading.Event()
@@ -36,7 +36,7 @@ class LauncherCheck:
         """Whether a result is still to come."""
         return self._thread is not None and self._thread.is_alive()
 
-    def sync(self, launcher: Launcher | None, sandbox: SandboxSettings) -> None:
+    def sync(self, launcher: JobLauncher | None, sandbox: SandboxSettings) -> None:
         """Check settings that are new, and from time to time those that have failed."""
         if (launcher, sandbox) != self._subject:
             self._subject = launcher, sandbox
@@ -58,7 +58,7 @@ class LauncherCheck:
             self._thread.join()
 
     def _check(
-        self, launcher: Launcher, sandbox: SandboxSettings, canceled: threading.Event
+        self, launcher: JobLauncher, sandbox: SandboxSettings, canceled: threading.Event
     ) -> None:
         # They import NumPy, which the agent of a site without a launcher does not need.
         from fedcore.sandbox.launcher.process import LaunchedProcess

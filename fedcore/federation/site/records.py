@@ -176,7 +176,8 @@ class OfferRecord(StoredModel):
         cause = self.causes[0]
         # Naming the approval of a single job would show that a longer wait is due to the data.
         if self.offer.study.terms is None and cause.state == "waiting" and not cause.may_be_named:
-            return AWAITS_APPROVAL_OR_TRIAL if self.source == "hub" else AWAITS_APPROVAL
+            has_hub_code = isinstance(self, JobRecord) and self.source == "hub"
+            return AWAITS_APPROVAL_OR_TRIAL if has_hub_code else AWAITS_APPROVAL
         return printable(cause.for_hub)[:MAX_REASON_CHARS]
 
     @property

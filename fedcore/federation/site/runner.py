@@ -61,7 +61,7 @@ if TYPE_CHECKING:
     from fedcore.federation.site.policy import HubAddress, SitePolicy
     from fedcore.federation.site.records import JobRecord, SiteRecord
     from fedcore.federation.site.settings import SiteSettings
-    from fedcore.sandbox.settings import Launcher
+    from fedcore.sandbox.settings import JobLauncher
 
 _LOOK_SECONDS = 0.5
 """Interval between checks of the site's files. Hubs and processes wake the loop at once."""
@@ -316,7 +316,7 @@ class SiteRunner:
         self._sandbox_problem = find_sandbox_problem(policy.sandbox) if runs_code_here else ""
         self._log_problem("sandbox_unusable", self._sandbox_problem)
 
-    def _find_launcher(self) -> Launcher | None:
+    def _find_launcher(self) -> JobLauncher | None:
         if self._policy is None or self._policy.launcher is None:
             return None
         return self._settings.locate_launcher(self._policy.launcher)

@@ -11,7 +11,7 @@ from fedcore.client.options import check_encrypted
 from fedcore.federation.site.gate.audit import AUDIT
 from fedcore.federation.site.policy import SitePolicy
 from fedcore.protocol.auth.keys import public_text, read_site_key
-from fedcore.sandbox.settings import Launcher, LauncherSettings
+from fedcore.sandbox.settings import JobLauncher, LauncherSettings
 
 if TYPE_CHECKING:
     from fedcore._util.files.guarded_path import GuardedPath
@@ -56,9 +56,9 @@ class SiteSettings:
             paths += [*dataset.paths, dataset.privacy.ledger if dataset.privacy else None]
         return tuple(path for path in paths if path is not None)
 
-    def locate_launcher(self, launcher: LauncherSettings) -> Launcher:
+    def locate_launcher(self, launcher: LauncherSettings) -> JobLauncher:
         """Return the policy's launcher with this site's folders."""
-        return Launcher(
+        return JobLauncher(
             command=launcher.command,
             idle_seconds=launcher.idle_seconds,
             site_dir=self.state_dir,

@@ -18,7 +18,7 @@ from fedcore.federation.site.admission import find_source, grant_data, refuse, r
 from fedcore.federation.site.policy import SitePolicy
 from fedcore.federation.site.rows_per_person import has_one_row_per_person
 from fedcore.protocol.messages import OrderKind, PrivacyPlan
-from fedcore.sandbox.settings import Launcher, SandboxSettings  # noqa: TC001 - as above
+from fedcore.sandbox.settings import JobLauncher, SandboxSettings  # noqa: TC001 - as above
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks.project_lookup import is_script
 
@@ -61,7 +61,7 @@ class ApprovedJob(Model):
     """Those of the job's project."""
     sandbox: SandboxSettings | None = None
     """Set if the code comes from a hub."""
-    launcher: Launcher | None = None
+    launcher: JobLauncher | None = None
     """Set if that code runs on another machine."""
     pretrained_models: tuple[str, ...] = ()
     hidden: tuple[Path, ...] = ()

@@ -125,8 +125,9 @@ class ServerRun:
     def begin(self) -> ServerSettings:
         """Run the app until it starts its strategy. Errors of the app pass through."""
         self._thread.start()
-        self.settings = self._next_event()
-        return self.settings
+        settings: ServerSettings = self._next_event()
+        self.settings = settings
+        return settings
 
     def advance(self, replies: Sequence[Message] | None = None) -> Exchange | Finished:
         """Continue the app after `begin`, or with the replies to its last exchange.

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from fedcore.sandbox.channel import ArrayGroups
     from fedcore.sandbox.launcher.line import Notice
     from fedcore.sandbox.process import ChildSetup
-    from fedcore.sandbox.settings import Launcher
+    from fedcore.sandbox.settings import JobLauncher
 
 _KEEPER = (sys.executable, "-Pm", "fedcore.sandbox.launcher.keeper")
 _POLL_SECONDS = 0.2
@@ -72,7 +72,7 @@ class LaunchedProcess:
         The launcher cannot be run, or a folder cannot be written.
     """
 
-    def __init__(self, launcher: Launcher, setup: ChildSetup) -> None:
+    def __init__(self, launcher: JobLauncher, setup: ChildSetup) -> None:
         self._idle_seconds = launcher.idle_seconds
         self._stall_seconds = setup.settings.stall_seconds
         self.memory_bytes = 0
@@ -98,7 +98,7 @@ class LaunchedProcess:
         self._closed = threading.Event()
         self._launch(launcher, setup)
 
-    def _launch(self, launcher: Launcher, setup: ChildSetup) -> None:
+    def _launch(self, launcher: JobLauncher, setup: ChildSetup) -> None:
         marker = secrets.token_hex(8)
         try:
             self._record = record = AllocationRecord(launcher)
@@ -305,7 +305,7 @@ class LaunchedProcess:
             raise _blame_launcher(f"cannot use launcher.folder: {error}") from error
 
     def receive(self, reusable: Weights) -> tuple[bytearray, ArrayGroups]:
-        """Return the child's next message, as `fedcore.sandbox.channel.receive` does.
+        """Return the child's next message with its arrays, of any shape and dtype.
 
         Raises
         ------

@@ -21,7 +21,7 @@ from fedcore.sandbox.launcher import slurm
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from fedcore.sandbox.settings import Launcher
+    from fedcore.sandbox.settings import JobLauncher
 
 ALLOCATIONS = "allocations"
 """The folder of the records in the site's state directory, and that of the allocations' own folders
@@ -36,7 +36,7 @@ class AllocationRecord:
     Raises OSError.
     """
 
-    def __init__(self, launcher: Launcher) -> None:
+    def __init__(self, launcher: JobLauncher) -> None:
         self.name = f"fedcore-{secrets.token_hex(6)}"
         self.folder = GuardedPath(launcher.shared_dir) / ALLOCATIONS / self.name
         """Has the files that pass between the worker and the node."""
@@ -85,14 +85,14 @@ class AllocationWatch:
                     queued[job_id] = reason
         return queued
 
-    def sweep_soon(self, launcher: Launcher | None) -> None:
+    def sweep_soon(self, launcher: JobLauncher | None) -> None:
         """Call `sweep` on another thread, because Slurm may be slow to answer."""
         is_sweeping = self._sweeper is not None and self._sweeper.is_alive()
         if not is_sweeping and time.monotonic() >= self._sweep_after and self._list_records():
             self._sweeper = threading.Thread(target=self.sweep, args=[launcher], daemon=True)
             self._sweeper.start()
 
-    def sweep(self, launcher: Launcher | None) -> None:
+    def sweep(self, launcher: JobLauncher | None) -> None:
         """Cancel the allocations whose process has ended, and delete their files."""
         for file in self._list_records():
             if not _is_abandoned(file):

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from fedcore.sandbox.channel import ArrayGroups
     from fedcore.sandbox.messages import TaskAnswer, TaskCall, TaskDemand, TaskProgress
     from fedcore.sandbox.process import ChildSetup
-    from fedcore.sandbox.settings import Launcher
+    from fedcore.sandbox.settings import JobLauncher
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Weights, Work
 
@@ -49,7 +49,7 @@ class LaunchedTask(IsolatedTask):
 
     def __init__(
         self,
-        launcher: Launcher,
+        launcher: JobLauncher,
         prepare: Callable[[], ChildSetup],
         stopping: Event,
         entrypoint: str,

@@ -39,7 +39,7 @@ _PLAIN_TYPES = {"null": _NULL, "bool": _BOOL, "int": _INT, "float": _FLOAT}
 class _Loader(yaml.SafeLoader):
     """Limits the depth, and replaces PyYAML's rules for the types of unquoted scalars."""
 
-    yaml_implicit_resolvers: ClassVar[dict[str, Any]] = {}  # type: ignore[misc]  # the stubs take it for an instance's
+    yaml_implicit_resolvers: ClassVar[dict[Any, Any]] = {}  # type: ignore[misc]  # the stubs take it for an instance's
     depth = 0
 
     def compose_node(self, parent: Any, index: Any) -> Any:

@@ -28,7 +28,7 @@ def dump_job(job: FederatedJob) -> str:
     ``spec.security.tls`` is left out unless the job sets it, because its default applies only to
     clusters (`local_tls`).
     """
-    head = {"apiVersion": API_VERSION, "kind": KIND}
+    head: dict[str, Any] = {"apiVersion": API_VERSION, "kind": KIND}
     data = head | job.model_dump(
         mode="json",
         by_alias=True,

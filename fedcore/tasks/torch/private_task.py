@@ -280,7 +280,8 @@ def _types(record: Any) -> Hashable:
         return type(record), tuple((name, _types(part)) for name, part in record.items())
     if isinstance(record, (tuple, list)):
         return type(record), tuple(_types(part) for part in record)
-    return type(record), getattr(record, "dtype", None)
+    types: tuple[Any, ...] = type(record), getattr(record, "dtype", None)
+    return types
 
 
 def _as_is(batch: Any) -> Any:

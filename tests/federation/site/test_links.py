@@ -152,7 +152,7 @@ def test_no_worker_starts_with_a_link_in_place_of_its_log_or_its_code(site, outs
     plant(site.state_dir / record.id / name, outside if name == "archive" else outside / "file")
     processes = SiteProcesses(site.steward.store)
     with closing(processes), pytest.raises(OSError, match="link"):
-        processes.start(record, "worker-0", ["--version"], folder, ())
+        processes.start(record, "worker-0", ["--version"], folder, folder)
 
 
 @pytest.mark.slow

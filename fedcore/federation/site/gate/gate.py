@@ -83,7 +83,7 @@ _EVALUATION = "(evaluation)"
 
 
 @dataclass(frozen=True, slots=True)
-class _Request:
+class _AdmittedRequest:
     """The request that the gate has admitted last."""
 
     ticket: Ticket
@@ -108,7 +108,7 @@ class PolicyGate(Gate):
         self._has_run_task = False
         self._last_sum: object = None
         """The round, model and members of the sum of updates that was logged last."""
-        self._request = _Request(Ticket(0))
+        self._request = _AdmittedRequest(Ticket(0))
 
     # -- the job -----------------------------------------------------------------------------------
 
@@ -267,7 +267,7 @@ class PolicyGate(Gate):
         # 1. Refuse it after a training, when the code could compute values from a crafted model.
         has_seen_model = bool(self._counts.latest.keys() - {OrderKind.INIT})
         if has_seen_model:
-            raise self._refusal(f"a request to add to the sum {layout.name!r} after a training")
+            raise self._refusal(f"a request to add to the sum {layout.name!r} after training")
 
         # 2. Charge a new sum, and record its values.
         if key not in sizes:
@@ -318,7 +318,7 @@ class PolicyGate(Gate):
         self._refuse_any(self._policy.check_request(self._grant, order, request, model_bytes))
         ticket = self._make_ticket(order, model_facts.get("sha256"))
         method = "train" if request is None else request.call.method
-        self._request = _Request(ticket, is_training=kind is OrderKind.TRAIN, method=method)
+        self._request = _AdmittedRequest(ticket, is_training=kind is OrderKind.TRAIN, method=method)
 
         # 2. Charge it, unless its answer is stored. An order to finish always reaches the task, so
         #    that the site gets the model.

@@ -65,7 +65,7 @@ def current_job() -> ScriptJob | None:
 
 
 def ask_for_total(name: str, arrays: Weights) -> Weights:
-    """Return the totals of arrays of any shape. Call it before there is a `WorkerLink`."""
+    """Return the totals of int64 or float64 arrays of any shape, before there is a `WorkerLink`."""
     assert process.connection is not None
     describe_sum(name, arrays)  # so that an error shows the script's line
     process.connection.send((ScriptReply.SUM, (name, arrays)))

@@ -305,7 +305,7 @@ class TorchModel(ScriptModel):
 
 def _find_scalers(objects: Sequence[Any]) -> list[Any]:
     """Return the ``GradScaler`` objects, also those in Accelerate's optimizers and in plugins."""
-    candidates = [*objects, *(getattr(value, "scaler", None) for value in objects)]
+    candidates: list[Any] = [*objects, *(getattr(value, "scaler", None) for value in objects)]
     return [value for value in candidates if hasattr(value, "unscale_") and value.is_enabled()]
 
 

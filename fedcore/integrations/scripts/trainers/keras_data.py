@@ -106,7 +106,9 @@ class JobAdapter(DataAdapter):  # type: ignore[misc]  # Keras is not installed f
 
     def begin_pass(self) -> Iterator[Any]:
         """Return an iterator over all the data."""
-        return iter(getattr(self._adapter, _GETTERS[keras.backend.backend()])())
+        read = getattr(self._adapter, _GETTERS[keras.backend.backend()])
+        batches: Iterator[Any] = iter(read())
+        return batches
 
     def begin_epoch(self, training: Training) -> bool:
         """Go to the next batch of the job's current epoch, and return whether there is one."""
