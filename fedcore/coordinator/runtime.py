@@ -346,10 +346,11 @@ class Runtime:
         self._result_writer.write(end)
         self._end_committed = self._commit_end()
 
-    def _run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
+    def _run_in_background(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     async def _store_initial_model(
         self, upload: Upload | None, state: Mapping[str, Any]
@@ -394,8 +395,9 @@ class Runtime:
         self._release_upload(source)
         return copy
 
-    def _commit_in_background(self, writing: Awaitable[CheckpointResult]) -> None:
-        self._run_in_background(self._report_commit(writing))
+    def _commit_in_background(self, writing: Coroutine[Any, Any, CheckpointResult]) -> None:
+        task = self._run_in_background(self._report_commit(writing))
+        task.add_done_callback(lambda _: writing.close())  # it may be canceled before it starts
 
     async def _report_commit(self, writing: Awaitable[CheckpointResult]) -> None:
         """Wait until a checkpoint is written, and tell the engine how that went."""

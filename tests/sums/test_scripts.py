@@ -97,23 +97,24 @@ def test_confined_code_gets_totals_and_the_sites_threshold(tmp_path):
     (state := tmp_path / "state").mkdir()
     context = Context(0, 3, 0, job_dir=project, state_dir=state, sums=Sums(triple, min_count=3))
     task = start_task("task:task", SandboxSettings(), [state], context)
-    np.testing.assert_array_equal(task.initial_weights(0)["counts"], [9, 0])
+    np.testing.assert_equal(task.initial_weights(0), {"total": [3], "is_empty": [0, 1]})
 
 
 CONFINED = """
 import numpy as np, fedcore
-from sklearn.preprocessing import StandardScaler
+from sklearn.impute import SimpleImputer
 
 class task:
     def __init__(self, context):
         rows = [[1, 1], [2, 1], [3, np.nan]]
-        self.scaler = fedcore.fit_across_sites("scaler", StandardScaler(), rows)
+        self.imputer = fedcore.fit_across_sites("imputer", SimpleImputer(), rows)
+        self.total = fedcore.sum_across_sites("total", np.ones(1))
 
     def samples(self):
         return 3
 
     def initial_weights(self, seed):
-        return dict(counts=np.float64(self.scaler.n_samples_seen_))
+        return dict(total=self.total, is_empty=np.isnan(self.imputer.statistics_) * 1.0)
 
     def train(self, weights, work): ...
 """

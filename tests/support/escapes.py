@@ -120,7 +120,9 @@ def _configure_site(home, sandbox, launcher):
     policy = home / "site.yaml"
     (home / "other.csv").write_text("weight\n" + "70\n" * 120)
     add_dataset(policy, "other", home / "other.csv", {}, {})
-    settings = yaml.safe_load(policy.read_text()) | {"sandbox": sandbox, "launcher": launcher}
+    settings = yaml.safe_load(policy.read_text()) | {"sandbox": sandbox}
+    if launcher is not None:
+        settings["launcher"] = launcher
     policy.write_text(yaml.safe_dump(settings))
 
 
