@@ -14,7 +14,7 @@ from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.threads import script_threads
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
 JOB = {
     "rounds": 3,
     "task.script.path": "train.py",
