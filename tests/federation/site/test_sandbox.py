@@ -69,6 +69,7 @@ def test_denied_namespaces_are_found_by_the_site_or_inside_its_launcher(site):
 def test_people_can_decide_while_the_launcher_does_not_work(site):
     site.set_policy(**site.rules, launcher={"command": "absent --gpus=1", "folder": site.folder})
     assert "absent: No such file or directory; launcher.command" in offer_code(site).why
+    assert site.look().told == PublicCause.LAUNCHER
     review(site)
     assert (list(site.approve().needs), site.started) == (["repair"], [])
     site.set_policy(**site.rules)

@@ -176,7 +176,8 @@ class _AdmittedJob:
                 verdict.differences = consent.amendments
             if job.source == "built-in" and consent.on_record.trial_decision:
                 self._ensure_trial()
-            return causes + repairs
+            # The organizer reads only the first cause.
+            return repairs + causes if causes[0].state == "waiting" else causes
         if repairs:
             return repairs
         self._charge()
