@@ -41,7 +41,7 @@ from fedcore.protocol.events import PrecisionLost
 from fedcore.simulation.reply_bundle import read_bundle
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import Callable, Coroutine, Mapping, Sequence
     from pathlib import Path
 
     from fedcore.aggregation.exact_mean import Mean
@@ -324,7 +324,7 @@ class Aggregator:
         state: Mapping[str, Any],
         sync: Callable[[], None],
         masked: SecureSum | None = None,
-    ) -> Awaitable[CheckpointResult]:
+    ) -> Coroutine[Any, Any, CheckpointResult]:
         """Write the new global model, then start the next round from it.
 
         Parameters
