@@ -206,7 +206,8 @@ def test_an_eviction_a_killed_coordinator_and_a_preemption_repeat_no_update(
 
     assert job.status().result.sha256 == calm.status().result.sha256
     assert job.get("service", "hit")["spec"]["clusterIP"] == address, "cached answers stay right"
-    run = read_run(job, numpy_worker_image)
+    wait_until_all_quota_is_free(kueue, namespace)
+    run = read_run(job, numpy_worker_image)  # its pod gets a Workload too
     run.check(3)
     taken = {one["worker"]: one["train_metrics"]["taken"] for one in run.of("update")}
     assert taken["worker-0"] == 3 * STEPS[0], "no finished update was trained again"
@@ -218,7 +219,6 @@ def test_an_eviction_a_killed_coordinator_and_a_preemption_repeat_no_update(
     started = moment(run.of("coordinator_resumed")[0]["time"])
     returns = [moment(one["time"]) for one in run.of("worker_registered") if one["resume"] == 1]
     record_figure("killed coordinator: workers reach the next after", max(returns) - started, "s")
-    wait_until_all_quota_is_free(kueue, namespace)
 
 
 def test_a_job_follows_a_deactivation_a_new_size_and_a_stop(kueue, namespace):
