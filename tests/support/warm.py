@@ -19,7 +19,7 @@ import sys
 import tempfile
 import threading
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, partial
 from multiprocessing import connection, util
 from pathlib import Path
 
@@ -219,11 +219,17 @@ def main():
     sys.path[:0] = _python_path(os.environ)
     # A site starts its fork server after it has read data, and Polars would hang in such a fork.
     if sys.argv[1:2] != ["site"]:
-        spawn = util.spawnv_passfds
-        util.spawnv_passfds = lambda path, args, kept: (
-            _fork_server(args, kept) if "forkserver" in args[-1] else spawn(path, args, kept)
-        )
+        util.spawnv_passfds = partial(_start_helper, util.spawnv_passfds)
     cli.main()
+
+
+def _start_helper(spawn, path, arguments, kept):
+    """Start one of the helper processes of `multiprocessing`, and return its ID."""
+    # In a fork, a lock that another thread holds is never released.
+    is_only_thread = threading.active_count() == 1
+    if "forkserver" in arguments[-1] and is_only_thread:
+        return _fork_server(arguments, kept)
+    return spawn(path, arguments, kept)
 
 
 def _fork_server(arguments, kept):
