@@ -7,8 +7,11 @@ import gc
 import os
 import signal
 import sys
+import threading
+import traceback
 from collections import Counter
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 import pytest_timeout
@@ -48,7 +51,20 @@ def pytest_sessionstart(session):
     """Print the stacks of a hung test to stderr, because a parallel process's stdout is lost."""
     is_parallel = hasattr(session.config, "workerinput")
     if is_parallel:
-        pytest_timeout.dump_stacks = lambda _terminal: faulthandler.dump_traceback(sys.__stderr__)
+        pytest_timeout.dump_stacks = _dump_stacks
+
+
+def _dump_stacks(_terminal):
+    """Print all stacks, and then one line on where the test is, since a log may be cut short."""
+    faulthandler.dump_traceback(sys.__stderr__)
+    frame = sys._current_frames()[threading.main_thread().ident]
+    calls = [call for call in traceback.extract_stack(frame) if _is_ours(Path(call.filename))]
+    places = [f"{Path(call.filename).name}:{call.lineno}" for call in calls]
+    print("the test hangs in", " > ".join(places), file=sys.__stderr__, flush=True)
+
+
+def _is_ours(file):
+    return file.is_relative_to(Path(__file__).parents[1]) and "site-packages" not in file.parts
 
 
 SLOW_FILES = (
