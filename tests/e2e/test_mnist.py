@@ -6,6 +6,7 @@ same model out of both.
 
 import hashlib
 import json
+import os
 import subprocess
 import sys
 import time
@@ -47,6 +48,15 @@ def run_here(folder, example, *options):
     done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_SECONDS)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
+
+
+def same_blas_as_here():
+    """Return a pod template with this machine's settings of OpenBLAS, whose kernels round
+    differently.
+    """
+    names = [name for name in os.environ if name.startswith("OPENBLAS_")]
+    variables = [{"name": name, "value": os.environ[name]} for name in names]
+    return {"spec": {"containers": [{"name": "worker", "env": variables}]}}
 
 
 def complete(job, began, *, seconds=HANG_SECONDS):
@@ -105,6 +115,7 @@ def test_the_model_on_the_claim_is_that_of_a_run_here_to_the_last_byte(
     manifest = yaml.safe_load((EXAMPLES / "numpy.yaml").read_text())
     # With every update in every round there is one result.
     manifest["spec"]["quorum"]["percent"] = 100
+    manifest["spec"]["workers"]["template"] = same_blas_as_here()
     manifest["spec"]["coordinator"] = {"checkpoint": {"claimName": "results"}}
     claim = {
         "apiVersion": "v1",
@@ -150,11 +161,12 @@ def test_clients_that_pods_simulate_give_the_model_of_a_process_for_each(
         "quorum": {"percent": 100},
         "workload": {**spec.get("workload", {}), "policy": "fixed"},
     }
+    workers = {"replicas": 2, "template": same_blas_as_here()}
     job = apply_job(
         local_cluster,
         namespace,
         "simulated",
-        spec | {"simulation": {"clients": 4}, "workers": {"replicas": 2}},
+        spec | {"simulation": {"clients": 4}, "workers": workers},
     )
     assert job.wait_end() == "Completed"
     same = (
