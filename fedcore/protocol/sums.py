@@ -7,6 +7,7 @@ Adding such integers adds the values without any rounding, with or without masks
 from __future__ import annotations
 
 import math
+from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Self
 
 from pydantic import Field, TypeAdapter, model_validator
@@ -148,22 +149,37 @@ def add_packed(terms: Sequence[bytes], layout: SumLayout) -> list[int | float]:
 
     Raise ValueError if a term has the wrong length.
     """
-    length = _ENTRY_BYTES * layout.size
-    if any(len(term) != length for term in terms):
-        raise ValueError("the values do not fit the shapes")
-    # The bias keeps a negative entry from borrowing from the next one.
-    total = sum(int.from_bytes(term, "little") for term in terms) + _pack_biases(layout.size)
-    entries = wrap(total, length)
-
+    entries = iter(add_entries(terms, layout.size, _ENTRY_BYTES))
     values: list[int | float] = []
     for part in layout.parts:
-        for _ in range(part.size):
-            offset = _ENTRY_BYTES * len(values)
-            entry = int.from_bytes(entries[offset : offset + _ENTRY_BYTES], "little") - _BIAS
-            values.append(
-                entry / (1 << _FRACTION_BITS) if part.is_float else entry >> _FRACTION_BITS
-            )
+        fixed_point = islice(entries, part.size)
+        if part.is_float:
+            values += [entry / (1 << _FRACTION_BITS) for entry in fixed_point]
+        else:
+            values += [entry >> _FRACTION_BITS for entry in fixed_point]
     return values
+
+
+def add_entries(terms: Sequence[bytes], count: int, entry_bytes: int) -> list[int]:
+    """Add little-endian integers, which cancels their masks, and return the signed entries.
+
+    Raise ValueError unless each term has ``count`` entries of ``entry_bytes``.
+    """
+    length = entry_bytes * count
+    if any(len(term) != length for term in terms):
+        raise ValueError("the values do not fit the shapes")
+
+    # 1. Add a bias of half its range to each entry, so that a negative one does not borrow from the
+    # next.
+    bias = 1 << (8 * entry_bytes - 1)
+    biases = bias.to_bytes(entry_bytes, "little") * count
+    total = wrap(sum(int.from_bytes(term, "little") for term in [*terms, biases]), length)
+
+    # 2. Cut the sum into its entries, and remove the bias.
+    return [
+        int.from_bytes(total[offset : offset + entry_bytes], "little") - bias
+        for offset in range(0, length, entry_bytes)
+    ]
 
 
 def wrap(number: int, length: int) -> bytes:

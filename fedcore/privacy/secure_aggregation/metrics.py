@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from fedcore.metrics.registry import KINDS, MEANS
 from fedcore.metrics.statistic import Statistic, reveals_scores
 from fedcore.protocol.cohort import SumContext
-from fedcore.protocol.sums import wrap
+from fedcore.protocol.sums import add_entries, wrap
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable
@@ -148,25 +148,10 @@ def unmask_statistic(summed: str, elements: Iterable[str]) -> Statistic | None:
         kind, classes, _ = summed.removeprefix(STATISTIC).split("/", 2)
         empty = Statistic.from_text(f"{kind}/{classes}/")
         terms = [base64.b64decode(element, validate=True) for element in elements]
+        entry_count = empty.size + 1  # an extra last entry marks dependent observations
+        entries = add_entries(terms, entry_count, KINDS[kind].entry_bytes)
     except ValueError:
         return None
-    entry_bytes = KINDS[kind].entry_bytes
-    entry_count = empty.size + 1  # an extra last entry marks dependent observations
-    length = entry_bytes * entry_count
-    if any(len(term) != length for term in terms):
-        return None
-
-    # 1. Add the terms, which cancels the masks. A bias of half its range is added to each entry, so
-    # that a negative entry does not borrow from the next one.
-    bias = 1 << (8 * entry_bytes - 1)
-    terms.append(bias.to_bytes(entry_bytes, "little") * entry_count)
-    total = wrap(sum(int.from_bytes(term, "little") for term in terms), length)
-
-    # 2. Cut the sum into its entries, and remove the bias.
-    entries = [
-        int.from_bytes(total[offset : offset + entry_bytes], "little") - bias
-        for offset in range(0, length, entry_bytes)
-    ]
     is_dependent = bool(entries.pop())
     nonzero_entries = {index: entry for index, entry in enumerate(entries) if entry}
     statistic = Statistic(kind, empty.classes, nonzero_entries, is_dependent)
