@@ -81,7 +81,7 @@ def _provide_state_dir(local: Path, launcher: JobLauncher | None, context: Conte
     shared_path = launcher.shared_dir.resolve().joinpath(*shared.names)
     previous = local.resolve()
     if previous != shared_path:
-        # A baseline begins anew each time.
+        # A baseline keeps no state from an earlier attempt.
         if previous.exists() or context.is_baseline:
             shared.discard()
         if previous.exists():

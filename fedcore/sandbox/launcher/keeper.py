@@ -119,7 +119,8 @@ def _listen(line: Line, child: TaskProcess, messages: SimpleQueue[Relayed | None
 
 def main() -> None:
     """Keep a child. The arguments are the line's marker and the allocation's folder."""
-    marker, folder = sys.argv[1], Path(sys.argv[2])
+    marker = sys.argv[1]
+    folder = Path(sys.argv[2])
     with open(os.dup(1), "wb", buffering=0) as to_worker:  # noqa: PTH123 - it is a descriptor
         keep(Line(marker, to_worker, GuardedPath(folder), is_worker=False), folder)
 
