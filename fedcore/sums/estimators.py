@@ -11,8 +11,11 @@ import numpy as np
 from fedcore._util.process.log import log_event
 from fedcore.sums.calls import find_sums, sum_across_sites
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.sums import WithheldColumn
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from fedcore.aggregation.tensors.weights_file import Array
     from fedcore.tasks.sums import Sums
 
@@ -97,9 +100,10 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     is_present = ~np.isnan(columns)
     if is_imputer and isinstance(model.missing_values, int | float | np.number):
         is_present &= columns != model.missing_values
-    columns = _hide_values_among_fills(columns, is_present, sums)
+    columns, has_hidden_values = _hide_values_among_fills(columns, is_present, sums)
     own_counts = is_present.sum(axis=1)
     is_withheld = (own_counts > 0) & (own_counts < sums.min_count)
+    own_values = {index: columns[index, is_present[index]] for index in np.flatnonzero(is_withheld)}
     is_present[is_withheld] = False
 
     # 3. Replace what the local fit has found.
@@ -107,7 +111,8 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     if is_imputer:
         if_empty = 0.0 if model.keep_empty_features else np.nan
         model.statistics_ = np.where(pooled.counts > 0, pooled.means, if_empty)
-        sums.withheld_fills.extend(model.statistics_[is_withheld])
+        for index, values in own_values.items():
+            sums.withheld.append(WithheldColumn(tuple(values), model.statistics_[index]))
     else:
         _set_scaler(name, model, columns, is_present, pooled)
 
@@ -120,25 +125,38 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
             "columns that are nearly always missing",
             f"they include the columns {unfitted}, counted from 0",
         )
-    if is_withheld.any():
-        withheld = np.flatnonzero(is_withheld).tolist()
+    withheld = np.flatnonzero(is_withheld | has_hidden_values).tolist()
+    if withheld:
         why = f"they have fewer than {sums.min_count} values (minCount)"
         log_event("columns_withheld", at="warning", name=name, columns=withheld, why=why)
     return estimator
 
 
-def _hide_values_among_fills(columns: Array, is_present: Array, sums: Sums) -> Array:
+def _hide_values_among_fills(columns: Array, is_present: Array, sums: Sums) -> tuple[Array, Array]:
     """Return the columns as if the values that an imputer has withheld had been missing.
 
-    After the imputation, such a column looks full, and its sum would reveal those few values. All
-    arrays are (n_features, n_samples).
+    After the imputation, such a column looks full, and its sum would reveal those few values. The
+    arrays are (n_features, n_samples). A second result says which columns have changed.
     """
-    for fill in sums.withheld_fills:
-        is_fill = np.isclose(columns, fill, rtol=_FLOAT32_ERROR, atol=0)
+    has_changed = np.zeros(len(columns), bool)
+    for withheld in sums.withheld:
+        is_fill = _is_among(columns, [withheld.fill])
         is_other = is_present & ~is_fill
-        has_few_others = is_fill.any(axis=1) & (is_other.sum(axis=1) < sums.min_count)
-        columns = np.where(is_other & has_few_others[:, None], fill, columns)
-    return columns
+        # Rows and columns may have moved since, so recognize the column by what is in it.
+        has_few_others = is_other.sum(axis=1) < sums.min_count
+        has_new_values = (is_other & ~_is_among(columns, withheld.values)).any(axis=1)
+        is_imputed = is_fill.any(axis=1) & has_few_others & ~has_new_values
+        columns = np.where(is_other & is_imputed[:, None], withheld.fill, columns)
+        has_changed |= is_imputed & is_other.any(axis=1)
+    return columns, has_changed
+
+
+def _is_among(array: Array, values: Sequence[float]) -> Array:
+    """Return which entries equal one of a few values, even after a conversion to float32."""
+    is_found = np.zeros(array.shape, bool)
+    for value in values:
+        is_found |= np.isclose(array, value, rtol=_FLOAT32_ERROR, atol=0)
+    return is_found
 
 
 def _check_kind(estimator: Any, x: Any) -> bool:

@@ -41,6 +41,15 @@ def refuse_in_simulation(name: str, _arrays: Weights) -> NoReturn:
 
 
 @dataclass(frozen=True, slots=True)
+class WithheldColumn:
+    """A column in which a site has too few values to contribute it."""
+
+    values: tuple[float, ...]
+    fill: float
+    """What the imputer puts in place of the missing ones."""
+
+
+@dataclass(frozen=True, slots=True)
 class Sums:
     """A task's access to the sums of its job. By default, each total is the task's own value."""
 
@@ -50,8 +59,8 @@ class Sums:
     """The fewest values that a column must have for this site to contribute it."""
     names: set[str] = field(default_factory=set)
     """Those that the task has used."""
-    withheld_fills: list[float] = field(default_factory=list)
-    """What an imputer fills in for each column in which this site had too few values."""
+    withheld: list[WithheldColumn] = field(default_factory=list)
+    """The columns that this site has left out of an imputer's sums."""
 
 
 def describe_sum(name: str, arrays: Weights) -> SumLayout:

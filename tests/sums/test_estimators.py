@@ -103,6 +103,27 @@ def test_a_scaler_after_an_imputer_does_not_reveal_the_withheld_values(run, caps
 
 
 @pytest.mark.parametrize(
+    ("withheld", "flags", "reported"), [([3.5, 7.0], 6, "[1]"), ([1.0], 4, '"[0, 1]"')]
+)
+def test_a_rare_flag_counts_unless_it_may_be_a_filled_column(
+    run, capsys, withheld, flags, reported
+):
+    tables = np.zeros((3, 20, 2))
+    tables[:, :2, 0] = 1
+    # The imputer's fill is 0, like most values of the flag.
+    tables[1, :, 1] = withheld + [np.nan] * (20 - len(withheld))
+
+    def prepare(context):
+        table = tables[context.index]
+        with at_site(context, 10):
+            imputer = fedcore.fit_across_sites("imputer", SimpleImputer(), table)
+            return fedcore.fit_across_sites("scaler", StandardScaler(), imputer.transform(table))
+
+    np.testing.assert_allclose(run(prepare).results[0][0].mean_, [flags / 60, 0])
+    assert f"columns_withheld name=scaler columns={reported}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
     "make",
     [
         lambda: StandardScaler(with_mean=False),
