@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 
 
 _SAMPLE_SECONDS = 0.1
-_SAMPLES_PER_MEMORY = 20
-"""Memory is sampled less often, because that takes the kernel some milliseconds."""
 
 
 def task(context: Context) -> TorchTask:
@@ -106,7 +104,10 @@ def run_simulation(
         events = folder / "run" / EVENTS
         launched_at = time.time()
         with subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log) as job:
-            cpu_by_time, peak_mb = _watch(job, events, last_version)
+            cpu_by_time = _watch(job, events, last_version)
+            # Reading the memory stalls the processes. It grows with their caches of clients, so it
+            # is highest now.
+            peak_mb = family_mb(job.pid)
             job.terminate()  # the final evaluation would create the tasks of all clients
         if not _has_version(events, last_version):
             raise SystemExit(f"the job did not succeed: {(folder / 'log').read_text()[-2000:]}")
@@ -126,17 +127,12 @@ def run_simulation(
     }
 
 
-def _watch(
-    job: subprocess.Popen[bytes], events: Path, last_version: int
-) -> tuple[dict[float, float], float]:
-    """Sample a job's processes. Return their CPU seconds by Unix time, and their peak MB."""
+def _watch(job: subprocess.Popen[bytes], events: Path, last_version: int) -> dict[float, float]:
+    """Return the CPU seconds of a job's processes by Unix time, until it has this version."""
     cpu_by_time: dict[float, float] = {}
-    peak_mb = 0.0
     pids: list[int] = []
     has_begun = False
     while job.poll() is None:
-        if len(cpu_by_time) % _SAMPLES_PER_MEMORY == 0:
-            peak_mb = max(peak_mb, family_mb(job.pid))
         # From the first round on, the processes remain the same.
         if not has_begun:
             has_begun = events.exists() and b"round_opened" in events.read_bytes()
@@ -145,7 +141,7 @@ def _watch(
         if has_begun and _has_version(events, last_version):
             break
         time.sleep(_SAMPLE_SECONDS)
-    return cpu_by_time, peak_mb
+    return cpu_by_time
 
 
 def _has_version(events: Path, version: int) -> bool:
