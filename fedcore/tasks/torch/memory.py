@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor, nn
 
-from fedcore.tasks.torch.state import named_tensors
-
 if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
     from fedcore.tasks.task import Weights
 
 
@@ -22,12 +22,11 @@ _M_MMAP_THRESHOLD = -3
 MAX_MMAP_THRESHOLD = 32 * MIB
 
 
-def borrow_memory(module: nn.Module, weights: Weights) -> list[nn.Parameter]:
-    """Let the module's parameters on the CPU use the memory of their arrays, and return them.
+def borrow_memory(tensors: Mapping[str, Tensor], weights: Weights) -> list[nn.Parameter]:
+    """Let a module's parameters on the CPU use the memory of their arrays, and return them.
 
     An array must have the shape of its parameter. If its dtype differs, it is copied.
     """
-    tensors = named_tensors(module)
     borrowers = []
     for name, array in weights.items():
         parameter = tensors.get(name)
@@ -54,7 +53,13 @@ def set_mmap_threshold(size: int) -> None:
     Without this, it keeps memory of a model that is no longer needed, and returns some of every
     batch, which makes training slower.
     """
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
-    if mallopt is not None:  # other C libraries have none
+    mallopt = _find_mallopt()
+    if mallopt is not None:
         mallopt(_M_MMAP_THRESHOLD, size)
         mallopt(_M_TRIM_THRESHOLD, 64 * MIB)
+
+
+@cache
+def _find_mallopt() -> Callable[[int, int], int] | None:
+    """Return glibc's function, which other C libraries lack."""
+    return getattr(ctypes.CDLL(None), "mallopt", None)

@@ -135,6 +135,19 @@ def to_state(module: nn.Module, weights: Weights, *, partial: bool = False) -> N
         )
 
 
+def customizes_loading(module: nn.Module) -> bool:
+    """Return whether ``load_state_dict`` may do more than copy tensors."""
+    if type(module).load_state_dict is not nn.Module.load_state_dict:
+        return True
+    for part in module.modules():
+        # PyTorch has no public names for the method and the hooks.
+        if type(part)._load_from_state_dict is not nn.Module._load_from_state_dict:  # noqa: SLF001
+            return True
+        if part._load_state_dict_pre_hooks or part._load_state_dict_post_hooks:  # noqa: SLF001
+            return True
+    return False
+
+
 def _to_tensor(array: NDArray[Any]) -> Tensor:
     # PyTorch has no read-only tensors and warns about read-only arrays, so copy those.
     if not array.flags.writeable:

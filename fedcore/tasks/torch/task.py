@@ -50,6 +50,7 @@ from fedcore.tasks.torch.precision import MasterWeights
 from fedcore.tasks.torch.scaffold import ControlVariates, has_control_variates
 from fedcore.tasks.torch.sharing import FrozenTensors, Share, TensorSharing
 from fedcore.tasks.torch.state import (
+    customizes_loading,
     for_training,
     from_state,
     list_names,
@@ -551,9 +552,13 @@ class TorchTask:
         model is never held twice.
         """
         module = self._get_module()
-        borrowers = borrow_memory(module, weights)
+        tensors = named_tensors(module)
+        borrowers = borrow_memory(tensors, weights)
+        # Loading would only copy each tensor to itself, which a simulation of small clients feels.
+        is_loaded = self._share == "all" and len(borrowers) == len(tensors) == len(weights)
         try:
-            self._sharing.load(weights, self._personal())
+            if not is_loaded or customizes_loading(module):
+                self._sharing.load(weights, self._personal())
             yield module
         finally:
             # The arrays belong to the caller, so the module must not keep them alive.

@@ -585,6 +585,20 @@ def test_a_module_that_follows_the_loading_of_its_weights_is_told():
     assert loaded == [7]
 
 
+@pytest.mark.parametrize("method", ["load_state_dict", "_load_from_state_dict"])
+def test_a_module_with_its_own_loading_gets_its_weights_that_way(method):
+    calls = []
+
+    def load(self, *arguments, **options):
+        calls.append(method)
+        return getattr(nn.Linear, method)(self, *arguments, **options)
+
+    layer = type("Layer", (nn.Linear,), {method: load})
+    task = make(module=lambda: layer(4, 3))
+    task.evaluate(task.initial_weights(0))
+    assert calls == [method]
+
+
 class Counting(torch.optim.SGD):
     """Keeps numbers in its state and in its parameter groups, as optimizers outside PyTorch do."""
 
