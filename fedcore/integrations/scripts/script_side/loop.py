@@ -275,11 +275,12 @@ class Loop:
         """Bring the schedules and the order of the data to where the next epoch starts."""
         position = self.position
         self.stage = LoopStage.BEFORE_BATCHES
-        self.batches.begin_epoch()
         # A scheduler's step may follow `pause`, so the schedules could not catch up earlier.
         if position.skipped_epochs:
             self.skip_epochs(position.epoch - position.skipped_epochs, position.epoch)
             position.skipped_epochs = 0
+        # This notes the epoch's first step, which a trainer moves when it skips epochs.
+        self.batches.begin_epoch()
         self._prepare_data_order()
 
     def _prepare_data_order(self) -> None:
