@@ -1,15 +1,12 @@
 # For EKS (docs/guides/eks.md). The profile gives each worker a GPU on a spot node.
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob
-metadata:
-  name: mnist-gpu
+metadata: {name: mnist-gpu}
 spec:
   profile: gpu-spot
   rounds: 20
   task: {entrypoint: "fedcore.tasks.mnist:task"}
   workers:
     replicas: 4
-    stateClaimTemplate:     # a worker that loses its node goes on from its checkpoint
-      spec:
-        resources: {requests: {storage: 10Gi}}
+    stateClaimTemplate: {spec: {resources: {requests: {storage: 10Gi}}}}     # a worker that loses its node goes on from its checkpoint
   quorum: {percent: 75, lossGracePeriodSeconds: 1800}     # spot capacity may be missing for a while

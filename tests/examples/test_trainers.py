@@ -22,16 +22,16 @@ SAMPLES = {"transformers": 100, "lightning": 200, "keras": 200}
 KILL = """
 import os, signal
 from pathlib import Path
-from fedcore.integrations.scripts.trainers.training import Training
+from fedcore.integrations.scripts.script_side.batch_loop import BatchLoop
 
-def note_step(self, note_step=Training.note_step):
-    position = self.position
+def note_step(self, note_step=BatchLoop.note_step):
+    position = self._position
     if position.rounds == 1 and position.epoch == 2 and position.batch > 3 and not Path("killed").exists():
         Path("killed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
     note_step(self)
 
-Training.note_step = note_step
+BatchLoop.note_step = note_step
 """  # noqa: E501
 TWO_SITES = """
 import os, lightning, torch, fedcore
