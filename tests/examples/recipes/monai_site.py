@@ -3,6 +3,11 @@
 from itertools import islice
 
 import torch
+
+# MONAI 1.6.2 needs this, which PyTorch 2.16 has removed (findings/monai-torch-jit-interface.sh).
+if not hasattr(torch.jit, "interface"):
+    torch.jit.interface = lambda cls: cls
+
 from monai.data import DataLoader, Dataset
 from monai.engines import SupervisedEvaluator, SupervisedTrainer
 from monai.losses import DiceLoss
