@@ -41,7 +41,8 @@ model.compile("sgd", "mse")
 fedcore.federate(model).fit(np.ones((4, 1)), np.ones(4), verbose=0)
 """
 FASTAI = """
-import sys, fedcore
+import sys, torch, fedcore
+vars(torch.jit).setdefault("script", lambda code: code)  # findings/torch-jit-removed.sh
 from fastai.tabular.all import *
 
 set_seed(0)

@@ -4,7 +4,7 @@ from itertools import islice
 
 import torch
 
-# MONAI 1.6.2 needs this, which PyTorch 2.16 has removed (findings/monai-torch-jit-interface.sh).
+# MONAI 1.6.2 needs this, which PyTorch 2.16 has removed (findings/torch-jit-removed.sh).
 if not hasattr(torch.jit, "interface"):
     torch.jit.interface = lambda cls: cls
 
