@@ -144,10 +144,10 @@ def _hide_values_among_fills(columns: Array, is_present: Array, sums: Sums) -> t
         is_other = is_present & ~is_fill
         # Rows and columns may have moved since, so recognize the column by what is in it.
         has_few_others = is_other.sum(axis=1) < sums.min_count
-        has_new_values = (is_other & ~_is_among(columns, withheld.values)).any(axis=1)
-        is_imputed = is_fill.any(axis=1) & has_few_others & ~has_new_values
-        columns = np.where(is_other & is_imputed[:, None], withheld.fill, columns)
-        has_changed |= is_imputed & is_other.any(axis=1)
+        may_be_imputed = is_fill.any(axis=1) & has_few_others
+        is_hidden = may_be_imputed[:, None] & is_other & _is_among(columns, withheld.values)
+        columns = np.where(is_hidden, withheld.fill, columns)
+        has_changed |= is_hidden.any(axis=1)
     return columns, has_changed
 
 

@@ -102,6 +102,20 @@ def test_a_scaler_after_an_imputer_does_not_reveal_the_withheld_values(run, caps
     assert capsys.readouterr().err.count("columns_withheld name=imputer columns=[2]") == 1
 
 
+def test_a_clipped_value_does_not_reveal_the_other_withheld_ones(run):
+    tables = np.full((3, 20, 1), 5.0)
+    tables[1, :, 0] = [7, 900] + [np.nan] * 18
+
+    def prepare(context):
+        table = tables[context.index]
+        with at_site(context, 10):
+            imputer = fedcore.fit_across_sites("imputer", SimpleImputer(), table)
+            clipped = imputer.transform(table).clip(max=65)
+            return fedcore.fit_across_sites("scaler", StandardScaler(), clipped)
+
+    np.testing.assert_allclose(run(prepare).results[0][0].mean_, (59 * 5 + 65) / 60)
+
+
 @pytest.mark.parametrize(
     ("withheld", "flags", "reported"), [([3.5, 7.0], 6, "[1]"), ([1.0], 4, '"[0, 1]"')]
 )
