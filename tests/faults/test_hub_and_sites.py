@@ -348,6 +348,8 @@ def test_a_site_with_a_full_disk_pauses_tells_everyone_why_and_returns(submit, m
     limit_files(audit.stat().st_size + 10)
     eventually(lambda: study.events("worker_left"))
     limit_files(0)
+    # The worker's last words name the cause too, before the site's agent has noticed it.
+    eventually(lambda: any("disk" in event["reason"] for event in study.events("site_reported")))
     eventually(
         lambda: "Missing hospital: its disk is full." in " ".join(fedcore("why", "study").split())
     )

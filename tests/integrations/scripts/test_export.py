@@ -225,7 +225,8 @@ np.save(sys.argv[1], model["w"])
     assert fedcore("export", "latest", "--best", "-o", "best").returncode == 0
     if landlock_version():
         absolute = f"--set=spec.task.script.args=[{tmp_path}/model.npy]"
-        assert "relative path" in fedcore("export", "latest", "--best", "-o", "a", absolute).stderr
+        refused = fedcore("export", "latest", "--best", "-o", "a", absolute)
+        assert "only to its copy of the project" in refused.stderr
     saved = [np.load(tmp_path / folder / "model.npy") for folder in (".", "exported-model", "best")]
     assert saved == [2.1, 2.1, 1.1]
 
