@@ -91,7 +91,7 @@ def run_simulation(
     """Return the duration and CPU time of a round, the time to start, and the peak memory."""
     last_version = WARM_UP + rounds
     spec = {
-        "rounds": last_version,
+        "rounds": 10 * last_version,  # it must still be running when its memory is read
         "task": {"entrypoint": f"{__name__}:task", "parameters": {"dirichlet": str(alpha)}},
         "evaluation": {"everyRounds": 0},
         "quorum": {"workersPerRound": per_round},
@@ -108,7 +108,7 @@ def run_simulation(
             # Reading the memory stalls the processes. It grows with their caches of clients, so it
             # is highest now.
             peak_mb = family_mb(job.pid)
-            job.terminate()  # the final evaluation would create the tasks of all clients
+            job.terminate()
         if not _has_version(events, last_version):
             raise SystemExit(f"the job did not succeed: {(folder / 'log').read_text()[-2000:]}")
         opened = {event.round: event.time for event in read_events(events, RoundOpened)}
