@@ -27,7 +27,6 @@ LARGEST_VALUE = 2.0**170
 _ENTRY_BYTES = 48
 _FRACTION_BITS = 192
 """A float64 is exact from 2**-140 on, which is about 7e-43."""
-_BIAS = 1 << (8 * _ENTRY_BYTES - 1)
 
 _Name = Annotated[str, Field(min_length=1, max_length=MAX_NAME_CHARS)]
 
@@ -132,6 +131,7 @@ def parse_totals(text: str | None) -> dict[str, Total]:
 
 def pack_values(values: Sequence[float]) -> bytes:
     """Return finite values below `LARGEST_VALUE` as a little-endian integer."""
+    bias = _bias(_ENTRY_BYTES)
     entries = []
     for value in values:
         if isinstance(value, int):
@@ -139,8 +139,9 @@ def pack_values(values: Sequence[float]) -> bytes:
         else:
             fixed_point = round(math.ldexp(value, _FRACTION_BITS))
         # With a bias, no entry is negative, so that their bytes can simply be joined.
-        entries.append((fixed_point + _BIAS).to_bytes(_ENTRY_BYTES, "little"))
-    packed = int.from_bytes(b"".join(entries), "little") - _pack_biases(len(values))
+        entries.append((fixed_point + bias).to_bytes(_ENTRY_BYTES, "little"))
+    biased = int.from_bytes(b"".join(entries), "little")
+    packed = biased - _pack_biases(len(values), _ENTRY_BYTES)
     return wrap(packed, _ENTRY_BYTES * len(values))
 
 
@@ -169,13 +170,12 @@ def add_entries(terms: Sequence[bytes], count: int, entry_bytes: int) -> list[in
     if any(len(term) != length for term in terms):
         raise ValueError("the values do not fit the shapes")
 
-    # 1. Add a bias of half its range to each entry, so that a negative one does not borrow from the
-    # next.
-    bias = 1 << (8 * entry_bytes - 1)
-    biases = bias.to_bytes(entry_bytes, "little") * count
-    total = wrap(sum(int.from_bytes(term, "little") for term in [*terms, biases]), length)
+    # 1. Add a bias to each entry of the sum, so that a negative one does not borrow from the next.
+    packed = sum(int.from_bytes(term, "little") for term in terms)
+    total = wrap(packed + _pack_biases(count, entry_bytes), length)
 
     # 2. Cut the sum into its entries, and remove the bias.
+    bias = _bias(entry_bytes)
     return [
         int.from_bytes(total[offset : offset + entry_bytes], "little") - bias
         for offset in range(0, length, entry_bytes)
@@ -188,5 +188,12 @@ def wrap(number: int, length: int) -> bytes:
     return (number & all_bits).to_bytes(length, "little")
 
 
-def _pack_biases(count: int) -> int:
-    return int.from_bytes(_BIAS.to_bytes(_ENTRY_BYTES, "little") * count, "little")
+def _bias(entry_bytes: int) -> int:
+    """Return half the range of an entry."""
+    return 1 << (8 * entry_bytes - 1)
+
+
+def _pack_biases(count: int, entry_bytes: int) -> int:
+    """Return the integer whose ``count`` entries all hold the bias."""
+    entry = _bias(entry_bytes).to_bytes(entry_bytes, "little")
+    return int.from_bytes(entry * count, "little")
