@@ -48,7 +48,8 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     This is built on `sum_across_sites`, whose rules apply. The organizer and all sites see the
     count and the mean of each column, and for a scaler its variance. A site contributes nothing
     for a column in which it has fewer values than its ``minCount``. A scaler treats those values as
-    missing even after such an imputer has filled the column.
+    missing even after such an imputer has filled the column. It recognizes them by their values, so
+    it does include one that you have changed in between, for example by clipping.
 
     Parameters
     ----------
@@ -103,18 +104,18 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     columns, has_hidden_values = _hide_values_among_fills(columns, is_present, sums)
     own_counts = is_present.sum(axis=1)
     is_withheld = (own_counts > 0) & (own_counts < sums.min_count)
-    own_values = {index: columns[index, is_present[index]] for index in np.flatnonzero(is_withheld)}
-    is_present[is_withheld] = False
+    is_contributed = is_present & ~is_withheld[:, None]
 
     # 3. Replace what the local fit has found.
-    pooled = _pool_means(name, model, columns, is_present)
+    pooled = _pool_means(name, model, columns, is_contributed)
     if is_imputer:
         if_empty = 0.0 if model.keep_empty_features else np.nan
         model.statistics_ = np.where(pooled.counts > 0, pooled.means, if_empty)
-        for index, values in own_values.items():
+        for index in np.flatnonzero(is_withheld):
+            values = columns[index, is_present[index]]
             sums.withheld.append(WithheldColumn(tuple(values), model.statistics_[index]))
     else:
-        _set_scaler(name, model, columns, is_present, pooled)
+        _set_scaler(name, model, columns, is_contributed, pooled)
 
     # 4. Say what was withheld. If no site has contributed a column, only dropping it is harmless.
     drops_empty_columns = is_imputer and not model.keep_empty_features
