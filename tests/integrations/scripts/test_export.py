@@ -227,6 +227,7 @@ np.save(sys.argv[1], model["w"])
         absolute = f"--set=spec.task.script.args=[{tmp_path}/model.npy]"
         refused = fedcore("export", "latest", "--best", "-o", "a", absolute)
         assert "only to its copy of the project" in refused.stderr
+        assert "the loop does not run" not in refused.stderr
     saved = [np.load(tmp_path / folder / "model.npy") for folder in (".", "exported-model", "best")]
     assert saved == [2.1, 2.1, 1.1]
 

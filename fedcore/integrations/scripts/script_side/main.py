@@ -84,8 +84,9 @@ def _describe_failure(error: BaseException, job: ScriptJob) -> ScriptFailure:
     message = describe_error(error)
     if isinstance(error, OSError) and error.errno in NO_SPACE:
         message += ": the worker's disk is full; free some space, or enlarge its volume"
-    if job.writable:
-        message += explain_denial(error, is_export=job.is_export)
+    if job.writable and (remedy := explain_denial(error, is_export=job.is_export)):
+        # Another attempt would be denied too.
+        return ScriptFailure(message + remedy, str(error), is_refusal=True)
     if isinstance(error, ModuleNotFoundError):
         return ScriptFailure(message, str(error), missing_module=error.name or "")
     return ScriptFailure(
