@@ -79,7 +79,8 @@ def worker_app() -> typer.Typer:
         WorkerOptions,
         start,
         summary,
-        "fedcore worker --coordinator http://127.0.0.1:8470 --index 0 --entrypoint task:task",
+        "fedcore worker --coordinator http://127.0.0.1:8470 --index 0 --job-dir . "
+        "--entrypoint task:task",
     )
 
 
