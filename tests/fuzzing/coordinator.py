@@ -149,6 +149,7 @@ class FuzzingCoordinator:
             "seed": 0,
             "parameters": {"rate": "0.1"},
             "encoding": ENCODING,
+            "min_fraction": 0.5,
             "masking": masking,
         }
         self._welcome = Welcome(
