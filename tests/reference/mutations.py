@@ -63,10 +63,11 @@ MUTATIONS = {
     ),
     "a restarted coordinator waits only for workers that ask for an order": (
         "engine/training.py",
-        "        for worker in self._find_newcomers(now):\n",
-        "        for index, participant in current.participants.items():\n"
-        "            participant.waited_for |= now < state.rejoin.until\n"
-        "        for worker in self._find_newcomers(now) if state.samples_workers else ():\n",
+        "        usable = self._count_usable()\n        if usable >= state.required:\n",
+        "        for participant in current.participants.values():\n"
+        "            if participant.is_order_repeated:\n"
+        "                participant.waited_for = participant.sent_at is not None\n"
+        "        usable = self._count_usable()\n        if usable >= state.required:\n",
     ),
 }
 """For each bug: the file, the correct text, and its replacement."""
