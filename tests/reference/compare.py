@@ -112,9 +112,7 @@ def check(scenario):
             if event["event"] == "update" and event["round"] == len(closed) + 1
         ]
         timing.stopping = {
-            int(event["worker"].removeprefix("worker-"))
-            for event in last
-            if event["result"] == "accepted"
+            _index_of(event["worker"]) for event in last if event["result"] == "accepted"
         }
     secrets = read_secrets(scenario, job, record, closed) if job.client_private else {}
     expected = model.run(job, AwkwardTask, timing, start_file, secrets)
@@ -159,11 +157,7 @@ def find_unknown_clients(job, record, expected):
     if job.simulated:
         return set()
     last = [event for event in record.events if event["resume"] == record.events[-1]["resume"]]
-    known = {
-        int(event["worker"].removeprefix("worker-"))
-        for event in last
-        if event["event"] == "worker_registered"
-    }
+    known = {_index_of(event["worker"]) for event in last if event["event"] == "worker_registered"}
     return set(range(job.clients)).difference(
         known, *(one.counted for one in expected.rounds.values())
     )
@@ -196,10 +190,7 @@ def read_secrets(scenario, job, record, closed):
             0,
             1,
         }, event
-        is_test = (
-            event["event"] == "site_evaluated"
-            and int(event["site"].removeprefix("worker-")) >= job.workers
-        )
+        is_test = event["event"] == "site_evaluated" and _index_of(event["site"]) >= job.workers
         own = (
             [name for name in event.get("metrics", ()) if not (is_test or name.startswith("test_"))]
             if event["event"] != "listening"
@@ -218,6 +209,11 @@ def read_secrets(scenario, job, record, closed):
     }
 
 
+def _index_of(name):
+    """Return the index in a name such as ``worker-2`` or ``site-0``."""
+    return int(name.rpartition("-")[2])
+
+
 def read_timing(job, record, closed):
     """Read from the events which updates arrived in time.
 
@@ -230,7 +226,7 @@ def read_timing(job, record, closed):
     # The epochs of an update that has counted are those in the log.
     epochs = {key: trained for key, (_, trained) in trainings.items()}
     for event in record.events:
-        worker = int(event.get("worker", "worker-0").removeprefix("worker-"))
+        worker = _index_of(event.get("worker", "worker-0"))
         evaluated |= event["event"] == "evaluated" and "final" in event
         # Until they register again.
         if event["event"] == "coordinator_resumed" and not (evaluated or job.simulated):
@@ -318,9 +314,7 @@ def find_rejected_twice(record, number):
         event for event in record.events if event["event"] == "update" and event["round"] == number
     )
     rejections = Counter(
-        int(event["worker"].removeprefix("worker-"))
-        for event in updates
-        if event["result"] == "rejected"
+        _index_of(event["worker"]) for event in updates if event["result"] == "rejected"
     )
     return {index for index, count in rejections.items() if count >= 2}
 

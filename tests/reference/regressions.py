@@ -313,6 +313,23 @@ REGRESSIONS = [
         Faults(),
         is_random=True,
     ),
+    Scenario(
+        8372,
+        expand({"workers.sites": True, "workers.replicas": 2, "workers.evaluators": 2})
+        | {
+            "privacy.epsilon": 0.5,
+            "privacy.revealMetrics": True,
+            "privacy.unit": "client",
+            "security.secureAggregation.mode": "off",
+            "task.parameters": {
+                "traits": "buffers",
+                "odd": "",
+                "secret": "seeds",
+                "untrained": "constant",
+            },
+        },
+        Faults(),
+    ),
 ]
 SPENT_BUDGETS_IN_A_TRIMMED_MEAN = Scenario(
     675,
