@@ -7,7 +7,6 @@ Adding such integers adds the values without any rounding, with or without masks
 from __future__ import annotations
 
 import math
-from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Self
 
 from pydantic import Field, TypeAdapter, model_validator
@@ -28,15 +27,11 @@ _ENTRY_BYTES = 48
 _FRACTION_BITS = 192
 """A float64 is exact from 2**-140 on, which is about 7e-43."""
 
-_Name = Annotated[str, Field(min_length=1, max_length=MAX_NAME_CHARS)]
-
 
 class SumPart(Message):
     """One array of a sum, without its values."""
 
-    key: _Name
     shape: tuple[Annotated[int, Field(ge=0, le=MAX_VALUES)], ...] = Field(max_length=32)
-    is_float: bool = False
 
     @property
     def size(self) -> int:
@@ -45,9 +40,9 @@ class SumPart(Message):
 
 
 class SumLayout(Message):
-    """What all workers have to agree on, apart from whether their values are floats."""
+    """What all workers have to agree on. It leaves unmasked, so it has no labels and no dtypes."""
 
-    name: _Name
+    name: str = Field(min_length=1, max_length=MAX_NAME_CHARS)
     parts: tuple[SumPart, ...] = Field(min_length=1, max_length=MAX_PARTS)
 
     @property
@@ -61,15 +56,9 @@ class SumLayout(Message):
             raise ValueError(f"a sum may have at most {MAX_VALUES} values")
         return self
 
-    def matches(self, other: SumLayout) -> bool:
-        """Return whether both have the same name, keys and shapes."""
-        shapes = [(part.key, part.shape) for part in self.parts]
-        other_shapes = [(part.key, part.shape) for part in other.parts]
-        return self.name == other.name and shapes == other_shapes
-
     def __str__(self) -> str:
-        shapes = ", ".join(f"{part.key} {list(part.shape)}" for part in self.parts)
-        return f"{self.name!r} ({shapes})"
+        shapes = ", ".join(str(list(part.shape)) for part in self.parts)
+        return f"{self.name!r} of shape {shapes}"
 
 
 class Total(Message):
@@ -77,7 +66,7 @@ class Total(Message):
 
     layout: SumLayout
     values: tuple[int | float, ...]
-    """Those of all parts in turn, each in row-major order."""
+    """Those of all parts in turn, each in row-major order. Whole numbers are integers."""
     workers: tuple[str, ...]
     """Whose data is in it."""
 
@@ -145,20 +134,15 @@ def pack_values(values: Sequence[float]) -> bytes:
     return wrap(packed, _ENTRY_BYTES * len(values))
 
 
-def add_packed(terms: Sequence[bytes], layout: SumLayout) -> list[int | float]:
-    """Return the sum of results of `pack_values`, each value of which is rounded only once.
+def add_packed(terms: Sequence[bytes], count: int) -> list[int | float]:
+    """Add results of `pack_values` with ``count`` values each.
 
-    Raise ValueError if a term has the wrong length.
+    A whole total is an exact integer, and any other is rounded only once. Raise ValueError if a
+    term has the wrong length.
     """
-    entries = iter(add_entries(terms, layout.size, _ENTRY_BYTES))
-    values: list[int | float] = []
-    for part in layout.parts:
-        fixed_point = islice(entries, part.size)
-        if part.is_float:
-            values += [entry / (1 << _FRACTION_BITS) for entry in fixed_point]
-        else:
-            values += [entry >> _FRACTION_BITS for entry in fixed_point]
-    return values
+    one = 1 << _FRACTION_BITS
+    entries = add_entries(terms, count, _ENTRY_BYTES)
+    return [entry / one if entry % one else entry // one for entry in entries]
 
 
 def add_entries(terms: Sequence[bytes], count: int, entry_bytes: int) -> list[int]:

@@ -51,7 +51,7 @@ from fedcore.tasks.errors import (
 from fedcore.tasks.private_steps import PrivateSteps
 from fedcore.tasks.seeds import current_secret, restore_secret_seed, seeded_like
 from fedcore.tasks.stall_clock_reset import on_progress
-from fedcore.tasks.sums import Sums, describe_sum
+from fedcore.tasks.sums import Parts, Sums, describe_sum, list_parts, name_parts
 from fedcore.tasks.task import Weights, Work
 from fedcore.worker.diagnosis import concerns, list_origins
 from fedcore.worker.entrypoint import load_code
@@ -122,12 +122,13 @@ class _ProgressRelay:
         self._next_offer_at = time.monotonic() + _PROGRESS_SECONDS
         return self.demand.has_saved
 
-    def add_up(self, name: str, arrays: Weights) -> Weights:
+    def add_up(self, name: str, arrays: Parts) -> Parts:
         """Return the totals of arrays of any shape."""
         describe_sum(name, arrays)
         with self._lock:
             self._unsent.sum_name = name
-            return self._send({"sum": arrays})["sum"]
+            reply = self._send({"sum": name_parts(arrays)})
+            return list_parts(reply["sum"])
 
     def flush(self) -> None:
         self._exchange(early_by=_PROGRESS_SECONDS)

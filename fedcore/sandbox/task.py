@@ -30,6 +30,7 @@ from fedcore.sandbox.process import TaskChild, reject_reply
 from fedcore.tasks.errors import DeclinedError, TaskRefusedError
 from fedcore.tasks.seeds import export_seed
 from fedcore.tasks.stall_clock_reset import report_progress
+from fedcore.tasks.sums import list_parts, name_parts
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 
 if TYPE_CHECKING:
@@ -218,9 +219,9 @@ class IsolatedTask:
     def _add_up(self, name: str, arrays: Weights) -> Weights:
         """Return the totals of arrays of any shape. Waiting for other sites is no stall."""
         self._process.allow_rest()
-        totals = self._sums.add_up(name, arrays)
+        totals = self._sums.add_up(name, list_parts(arrays))
         self._process.expect_progress()
-        return totals
+        return name_parts(totals)
 
     def _decide(self, progress: TaskProgress, work: Work) -> TaskDemand:
         """Pass a report on to the work, and return what the child has to do."""

@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import Array
 
 _Values = TypeVar("_Values")
-_ONLY_KEY = "shape"
-"""The key of a single array. Messages put its shape after it."""
 
 
 def sum_across_sites(name: str, values: _Values) -> _Values:
@@ -31,27 +29,28 @@ def sum_across_sites(name: str, values: _Values) -> _Values:
     later validation and ``fedcore export`` get it, and add nothing.
 
     The organizer and all sites see the total. With secure aggregation, nobody sees one site's part,
-    except of an entry that only one or two sites fill.
+    except of an entry that only one or two sites fill. The name and the shapes are never masked,
+    so they must not depend on the records.
 
     Parameters
     ----------
     name : str
         Identifies the sum. Use each name once.
-    values : number, array of any shape, PyTorch tensor, or dict of those
-        Real and finite, with the same keys and shapes at all sites. All sums of a job may have
-        10,000 values together. A worker's processes must pass equal values.
+    values : number, array of any shape, PyTorch tensor, or tuple of those
+        Real and finite, with the same shapes at all sites. All sums of a job may have 10,000 values
+        together. A worker's processes must pass equal values.
 
     Returns
     -------
-    The same kind of object, with the same keys and shapes
+    The same kind of object, with the same shapes
         Integers and booleans become int64, and are exact. Floats are added exactly, and then
         rounded to their own dtype. A list becomes an array.
 
     Raises
     ------
     TaskRefusedError
-        The values cannot be summed, the loop has begun, the job has differential privacy, or its
-        study does not allow the sum.
+        The values cannot be summed, or have labels as a dict does. Also if the loop has begun, the
+        job has differential privacy, or its study does not allow the sum.
 
     Examples
     --------
@@ -61,6 +60,9 @@ def sum_across_sites(name: str, values: _Values) -> _Values:
     >>> (counts.sum() / (3 * counts)).round(2)
     array([0.67, 2.  , 1.  ])
     """
+    parts = values if isinstance(values, tuple) else (values,)
+    for part in parts:
+        _refuse_labels(name, part)
     sums = find_sums()
     if sums is None:
         return values
@@ -72,15 +74,20 @@ def sum_across_sites(name: str, values: _Values) -> _Values:
         )
     sums.names.add(name)
 
-    if not isinstance(values, Mapping):
-        total = sums.add_up(name, {_ONLY_KEY: _to_array(name, values)})[_ONLY_KEY]
-        return cast("_Values", _convert_like(name, values, total))
-    arrays = {str(key): _to_array(name, value) for key, value in values.items()}
-    if len(arrays) < len(values):
-        raise TaskRefusedError(f"the keys of the sum {name!r} must differ as strings")
-    totals = sums.add_up(name, arrays)
-    results = {key: _convert_like(name, value, totals[str(key)]) for key, value in values.items()}
-    return cast("_Values", results)
+    totals = sums.add_up(name, [_to_array(name, part) for part in parts])
+    results = [_convert_like(name, part, total) for part, total in zip(parts, totals, strict=True)]
+    return cast("_Values", tuple(results) if isinstance(values, tuple) else results[0])
+
+
+def _refuse_labels(name: str, value: object) -> None:
+    """Raise `TaskRefusedError` for a dict or a pandas object."""
+    # To match labels, each site would have to show its own, and so which classes it has.
+    if isinstance(value, Mapping) or hasattr(value, "iloc"):
+        raise TaskRefusedError(
+            f"the sum {name!r} has labels, which would reveal what occurs at each site; pass an "
+            "array in the order of a fixed list, such as [counts.get(label, 0) for label in "
+            "LABELS], or a tuple of arrays"
+        )
 
 
 def find_sums() -> Sums | None:
@@ -116,11 +123,6 @@ def _is_tensor(value: object) -> bool:
 
 def _to_array(name: str, value: Any) -> Array:
     """Return a value as an int64 or float64 array of its own shape."""
-    if hasattr(value, "iloc"):
-        raise TaskRefusedError(
-            f"the sum {name!r} has a pandas object, whose labels may be in another order at each "
-            "site; use .reindex(labels, fill_value=0).to_numpy(), or .to_dict()"
-        )
     if _is_tensor(value):
         tensor = value.detach().cpu()
         value = tensor.double() if tensor.is_floating_point() else tensor

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 _Estimator = TypeVar("_Estimator")
 _FLOAT32_ERROR = float(np.finfo(np.float32).eps)
+_HASH_BYTES = 5
+"""The hashes of millions of workers still add up within int64."""
 _REMEDIES = {
     "Pipeline": "fit its steps one after the other",
     "ColumnTransformer": "fit a scaler or an imputer on the numeric columns",
@@ -60,6 +62,7 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     x : array-like of shape (n_samples, n_features)
         This worker's training rows, with the same columns in the same order at all sites. Missing
         values are ignored. Each column uses two values of the job's sums, or three for a scaler.
+        If the columns have names, comparing those takes two more.
 
     Returns
     -------
@@ -95,6 +98,8 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     # 1. The local fit checks the input, and notes the columns. It would warn of an empty one.
     with warnings.catch_warnings(action="ignore"):
         model.fit(x)
+    if hasattr(model, "feature_names_in_"):
+        _compare_column_names(name, list(model.feature_names_in_))
 
     # 2. Set aside the values that are missing, and the columns with too few others.
     columns = _to_columns(x)
@@ -107,7 +112,7 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     is_contributed = is_present & ~is_withheld[:, None]
 
     # 3. Replace what the local fit has found.
-    pooled = _pool_means(name, model, columns, is_contributed)
+    pooled = _pool_means(name, columns, is_contributed)
     if is_imputer:
         if_empty = 0.0 if model.keep_empty_features else np.nan
         model.statistics_ = np.where(pooled.counts > 0, pooled.means, if_empty)
@@ -189,15 +194,25 @@ def _to_columns(x: Any) -> Array:
     return np.ascontiguousarray(np.asarray(x, np.float64).T)
 
 
-def _pool_means(name: str, estimator: Any, columns: Array, is_present: Array) -> _PooledMean:
+def _compare_column_names(name: str, column_names: list[str]) -> None:
+    """Raise `TaskRefusedError` unless all sites have these names, in this order."""
+    # A hash can confirm a guess, so it travels as a value, which masks hide.
+    digest = hashlib.sha256(repr(column_names).encode()).digest()
+    own_hash = int.from_bytes(digest[:_HASH_BYTES])
+    total, workers = sum_across_sites(f"{name} columns", (own_hash, 1))
+    if total != workers * own_hash:
+        raise TaskRefusedError(
+            f"the sites differ in the names or the order of the columns for {name!r}; select the "
+            "columns with a fixed list"
+        )
+
+
+def _pool_means(name: str, columns: Array, is_present: Array) -> _PooledMean:
     """Return the count and the mean of each column. Both arrays are (n_features, n_samples)."""
-    local = {"count": is_present.sum(axis=1), "sum": np.where(is_present, columns, 0).sum(axis=1)}
-    # A key without values makes the job fail if the sites' columns differ in names or order.
-    if hasattr(estimator, "feature_names_in_"):
-        digest = hashlib.sha256(repr(list(estimator.feature_names_in_)).encode()).hexdigest()
-        local[f"names and order of the columns #{digest[:8]}"] = np.zeros(0)
-    totals = sum_across_sites(f"{name} mean", local)
-    return _PooledMean(totals["count"], _divide(totals["sum"], totals["count"]))
+    own_counts = is_present.sum(axis=1)
+    own_totals = np.where(is_present, columns, 0).sum(axis=1)
+    counts, totals = sum_across_sites(f"{name} mean", (own_counts, own_totals))
+    return _PooledMean(counts, _divide(totals, counts))
 
 
 def _set_scaler(

@@ -52,7 +52,6 @@ TOTALS = "totals"
 _WAIT = TotalReply()
 _MAX_NAMES = 5
 _MAX_LAYOUT_CHARS = 300
-_INT64 = range(-(2**63), 2**63)
 
 
 class _Asker(NamedTuple):
@@ -181,7 +180,7 @@ class SumsAcrossSites(Feature):
             return self._instruct(worker.index)
 
         # 3. Add the values up.
-        self._store(self._add_values())
+        self._store(self._add_values(request.layout))
         self._attempt = _Attempt(attempt.number, {})
         return None
 
@@ -220,7 +219,7 @@ class SumsAcrossSites(Feature):
             other.index: "no further sum" for other in self.state.members.live() if other.trains
         }
         for index, asker in self._current_askers().items():
-            if not layout.matches(asker.layout):
+            if layout != asker.layout:
                 others[index] = f"the sum {str(asker.layout)[:_MAX_LAYOUT_CHARS]}"
         for index, other_sum in sorted(others.items()):
             raise _FailedSumError(
@@ -284,24 +283,15 @@ class SumsAcrossSites(Feature):
                 )
             self._attempt.values[index] = masked.statistics[index][TOTAL]
 
-    def _add_values(self) -> Total:
+    def _add_values(self, layout: SumLayout) -> Total:
         """Return the total of the complete attempt. The masks cancel in it."""
-        layouts = [self._askers[index].layout for index in self._attempt.values]
-        # A column may have only whole numbers at one site.
-        parts = [
-            versions[0].model_copy(update={"is_float": any(part.is_float for part in versions)})
-            for versions in zip(*(layout.parts for layout in layouts), strict=True)
-        ]
-        layout = SumLayout(name=layouts[0].name, parts=tuple(parts))
         try:
             terms = [
                 base64.b64decode(text, validate=True) for text in self._attempt.values.values()
             ]
-            values = add_packed(terms, layout)
+            values = add_packed(terms, layout.size)
         except ValueError as error:
             raise _FailedSumError(f"the sum {layout.name!r} is invalid: {error}") from None
-        if any(isinstance(value, int) and value not in _INT64 for value in values):
-            raise _FailedSumError(f"the sum {layout.name!r} is too large for int64; use floats")
         workers = [self.state.display_name(index) for index in sorted(self._attempt.values)]
         return Total(layout=layout, values=tuple(values), workers=tuple(dict.fromkeys(workers)))
 

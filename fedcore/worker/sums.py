@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from threading import Event
 
     from fedcore.protocol.sums import SumLayout, Total
-    from fedcore.tasks.task import Weights
+    from fedcore.tasks.sums import Parts
     from fedcore.worker.gate import Gate
     from fedcore.worker.session import Session
 
@@ -79,7 +79,7 @@ class WorkerSums:
             raise WorkerExitError(ExitStatus(ExitReason.CRASHED, message))
         self._checked_header = header
 
-    def _add_up(self, name: str, arrays: Weights) -> Weights:
+    def _add_up(self, name: str, arrays: Parts) -> Parts:
         if name not in self._totals and self._may_ask:
             layout = describe_sum(name, arrays)
             sizes = [total.layout.size for total in self._totals.values()]
@@ -90,7 +90,7 @@ class WorkerSums:
             log_event("sum", name=name, workers=", ".join(total.workers))
         return look_up(self._totals, name, arrays)
 
-    def _fetch(self, layout: SumLayout, arrays: Weights) -> Total:
+    def _fetch(self, layout: SumLayout, arrays: Parts) -> Total:
         """Ask for a total until it comes, and contribute to it if the coordinator wants that."""
         question = TotalRequest(layout=layout)
         request = question
@@ -125,14 +125,14 @@ class WorkerSums:
             self._session.renew(error.session)
             return TotalReply()
 
-    def _contribute(self, layout: SumLayout, arrays: Weights, attempt: int) -> TotalRequest:
+    def _contribute(self, layout: SumLayout, arrays: Parts, attempt: int) -> TotalRequest:
         """Return the request with this worker's values, or with the keys that will mask them."""
         welcome = self._session.welcome
         # The coordinator is not trusted to have refused this.
         if welcome.privacy is not None or welcome.evaluator is not None:
             raise TaskRefusedError("a worker that is private or only evaluates adds to no sum")
 
-        values = [value for part in layout.parts for value in arrays[part.key].ravel().tolist()]
+        values = [value for array in arrays for value in array.ravel().tolist()]
         packed = self._gate.admit_sum(layout, values, pack_values(values))
         if self._protection.hides_metrics:
             offer = self._protection.offer_total(layout.name, packed)

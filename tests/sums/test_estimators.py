@@ -161,7 +161,23 @@ def test_columns_in_another_order_fail_the_job(run):
         names = sorted(table.columns, reverse=context.index == 2)
         fedcore.fit_across_sites("scaler", StandardScaler(), table.select(names))
 
-    assert "names and order of the columns" in run(prepare).message
+    record = run(prepare, **MASKED)
+    assert "names or the order of the columns" in record.message
+    assert {request["layout"]["name"] for request in record.requests} == {"scaler columns"}
+    assert len({repr(request["layout"]) for request in record.requests}) == 1
+
+
+def test_a_stored_scaler_is_refused_for_columns_in_another_order(run):
+    polars = pytest.importorskip("polars")
+    table = polars.DataFrame({"age": [50.0, 60.0], "weight": [70.0, 80.0]})
+
+    def fit(*names):
+        return lambda _: fedcore.fit_across_sites("scaler", StandardScaler(), table.select(names))
+
+    start_file = run(fit("age", "weight")).file
+    assert run(fit("age", "weight"), 2, start_file=start_file).message == ""
+    swapped = run(fit("weight", "age"), 2, start_file=start_file)
+    assert "names or the order of the columns" in swapped.message
 
 
 @pytest.mark.parametrize(

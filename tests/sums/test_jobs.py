@@ -2,7 +2,7 @@
 
 import base64
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 import numpy as np
 import pytest
@@ -12,8 +12,9 @@ from hypothesis import strategies as st
 import fedcore
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.privacy.secure_aggregation.member import Member
-from fedcore.protocol.sums import SumLayout, SumPart, add_packed, pack_values, parse_totals
+from fedcore.protocol.sums import add_packed, pack_values, parse_totals
 from fedcore.sums.feature import SumsAcrossSites
+from fedcore.tasks.errors import TaskRefusedError
 from support.tiers import slow_except
 from tests.reference.jobs import Faults
 from tests.sums.conftest import MASKED
@@ -45,32 +46,54 @@ def has_sent_values(record):
     st.lists(st.floats(-1e50, 1e50).filter(lambda value: not 0 < abs(value) < 1e-42), max_size=9)
 )
 def test_floats_are_added_exactly(values):
-    layout = SumLayout(name="x", parts=(SumPart(key="x", shape=(3,), is_float=True),))
     terms = [pack_values([value, -1.0, -value]) for value in values]
-    assert add_packed(terms, layout) == [math.fsum(values), -len(values), -math.fsum(values)]
+    totals = list(map(float, add_packed(terms, 3)))
+    assert totals == [math.fsum(values), -len(values), -math.fsum(values)]
 
 
 def test_alone_it_returns_its_argument():
-    assert fedcore.sum_across_sites("name", values := {"a": np.nan}) is values
+    assert fedcore.sum_across_sites("name", values := [np.nan]) is values
+
+
+@BOTH
+def test_the_keys_of_a_dict_never_leave(run, masks):
+    def prepare(context):
+        counts = {"asthma": 30, "porphyria": 1} if context.index == 1 else {"asthma": 31}
+        fedcore.sum_across_sites("classes", counts)
+
+    record = run(prepare, **masks)
+    assert "porphyria" not in repr([record.requests, record.events, record.summary])
+    assert "fixed list" in record.message
+
+
+@pytest.mark.parametrize("values", [{"a": 1}, Counter("ab"), (1, {"a": 1})])
+def test_labeled_values_are_refused_even_alone(values):
+    with pytest.raises(TaskRefusedError, match="fixed list"):
+        fedcore.sum_across_sites("classes", values)
+
+
+@BOTH
+def test_a_request_does_not_show_which_worker_has_floats(run, masks):
+    record = run(lambda c: fedcore.sum_across_sites("x", [0.5] if c.index else [1]), **masks)
+    assert len({repr(request["layout"]) for request in record.requests}) == 1
 
 
 @BOTH
 def test_the_total_is_the_same_kind_of_object(run, masks):
     def prepare(context):
-        values = {
-            "flags": np.array([[True], [False]]),
-            "single": np.float32(0.5),
-            "large": 2**60 + 1,
-            "mixed": [0.5] if context.index else [1],
-            7: np.zeros((0, 2), np.float32),
-        }
+        flags = np.array([[True], [False]])
+        mixed = [0.75] if context.index else [1]
+        empty = np.zeros((0, 2), np.float32)
+        numbers = range(12)  # as text, 10 would come before 2
+        values = flags, np.float32(0.5), 2**60 + 1, mixed, empty, *numbers
         return fedcore.sum_across_sites("all", values)
 
-    for [total] in run(prepare, **masks).results.values():
-        assert (total["flags"].tolist(), total["flags"].dtype) == ([[3], [0]], np.int64)
-        assert (total["single"], type(total["single"])) == (1.5, np.float32)
-        assert (total["large"], total["mixed"].tolist()) == (3 * 2**60 + 3, [2.0])
-        assert (total[7].shape, total[7].dtype) == ((0, 2), np.float32)
+    for [(flags, single, large, mixed, empty, *numbers)] in run(prepare, **masks).results.values():
+        assert (flags.tolist(), flags.dtype) == ([[3], [0]], np.int64)
+        assert (single, type(single)) == (1.5, np.float32)
+        assert (large, mixed.tolist()) == (3 * 2**60 + 3, [2.5])
+        assert (empty.shape, empty.dtype) == ((0, 2), np.float32)
+        assert numbers == list(range(0, 36, 3))
 
 
 def test_masks_hide_each_workers_values(run):
@@ -168,7 +191,7 @@ def test_another_call_fails_the_job_and_names_both_workers(run, masks, call, pro
         (np.array([1e60, 1]), "infinite or above"),
         (np.zeros(10_001), "at most 10000 values"),
         (["a", "b"], "real numbers"),
-        ({}, "keys"),
+        ((), "1 to 256 arrays"),
     ],
 )
 def test_invalid_values_of_one_worker_fail_the_job(run, value, problem):
@@ -183,6 +206,10 @@ def test_invalid_values_of_one_worker_fail_the_job(run, value, problem):
 @pytest.mark.parametrize("value", [np.float16(30_000), np.float32([-2e38])])
 def test_a_total_that_would_overflow_fails_the_job(run, value):
     assert "too large for its dtype" in run(lambda _: fedcore.sum_across_sites("x", value)).message
+
+
+def test_a_total_of_integers_that_would_overflow_fails_the_job(run):
+    assert "too large for int64" in run(lambda _: fedcore.sum_across_sites("x", 2**62)).message
 
 
 def test_a_name_is_used_once(run):

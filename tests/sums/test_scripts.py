@@ -38,7 +38,7 @@ def script(values="number", in_loop=""):
 
 
 def triple(_name, arrays):
-    return {key: np.asarray(3 * array) for key, array in arrays.items()}
+    return [np.asarray(3 * array) for array in arrays]
 
 
 def run_script(folder, monkeypatch, faults, **options):

@@ -37,7 +37,7 @@ from fedcore.protocol.seeds import init_seed
 from fedcore.sandbox.model_caches import find_cached_model
 from fedcore.shipping.requirements import missing_requirements
 from fedcore.tasks.errors import TableError, TaskRefusedError
-from fedcore.tasks.sums import Sums, check_allowance, describe_sum
+from fedcore.tasks.sums import Parts, Sums, check_allowance, describe_sum
 from fedcore.worker.diagnosis import list_origins
 from fedcore.worker.entrypoint import import_entrypoint
 from fedcore.worker.trial import train_briefly
@@ -47,7 +47,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.client.task_runner import TaskRunner
-    from fedcore.tasks.task import Weights
 
 _MAX_PROBLEM_CHARS = 1000
 _ASK_ORGANIZER = (
@@ -229,7 +228,7 @@ class _SiteTrial:
         elif self._sum_sizes and samples is not None and samples < grant.min_samples("train"):
             yield self._explain_shortage(samples)
 
-    def _add_up_alone(self, name: str, arrays: Weights) -> Weights:
+    def _add_up_alone(self, name: str, arrays: Parts) -> Parts:
         """Return the site's own arrays, of any shape, unless the gate would refuse their sum."""
         offer = self._offer
         size = describe_sum(name, arrays).size

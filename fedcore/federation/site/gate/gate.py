@@ -283,7 +283,7 @@ class PolicyGate(Gate):
             self._log(
                 "contributed",
                 name=layout.name,
-                shapes={part.key: part.shape for part in layout.parts},
+                shapes=[part.shape for part in layout.parts],
                 values=values,
                 masked=self._protection.hides_metrics,
             )

@@ -15,7 +15,7 @@ from fedcore.integrations.scripts.messages import ScriptProgress, ScriptReply, S
 from fedcore.integrations.scripts.script_side.forward_watch import ForwardWatch
 from fedcore.integrations.scripts.torchrun import refuse_in_child
 from fedcore.tasks.stall_clock_reset import on_progress
-from fedcore.tasks.sums import describe_sum
+from fedcore.tasks.sums import Parts, describe_sum
 from fedcore.tasks.task import Work
 
 if TYPE_CHECKING:
@@ -64,12 +64,12 @@ def current_job() -> ScriptJob | None:
     return process.job
 
 
-def ask_for_total(name: str, arrays: Weights) -> Weights:
+def ask_for_total(name: str, arrays: Parts) -> Parts:
     """Return the totals of int64 or float64 arrays of any shape, before there is a `WorkerLink`."""
     assert process.connection is not None
     describe_sum(name, arrays)  # so that an error shows the script's line
     process.connection.send((ScriptReply.SUM, (name, arrays)))
-    totals: Weights = process.connection.recv()
+    totals: Parts = process.connection.recv()
     return totals
 
 

@@ -40,8 +40,7 @@ if TYPE_CHECKING:
 
     from fedcore.integrations.scripts.worker_side.progress import ProgressJudge
     from fedcore.integrations.scripts.worker_side.round_checkpoints import RoundCheckpoints
-    from fedcore.tasks.sums import Sums
-    from fedcore.tasks.task import Weights
+    from fedcore.tasks.sums import Parts, Sums
 
 _POLL_SECONDS = 0.1
 _EXIT_SECONDS = 5
@@ -227,15 +226,13 @@ class ScriptProcesses:
         return TaskSetupError(f"{self._name} exited with code {code}")
 
 
-def _agree_on_sum(calls: Sequence[tuple[str, Weights]], processes: int) -> tuple[str, Weights]:
+def _agree_on_sum(calls: Sequence[tuple[str, Parts]], processes: int) -> tuple[str, Parts]:
     """Return the name and the arrays, of any shape, that all processes have passed for a sum."""
     name, arrays = calls[0]
     is_same_call = len(calls) == processes
     for other_name, others in calls[1:]:
-        is_same_call &= other_name == name and others.keys() == arrays.keys()
-        is_same_call = is_same_call and all(
-            np.array_equal(arrays[key], others[key]) for key in arrays
-        )
+        is_same_call &= other_name == name and len(others) == len(arrays)
+        is_same_call &= all(map(np.array_equal, arrays, others))
     if not is_same_call:
         raise TaskRefusedError(
             f"the script's processes differ in the sum {name!r}; let each of them pass the values "
