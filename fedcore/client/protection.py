@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from fedcore.aggregation.codecs.codec import Codec
     from fedcore.client.lifecycle import Contribution
     from fedcore.protocol.messages import Order, OrderKind, SumAnswer, SumOrder, UpdateReport
+    from fedcore.protocol.sums import Addend
 
 
 class Protection:
@@ -26,7 +27,7 @@ class Protection:
     codec: Codec | None = None
     """If set, this codec replaces the job's."""
 
-    def offer_total(self, name: str, packed: bytes) -> SumAnswer:
+    def offer_total(self, name: str, addend: Addend) -> SumAnswer:
         """Keep the values of a sum across sites, and offer keys. Only for `hides_metrics`."""
         raise NotImplementedError
 

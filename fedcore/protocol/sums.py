@@ -1,12 +1,15 @@
 """The messages of a sum across sites (`fedcore.sums`), and the exact form of its values.
 
 A worker's values travel as one long integer, in which each has `_ENTRY_BYTES` in fixed point.
-Adding such integers adds the values without any rounding, with or without masks.
+Adding such integers adds the values without any rounding, with or without masks. The last entry is
+zero, so that it shows whether the masks have canceled.
 """
 
 from __future__ import annotations
 
+import hashlib
 import math
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Self
 
 from pydantic import Field, TypeAdapter, model_validator
@@ -77,6 +80,16 @@ class Total(Message):
         return self
 
 
+@dataclass(frozen=True, slots=True)
+class Addend:
+    """One worker's part of a sum."""
+
+    packed: bytes
+    """The result of `pack_values`."""
+    basis: str
+    """The result of `hash_basis`. Masks cancel only among addends that have the same."""
+
+
 class TotalRequest(Message):
     """Parameter of ``fedcore.sum``. At first it has only the layout, and so no value leaves."""
 
@@ -118,11 +131,20 @@ def parse_totals(text: str | None) -> dict[str, Total]:
     return {total.layout.name: total for total in totals}
 
 
+def hash_basis(layout: SumLayout, earlier: Iterable[Total]) -> str:
+    """Return a SHA-256 of what the values of a sum can depend on, apart from the worker's data.
+
+    A variance, for example, is computed around the pooled mean. If one worker had been given a huge
+    mean, its part would stand out in the next total.
+    """
+    return hashlib.sha256(f"{layout.model_dump_json()}{dump_totals(earlier)}".encode()).hexdigest()
+
+
 def pack_values(values: Sequence[float]) -> bytes:
-    """Return finite values below `LARGEST_VALUE` as a little-endian integer."""
+    """Return finite values below `LARGEST_VALUE` and the check entry as a little-endian integer."""
     bias = _bias(_ENTRY_BYTES)
     entries = []
-    for value in values:
+    for value in [*values, 0]:
         if isinstance(value, int):
             fixed_point = value << _FRACTION_BITS
         else:
@@ -130,18 +152,23 @@ def pack_values(values: Sequence[float]) -> bytes:
         # With a bias, no entry is negative, so that their bytes can simply be joined.
         entries.append((fixed_point + bias).to_bytes(_ENTRY_BYTES, "little"))
     biased = int.from_bytes(b"".join(entries), "little")
-    packed = biased - _pack_biases(len(values), _ENTRY_BYTES)
-    return wrap(packed, _ENTRY_BYTES * len(values))
+    packed = biased - _pack_biases(len(entries), _ENTRY_BYTES)
+    return wrap(packed, _ENTRY_BYTES * len(entries))
 
 
 def add_packed(terms: Sequence[bytes], count: int) -> list[int | float]:
     """Add results of `pack_values` with ``count`` values each.
 
     A whole total is an exact integer, and any other is rounded only once. Raise ValueError if a
-    term has the wrong length.
+    term has the wrong length, or if the masks do not cancel.
     """
+    *entries, check_entry = add_entries(terms, count + 1, _ENTRY_BYTES)
+    if check_entry:
+        raise ValueError(
+            "its masks do not cancel, as happens if the workers were given different totals of an "
+            "earlier sum; start a new run"
+        )
     one = 1 << _FRACTION_BITS
-    entries = add_entries(terms, count, _ENTRY_BYTES)
     return [entry / one if entry % one else entry // one for entry in entries]
 
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from fedcore.client.lifecycle import Contribution
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.messages import Hello, Order, SumOrder, UpdateReport, Welcome
-    from fedcore.protocol.sums import SumLayout, TotalRequest
+    from fedcore.protocol.sums import Addend, SumLayout, TotalRequest
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
 
@@ -63,9 +63,9 @@ class Gate:
     def compare_sum_layout(self, layout: SumLayout, position: int) -> None:
         """Admit the question for the task's sum across sites with this number, from 0."""
 
-    def admit_sum(self, layout: SumLayout, values: Sequence[float], packed: bytes) -> bytes:  # noqa: ARG002 - for the subclass
-        """Charge the worker's values for that sum, and return the packed ones that may leave."""
-        return packed
+    def admit_sum(self, layout: SumLayout, values: Sequence[float], addend: Addend) -> Addend:  # noqa: ARG002 - for the subclass
+        """Charge the worker's values for that sum, and return the addend that may leave."""
+        return addend
 
     def note_sum_members(self, layout: SumLayout, order: SumOrder) -> None:
         """Record with whom those values are about to be added up, under masks."""

@@ -11,9 +11,11 @@ from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus
 from fedcore.client.protection import Protection
 from fedcore.protocol.sums import (
     MAX_VALUES,
+    Addend,
     TotalReply,
     TotalRequest,
     dump_totals,
+    hash_basis,
     pack_values,
     parse_totals,
 )
@@ -133,12 +135,13 @@ class WorkerSums:
             raise TaskRefusedError("a worker that is private or only evaluates adds to no sum")
 
         values = [value for array in arrays for value in array.ravel().tolist()]
-        packed = self._gate.admit_sum(layout, values, pack_values(values))
+        basis = hash_basis(layout, self._totals.values())
+        addend = self._gate.admit_sum(layout, values, Addend(pack_values(values), basis))
         if self._protection.hides_metrics:
-            offer = self._protection.offer_total(layout.name, packed)
+            offer = self._protection.offer_total(layout.name, addend)
             return TotalRequest(layout=layout, attempt=attempt, sum=offer)
         return TotalRequest(
-            layout=layout, attempt=attempt, values=base64.b64encode(packed).decode()
+            layout=layout, attempt=attempt, values=base64.b64encode(addend.packed).decode()
         )
 
 

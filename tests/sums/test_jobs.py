@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 import fedcore
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.privacy.secure_aggregation.member import Member
+from fedcore.privacy.secure_aggregation.metrics import hide_integer
 from fedcore.protocol.sums import add_packed, pack_values, parse_totals
 from fedcore.sums.feature import SumsAcrossSites
 from fedcore.tasks.errors import TaskRefusedError
@@ -247,3 +248,24 @@ def test_a_worker_that_was_told_another_total_does_not_train(run, monkeypatch):
     assert not any(event["event"] == "update" for event in record.events)
     reasons = [event["reason"] for event in record.events if event["event"] == "worker_left"]
     assert "other sums across sites" in reasons[0]
+
+
+def test_no_sum_opens_among_workers_whose_earlier_totals_differ(run, monkeypatch):
+    on_sum = SumsAcrossSites.on_sum
+
+    def lie_to_one(feature, worker, request):
+        reply = on_sum(feature, worker, request)
+        if worker.index == 1 and reply.total:
+            return reply.model_copy(update={"total": reply.total.replace("[6,30]", "[6,9999]")})
+        return reply
+
+    monkeypatch.setattr(SumsAcrossSites, "on_sum", lie_to_one)
+    record = run(make_two_sums, **MASKED)
+    assert "'second' is invalid: its masks do not cancel" in record.message
+    assert [event["name"] for event in record.events if event["event"] == "sum_made"] == ["classes"]
+
+
+def test_masks_that_do_not_cancel_give_no_total():
+    masked = hide_integer(pack_values([1.5, 2]), [bytes(32)], [])
+    with pytest.raises(ValueError, match="do not cancel"):
+        add_packed([base64.b64decode(masked), pack_values([1, 1])], 2)

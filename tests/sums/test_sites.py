@@ -24,12 +24,13 @@ from tests.federation.site.test_consent import TASK, review, site, with_archive 
 
 
 class SummingOrganizer(Organizer):
-    """It wants the values of each sum, and answers with a total of zeros."""
+    """It wants the values of each sum, and answers with a total that is `entry` throughout."""
 
     def __init__(self, folder, monkeypatch):
         super().__init__(folder, monkeypatch)
         self.sums = {"classes": [30, 10]}
         self.received = []
+        self.entry = 0
         self.approved["sums"] = 3
         self.task = self._sum_and_create
 
@@ -45,7 +46,8 @@ class SummingOrganizer(Organizer):
         if not request.attempt:
             return {"attempt": 1, "wants_contribution": True}
         self.received.append(request.sum or base64.b64decode(request.values))
-        total = Total(layout=request.layout, values=(0,) * request.layout.size, workers=("a",))
+        values = (self.entry,) * request.layout.size
+        total = Total(layout=request.layout, values=values, workers=("a",))
         return {"total": dump_totals([total])}
 
 
@@ -61,6 +63,26 @@ def test_a_repeated_sum_gets_the_stored_values_and_is_recorded_once(lead):
     assert lead.received == [pack_values([30, 10])] * 2
     (line,) = lead.audit("contributed")
     assert (line["name"], line["values"], line["masked"]) == ("classes", [30, 10], False)
+
+
+@pytest.mark.parametrize("terms", [{}, SECURE], ids=["plain", "masked"])
+def test_stored_values_are_not_sent_again_after_another_earlier_total(lead, terms):
+    lead.welcome |= terms
+    lead.sums = {"mean": [30], "variance": [10]}
+    lead.ask()
+    lead.entry = 10**8
+    lead.ask()
+    assert len(lead.received) == 3
+    assert "other earlier totals" in lead.audit("refused")[0]["problem"]
+
+
+def test_stored_values_of_another_sum_stop_the_worker(lead):
+    lead.sums = {"first": [30], "second": [10]}
+    lead.ask()
+    one, other = lead.folder.rglob("sum-*")
+    one.write_bytes(other.read_bytes())
+    lead.ask()
+    assert (lead.status.cause, str(one) in lead.status.message) == (PublicCause.STATE, True)
 
 
 @pytest.mark.parametrize("terms", [{}, SECURE], ids=["plain", "masked"])

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.messages import Order, SecureAggregationTerms, SumOrder, Welcome
+    from fedcore.protocol.sums import Addend
 
 _FOLDER = ".fedcore"
 """Folder in the task's state directory."""
@@ -107,7 +108,7 @@ class SecureAggregationClient(Protection):
         # What the worker knows about the current order, and about earlier ones.
         self._model_sha256 = ""
         self._held: _HeldUpdate | None = None
-        self._metrics: Mapping[str, tuple[float, int] | Statistic | bytes] = {}
+        self._metrics: Mapping[str, tuple[float, int] | Statistic | Addend] = {}
         """The metrics that the latest keys will mask, each as (value, samples) or as a
         statistic; or the values of a sum across sites."""
         self._eval_samples = 0
@@ -134,9 +135,9 @@ class SecureAggregationClient(Protection):
 
     # -- a sum across sites ------------------------------------------------------------------------
 
-    def offer_total(self, name: str, packed: bytes) -> SumAnswer:
+    def offer_total(self, name: str, addend: Addend) -> SumAnswer:
         """Keep the values of a sum across sites, and return the offer of keys to mask them."""
-        self._metrics = {TOTAL: packed}
+        self._metrics = {TOTAL: addend}
         context = context_of_total(self._run, self._terms, name)
         with _exit_on_violation():
             offer = self._member.offer(context, os.urandom(_ENTROPY_BYTES))

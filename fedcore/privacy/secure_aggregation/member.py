@@ -56,6 +56,7 @@ from fedcore.protocol.cohort import (
 )
 from fedcore.protocol.groups import split_groups, unmasking_threshold
 from fedcore.protocol.messages import Message
+from fedcore.protocol.sums import Addend
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
@@ -291,13 +292,13 @@ class Member:
 
     def mask_metrics(
         self,
-        metrics: Mapping[str, tuple[float, int] | Statistic | bytes],
+        metrics: Mapping[str, tuple[float, int] | Statistic | Addend],
         holders: Mapping[str, Collection[int]],
         binning: Binning = _FINE,
     ) -> dict[str, str]:
         """Mask each metric with the pairwise masks of its other holders.
 
-        A metric is given as (value, weight), as a statistic, or as a little-endian integer.
+        A metric is given as (value, weight), as a statistic, or as part of a sum across sites.
 
         Call it after `share`. A metric is left out if its holders are too few to hide it or are not
         the `required_members`, or if its bins are too fine.
@@ -339,7 +340,7 @@ class Member:
     def _mask_metric(
         self,
         name: str,
-        metric: tuple[float, int] | Statistic | bytes,
+        metric: tuple[float, int] | Statistic | Addend,
         holders: Sequence[int],
         binning: Binning,
     ) -> str:
@@ -348,18 +349,21 @@ class Member:
         # cancel only if it has told all holders the same.
         purpose = f"metric {self.cohort.digest} {','.join(map(str, holders))} {name}"
         bins = binning.bins.get(name, 0)
-        if is_histogram(name) and not isinstance(metric, tuple | bytes) and bins in BIN_COUNTS:
+        if is_histogram(name) and not isinstance(metric, tuple | Addend) and bins in BIN_COUNTS:
             metric = coarsen(metric, bins)
             counts = ",".join(str(binning.eval_samples.get(index, 0)) for index in holders)
             purpose = f"bins {bins} {counts} {purpose}"
+        # The basis must stay out of the history's key, or another one would allow other members.
+        if isinstance(metric, Addend):
+            purpose = f"basis {metric.basis} {purpose}"
 
         others = [self.cohort.by_index[index] for index in holders if index != self._index]
         added, subtracted = self._pairwise_keys(_ENCRYPTION, others, purpose)
         if isinstance(metric, tuple):
             value, weight = metric
             return hide_metric(value, weight, added, subtracted)
-        if isinstance(metric, bytes):
-            return hide_integer(metric, added, subtracted)
+        if isinstance(metric, Addend):
+            return hide_integer(metric.packed, added, subtracted)
         return hide_statistic(metric, added, subtracted)
 
     def _are_bins_justified(self, name: str, holders: Sequence[int], binning: Binning) -> bool:

@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from fedcore.client.protection import Protection
     from fedcore.federation.site.gate.audit import AuditEvent
     from fedcore.protocol.messages import Hello, ModelScore, Order, SumOrder, Welcome
-    from fedcore.protocol.sums import SumLayout
+    from fedcore.protocol.sums import Addend, SumLayout
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
 
@@ -252,17 +252,17 @@ class PolicyGate(Gate):
             subject, str(layout), "the name or shape of a sum has changed"
         )
 
-    def admit_sum(self, layout: SumLayout, values: Sequence[float], packed: bytes) -> bytes:
+    def admit_sum(self, layout: SumLayout, values: Sequence[float], addend: Addend) -> Addend:
         """Refuse a sum that exceeds the approval, and charge any other durably.
 
-        ``values`` are for the audit log, and ``packed`` is their form on the wire.
+        ``values`` are for the audit log, and ``addend`` has their form on the wire.
 
-        If the sum is repeated, return the packed values of its first attempt. Otherwise, the
+        If the sum is repeated, return the addend of its first attempt. Otherwise, the
         organizer could subtract the two totals, and see how this site's values have changed.
         """
         approved = self._policy.approved
         key = _digest([approved.code_sha256, self._counts.shown["terms"], layout.model_dump()])
-        sizes = self._counts.sums.setdefault(approved.code_sha256, {})
+        charged = self._counts.sums.setdefault(approved.code_sha256, {})
 
         # 1. Refuse it after a training, when the code could compute values from a crafted model.
         has_seen_model = bool(self._counts.latest.keys() - {OrderKind.INIT})
@@ -270,15 +270,15 @@ class PolicyGate(Gate):
             raise self._refusal(f"a request to add to the sum {layout.name!r} after training")
 
         # 2. Charge a new sum, and record its values.
-        if key not in sizes:
+        if key not in charged:
             self._check_failures()
+            sizes = [earlier.size for earlier in charged.values()]
             try:
-                check_allowance([*sizes.values(), layout.size], approved.sums)
+                check_allowance([*sizes, layout.size], approved.sums)
             except TaskRefusedError as error:
                 self._log("refused", problem=str(error))
                 raise WorkerExitError.invalid(error.message, PublicCause.SUMS) from None
-            self._record.store_sum(key, packed)
-            sizes[key] = layout.size
+            charged[key] = self._record.store_sum(key, addend, layout.size)
             self._record.save()
             self._log(
                 "contributed",
@@ -287,7 +287,15 @@ class PolicyGate(Gate):
                 values=values,
                 masked=self._protection.hides_metrics,
             )
-        return self._record.recall_sum(key)
+
+        # 3. The first values rest on the totals of that time. Among the values of workers that have
+        #    been given other totals, they could stand out.
+        first = self._record.recall_sum(key, charged[key])
+        if first.basis != addend.basis:
+            raise self._refusal(
+                f"a request to repeat the sum {layout.name!r} with other earlier totals"
+            )
+        return first
 
     def note_sum_members(self, layout: SumLayout, order: SumOrder) -> None:
         """Record the members of a masked sum across sites."""

@@ -7,6 +7,7 @@ restarts.
 
 from __future__ import annotations
 
+import hashlib
 from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic import BaseModel
@@ -16,6 +17,7 @@ from fedcore._util.files.sync import append_durably, sync_directory, write_atomi
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.protocol.messages import OrderKind
+from fedcore.protocol.sums import Addend
 from fedcore.worker.saved_work.answer_file import read_answer, write_answer
 
 if TYPE_CHECKING:
@@ -37,6 +39,17 @@ class Ticket(NamedTuple):
     not be repeated."""
 
 
+class ChargedSum(BaseModel):
+    """A sum across sites to which the slot has added its values. These have their own file."""
+
+    size: int
+    """The number of values."""
+    basis: str
+    """See `Addend.basis`."""
+    sha256: str
+    """That of the file."""
+
+
 class RequestCounts(BaseModel):
     """What a slot has spent of its approval."""
 
@@ -48,8 +61,8 @@ class RequestCounts(BaseModel):
     approved_failures: int = 0
     samples: dict[str, int] = {}
     """The first count that each method has reported, if none was known at registration."""
-    sums: dict[str, dict[str, int]] = {}
-    """The number of values in each sum across sites, by the code's checksum and then by ticket."""
+    sums: dict[str, dict[str, ChargedSum]] = {}
+    """The sums across sites, by the code's checksum and then by ticket."""
     shown: dict[str, str] = {}
     """Hashes of what should not change in a job, such as the registered counts and the names of the
     masked metrics."""
@@ -142,19 +155,19 @@ class RequestRecord:
         except ValueError:
             raise _damaged(path) from None
 
-    def store_sum(self, ticket: str, packed: bytes) -> None:
-        """Store this slot's values for a sum across sites durably."""
-        write_atomically(
-            self._folder / f"sum-{ticket}", dump_checked({"hex": packed.hex()}), mode=0o600
-        )
+    def store_sum(self, ticket: str, addend: Addend, size: int) -> ChargedSum:
+        """Store this slot's ``size`` values for a sum durably, and return what to charge."""
+        write_atomically(self._folder / f"sum-{ticket}", addend.packed, mode=0o600)
+        sha256 = hashlib.sha256(addend.packed).hexdigest()
+        return ChargedSum(size=size, basis=addend.basis, sha256=sha256)
 
-    def recall_sum(self, ticket: str) -> bytes:
-        """Return the values that were stored with this ticket."""
+    def recall_sum(self, ticket: str, charged: ChargedSum) -> Addend:
+        """Return the addend that was stored with this ticket."""
         path = self._folder / f"sum-{ticket}"
-        try:
-            return bytes.fromhex(load_checked(path.read_bytes())["hex"])
-        except (ValueError, FileNotFoundError):
-            raise _damaged(path) from None
+        packed = path.read_bytes() if path.exists() else b""
+        if hashlib.sha256(packed).hexdigest() != charged.sha256:
+            raise _damaged(path)
+        return Addend(packed, charged.basis)
 
     def _line(self) -> str:
         return dump_checked(self.counts.model_dump(mode="json")).decode() + "\n"
