@@ -51,7 +51,7 @@ from fedcore.tasks.errors import (
 from fedcore.tasks.private_steps import PrivateSteps
 from fedcore.tasks.seeds import current_secret, restore_secret_seed, seeded_like
 from fedcore.tasks.stall_clock_reset import on_progress
-from fedcore.tasks.sums import Parts, Sums, describe_sum, list_parts, name_parts
+from fedcore.tasks.sums import Parts, Sums, SumThreshold, describe_sum, list_parts, name_parts
 from fedcore.tasks.task import Weights, Work
 from fedcore.worker.diagnosis import concerns, list_origins
 from fedcore.worker.entrypoint import load_code
@@ -185,7 +185,7 @@ class TaskServer:
         for name in "job_dir", "state_dir", "data_dir":
             context[name] = context[name] and Path(context[name])
         context["dataset"] = TypeAdapter(DatasetRules | None).validate_python(context["dataset"])
-        context["sums"] = Sums(self._progress.add_up, min_count=context["sums"])
+        context["sums"] = Sums(self._progress.add_up, SumThreshold(*context["sums"]))
         self._context = Context(**context, log=log_task_line, state=self._state)
         os.chdir(context["job_dir"])
         if context["data_dir"] is not None:

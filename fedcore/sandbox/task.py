@@ -74,7 +74,7 @@ class IsolatedTask:
 
         values = {field.name: getattr(context, field.name) for field in fields(context)}
         del values["log"], values["state"]
-        values["sums"] = context.sums.min_count
+        values["sums"] = context.sums.threshold
         self._description, arrays = self._call(
             "create", {}, entrypoint=entrypoint, context=values, spent=ledger.spent
         )

@@ -13,7 +13,7 @@ from fedcore.integrations.scripts.script_side import link
 from fedcore.tasks.context import current_context
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.seeds import export_seed
-from fedcore.tasks.sums import Sums
+from fedcore.tasks.sums import Sums, SumThreshold
 
 if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import Array
@@ -114,7 +114,7 @@ def find_sums() -> Sums | None:
 @cache
 def _sums_of_script() -> Sums:
     assert link.process.job is not None
-    return Sums(link.ask_for_total, link.process.job.sum_min_count)
+    return Sums(link.ask_for_total, SumThreshold(*link.process.job.sum_threshold))
 
 
 def _is_tensor(value: object) -> bool:

@@ -10,17 +10,14 @@ import numpy as np
 
 from fedcore._util.process.log import log_event
 from fedcore.sums.calls import find_sums, sum_across_sites
+from fedcore.sums.min_count import apply_min_count
 from fedcore.tasks.errors import TaskRefusedError
-from fedcore.tasks.sums import WithheldColumn
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
     from fedcore.aggregation.tensors.weights_file import Array
-    from fedcore.tasks.sums import Sums
+    from fedcore.tasks.sums import SumThreshold
 
 _Estimator = TypeVar("_Estimator")
-_FLOAT32_ERROR = float(np.finfo(np.float32).eps)
 _HASH_BYTES = 5
 """The hashes of millions of workers still add up within int64."""
 _REMEDIES = {
@@ -44,14 +41,13 @@ class _PooledMean(NamedTuple):
     """NaN for a column without any value."""
 
 
-def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
+def fit_across_sites(name: str, estimator: _Estimator, x: Any, *, people: Any = None) -> _Estimator:
     """Fit a scaler or an imputer to the rows of all workers that train. Alone, fit it as usual.
 
     This is built on `sum_across_sites`, whose rules apply. The organizer and all sites see the
-    count and the mean of each column, and for a scaler its variance. A site contributes nothing
-    for a column in which it has fewer values than its ``minCount``. A scaler treats those values as
-    missing even after such an imputer has filled the column. It recognizes them by their values, so
-    it does include one that you have changed in between, for example by clipping.
+    count and the mean of each column, and for a scaler its variance. A site leaves out a column
+    in which fewer people than its ``minCount`` have a value. If so few differ from all the others,
+    it counts them with the others' value.
 
     Parameters
     ----------
@@ -63,6 +59,9 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
         This worker's training rows, with the same columns in the same order at all sites. Missing
         values are ignored. Each column uses two values of the job's sums, or three for a scaler.
         If the columns have names, comparing those takes two more.
+    people : array-like of shape (n_samples,), optional
+        The person of each row, if somebody has several. It never leaves the site. Without it, the
+        site assumes that each value belongs to one of the people with the most rows in its table.
 
     Returns
     -------
@@ -73,7 +72,7 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     ------
     TaskRefusedError
         The estimator is of another kind, ``x`` is sparse, the sum is refused, or a column has too
-        few values at every site.
+        few values at every site. Also if a site needs ``people``, because its data is no table.
 
     References
     ----------
@@ -90,6 +89,8 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     """
     model: Any = estimator
     is_imputer = _check_kind(model, x)
+    if people is not None and np.shape(people) != (len(x),):
+        raise TaskRefusedError("people must have one identifier for each row of x")
     sums = find_sums()
     if sums is None:
         model.fit(x)
@@ -98,29 +99,23 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     # 1. The local fit checks the input, and notes the columns. It would warn of an empty one.
     with warnings.catch_warnings(action="ignore"):
         model.fit(x)
-    if hasattr(model, "feature_names_in_"):
-        _compare_column_names(name, list(model.feature_names_in_))
 
-    # 2. Set aside the values that are missing, and the columns with too few others.
+    # 2. Mark the missing values, and withhold those that would describe too few people.
     columns = _to_columns(x)
-    is_present = ~np.isnan(columns)
     if is_imputer and isinstance(model.missing_values, int | float | np.number):
-        is_present &= columns != model.missing_values
-    columns, has_hidden_values = _hide_values_among_fills(columns, is_present, sums)
-    own_counts = is_present.sum(axis=1)
-    is_withheld = (own_counts > 0) & (own_counts < sums.min_count)
-    is_contributed = is_present & ~is_withheld[:, None]
+        columns = np.where(columns == model.missing_values, np.nan, columns)
+    admitted = apply_min_count(columns, people, sums.threshold)
+    is_withheld = (~np.isnan(columns) & (admitted != columns)).any(axis=1)
 
     # 3. Replace what the local fit has found.
-    pooled = _pool_means(name, columns, is_contributed)
+    if hasattr(model, "feature_names_in_"):
+        _compare_column_names(name, list(model.feature_names_in_))
+    pooled = _pool_means(name, admitted)
     if is_imputer:
         if_empty = 0.0 if model.keep_empty_features else np.nan
         model.statistics_ = np.where(pooled.counts > 0, pooled.means, if_empty)
-        for index in np.flatnonzero(is_withheld):
-            values = columns[index, is_present[index]]
-            sums.withheld.append(WithheldColumn(tuple(values), model.statistics_[index]))
     else:
-        _set_scaler(name, model, columns, is_contributed, pooled)
+        _set_scaler(name, model, admitted, pooled)
 
     # 4. Say what was withheld. If no site has contributed a column, only dropping it is harmless.
     drops_empty_columns = is_imputer and not model.keep_empty_features
@@ -128,41 +123,21 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any) -> _Estimator:
     if unfitted and not drops_empty_columns:
         raise TaskRefusedError(
             f"no site has enough values (minCount) to fit {name!r} to every column; leave out the "
-            "columns that are nearly always missing",
+            "columns that are nearly always missing, and pass people if a person has several rows",
             f"they include the columns {unfitted}, counted from 0",
         )
-    withheld = np.flatnonzero(is_withheld | has_hidden_values).tolist()
+    withheld = np.flatnonzero(is_withheld).tolist()
     if withheld:
-        why = f"they have fewer than {sums.min_count} values (minCount)"
+        why = _explain_withholding(sums.threshold, knows_people=people is not None)
         log_event("columns_withheld", at="warning", name=name, columns=withheld, why=why)
     return estimator
 
 
-def _hide_values_among_fills(columns: Array, is_present: Array, sums: Sums) -> tuple[Array, Array]:
-    """Return the columns as if the values that an imputer has withheld had been missing.
-
-    After the imputation, such a column looks full, and its sum would reveal those few values. The
-    arrays are (n_features, n_samples). A second result says which columns have changed.
-    """
-    has_changed = np.zeros(len(columns), bool)
-    for withheld in sums.withheld:
-        is_fill = _is_among(columns, [withheld.fill])
-        is_other = is_present & ~is_fill
-        # Rows and columns may have moved since, so recognize the column by what is in it.
-        has_few_others = is_other.sum(axis=1) < sums.min_count
-        may_be_imputed = is_fill.any(axis=1) & has_few_others
-        is_hidden = may_be_imputed[:, None] & is_other & _is_among(columns, withheld.values)
-        columns = np.where(is_hidden, withheld.fill, columns)
-        has_changed |= is_hidden.any(axis=1)
-    return columns, has_changed
-
-
-def _is_among(array: Array, values: Sequence[float]) -> Array:
-    """Return which entries equal one of a few values, even after a conversion to float32."""
-    is_found = np.zeros(array.shape, bool)
-    for value in values:
-        is_found |= np.isclose(array, value, rtol=_FLOAT32_ERROR, atol=0)
-    return is_found
+def _explain_withholding(threshold: SumThreshold, *, knows_people: bool) -> str:
+    too_few = f"fewer than {threshold.people} people (minCount)"
+    if knows_people or threshold.rows == threshold.people:
+        return f"some of their values would describe {too_few}"
+    return f"some of their values might describe {too_few}; pass people to count them exactly"
 
 
 def _check_kind(estimator: Any, x: Any) -> bool:
@@ -207,18 +182,16 @@ def _compare_column_names(name: str, column_names: list[str]) -> None:
         )
 
 
-def _pool_means(name: str, columns: Array, is_present: Array) -> _PooledMean:
-    """Return the count and the mean of each column. Both arrays are (n_features, n_samples)."""
-    own_counts = is_present.sum(axis=1)
-    own_totals = np.where(is_present, columns, 0).sum(axis=1)
+def _pool_means(name: str, columns: Array) -> _PooledMean:
+    """Return the count and the mean of float64 columns of shape (n_features, n_samples)."""
+    own_counts = (~np.isnan(columns)).sum(axis=1)
+    own_totals = np.nansum(columns, axis=1)
     counts, totals = sum_across_sites(f"{name} mean", (own_counts, own_totals))
     return _PooledMean(counts, _divide(totals, counts))
 
 
-def _set_scaler(
-    name: str, scaler: Any, columns: Array, is_present: Array, pooled: _PooledMean
-) -> None:
-    """Give a scaler the pooled statistics. Both arrays are (n_features, n_samples)."""
+def _set_scaler(name: str, scaler: Any, columns: Array, pooled: _PooledMean) -> None:
+    """Give a scaler the pooled statistics of float64 columns of shape (n_features, n_samples)."""
     counts = pooled.counts.astype(np.asarray(scaler.n_samples_seen_).dtype)
     has_equal_counts = counts.min() == counts.max()
     scaler.n_samples_seen_ = counts[0] if has_equal_counts else counts
@@ -228,8 +201,8 @@ def _set_scaler(
         return
 
     # Squares of the deviations from the pooled mean stay accurate, however large that mean is.
-    deviations = np.where(is_present, columns - pooled.means[:, None], 0)
-    squares = sum_across_sites(f"{name} variance", np.square(deviations).sum(axis=1))
+    deviations = columns - pooled.means[:, None]
+    squares = sum_across_sites(f"{name} variance", np.nansum(np.square(deviations), axis=1))
     scaler.var_ = _divide(squares, pooled.counts)
 
     # As in scikit-learn, a column is not scaled if rounding alone could explain its variance.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable  # noqa: TC003 - users may read the type hints of `Context` at run time
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NoReturn, TypeAlias
+from typing import TYPE_CHECKING, NamedTuple, NoReturn, TypeAlias
 
 import numpy as np
 
@@ -45,13 +45,13 @@ def refuse_in_simulation(name: str, _arrays: Parts) -> NoReturn:
     )
 
 
-@dataclass(frozen=True, slots=True)
-class WithheldColumn:
-    """A column in which a site has too few values to contribute it."""
+class SumThreshold(NamedTuple):
+    """A site's ``minCount``, as `fedcore.fit_across_sites` applies it; by default, none."""
 
-    values: tuple[float, ...]
-    fill: float
-    """What the imputer puts in place of the missing ones."""
+    people: int = 0
+    """The fewest people that a site's part of a total may describe."""
+    rows: int | None = 0
+    """The fewest rows that are sure to belong to so many people; None if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,12 +60,9 @@ class Sums:
 
     add_up: Callable[[str, Parts], Parts] = own_values
     """Takes a name and int64 or float64 arrays of any shape, and returns their totals."""
-    min_count: int = 0
-    """The fewest values that a column must have for this site to contribute it."""
+    threshold: SumThreshold = field(default_factory=SumThreshold)
     names: set[str] = field(default_factory=set)
     """Those that the task has used."""
-    withheld: list[WithheldColumn] = field(default_factory=list)
-    """The columns that this site has left out of an imputer's sums."""
 
 
 def describe_sum(name: str, arrays: Parts) -> SumLayout:

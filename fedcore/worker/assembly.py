@@ -145,8 +145,7 @@ def assemble(
     # 3. Only now may the user's code create the task, and load the data.
     create_runner = runner_class(welcome)
     round_sample_count = gate.rounded
-    min_count = 0 if options.dataset is None else options.dataset.min_count
-    task_sums = sums.open(protection, min_count)
+    task_sums = sums.open(protection, gate.find_sum_threshold(options))
     runner = create_runner(
         create_task, welcome, options, state_dir, round_sample_count, sums=task_sums
     )

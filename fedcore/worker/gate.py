@@ -14,6 +14,7 @@ from fedcore.client.protection import Protection
 from fedcore.metrics.pooling import without_histograms
 from fedcore.protocol.causes import Departure, DepartureCause
 from fedcore.tasks.code_digest import hash_code
+from fedcore.tasks.sums import SumThreshold
 from fedcore.worker import allowlist
 
 if TYPE_CHECKING:
@@ -59,6 +60,10 @@ class Gate:
     def open(self, protection: Protection) -> None:
         """Prepare for requests. The worker holds the lock of its state directory by now."""
         self._protection = protection
+
+    def find_sum_threshold(self, options: WorkerOptions) -> SumThreshold:  # noqa: ARG002 - for the subclass
+        """Return the threshold for a scaler or an imputer, given the options from `admit_job`."""
+        return SumThreshold()
 
     def compare_sum_layout(self, layout: SumLayout, position: int) -> None:
         """Admit the question for the task's sum across sites with this number, from 0."""

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from threading import Event
 
     from fedcore.protocol.sums import SumLayout, Total
-    from fedcore.tasks.sums import Parts
+    from fedcore.tasks.sums import Parts, SumThreshold
     from fedcore.worker.gate import Gate
     from fedcore.worker.session import Session
 
@@ -47,10 +47,10 @@ class WorkerSums:
         self._may_ask = True
         self._checked_header = ""
 
-    def open(self, protection: Protection, min_count: int) -> Sums:
+    def open(self, protection: Protection, threshold: SumThreshold) -> Sums:
         """Return what the task gets."""
         self._protection = protection
-        return Sums(self._add_up, min_count)
+        return Sums(self._add_up, threshold)
 
     def close(self) -> None:
         """Ask for no further sums. A script that is started again gets the same totals."""

@@ -1,6 +1,7 @@
 """`fit_across_sites` against scikit-learn on the pooled rows."""
 
 import warnings
+from collections import Counter, defaultdict
 from dataclasses import replace
 
 import numpy as np
@@ -12,10 +13,11 @@ from sklearn.preprocessing import MinMaxScaler, StandardScaler
 import fedcore
 from fedcore.tasks.context import creating_task
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore.tasks.sums import SumThreshold
 from support.tiers import slow_except
 from tests.sums.conftest import MASKED
 
-CONSTANT, LACKING, LARGE, EMPTY = range(4)
+CONSTANT, LACKING, LARGE, EMPTY, FLAG = range(5)
 """Columns."""
 
 
@@ -30,19 +32,32 @@ def draw_tables(generator):
         table[:, CONSTANT] = constant
         table[:, LARGE] = 1e9 + generator.normal(size=rows)
         table[:, EMPTY] = np.nan
+        table[:, FLAG] = generator.random(rows) < generator.choice([0.002, 0.1, 0.5])
         table[generator.random(table.shape) < generator.choice([0, 0.3])] = np.nan
         tables.append(table)
     tables[generator.integers(sites)][:, LACKING] = np.nan
     return tables
 
 
-def admit(table, min_count):
-    """Return a site's table without the columns that have too few values."""
-    return np.where(np.isfinite(table).sum(axis=0) >= min_count, table, np.nan)
+def admit(table, min_count, people=None):
+    """Return the values that a site may contribute, by the rule in docs/guides/preprocessing.md."""
+    admitted = table.copy()
+    people = range(len(table)) if people is None else people
+    for column in admitted.T:
+        values_of = defaultdict(set)
+        for person, value in zip(people, column, strict=True):
+            if not np.isnan(value):
+                values_of[person].add(value)
+        holders = Counter(min(values) for values in values_of.values() if len(values) == 1)
+        common, count = holders.most_common(1)[0] if holders else (np.nan, 0)
+        if len(values_of) - count < min_count:
+            column[~np.isnan(column)] = common if count >= min_count else np.nan
+    return admitted
 
 
 def at_site(context, min_count):
-    return creating_task(replace(context, sums=replace(context.sums, min_count=min_count)))
+    sums = replace(context.sums, threshold=SumThreshold(min_count, min_count))
+    return creating_task(replace(context, sums=sums))
 
 
 @pytest.mark.parametrize("seed", slow_except(range(200), range(8)))
@@ -52,6 +67,9 @@ def test_the_results_are_those_of_the_pooled_rows(run, seed):
     min_count = int(generator.choice([0, 10]))
     is_masked = len(tables) >= 3 and seed % 2
     keeps_empty = bool(seed % 3)
+    people = [None] * len(tables)
+    if generator.random() < 0.5:
+        people = [generator.geometric(0.05, len(table)) for table in tables]
 
     def make():
         return StandardScaler(), SimpleImputer(keep_empty_features=keeps_empty)
@@ -60,11 +78,12 @@ def test_the_results_are_those_of_the_pooled_rows(run, seed):
         table = tables[context.index]
         with at_site(context, min_count):
             scaler, imputer = make()
-            fedcore.fit_across_sites("scaler", scaler, table)
-            return scaler, fedcore.fit_across_sites("imputer", imputer, table)
+            fedcore.fit_across_sites("scaler", scaler, table, people=people[context.index])
+            fedcore.fit_across_sites("imputer", imputer, table, people=people[context.index])
+            return scaler, imputer
 
     record = run(prepare, len(tables), **(MASKED if is_masked else {}))
-    pooled = np.concatenate([admit(table, min_count) for table in tables])
+    pooled = np.concatenate(list(map(admit, tables, [min_count] * len(tables), people)))
     with warnings.catch_warnings(action="ignore"):
         scaler, imputer = (estimator.fit(pooled) for estimator in make())
 
@@ -102,39 +121,29 @@ def test_a_scaler_after_an_imputer_does_not_reveal_the_withheld_values(run, caps
     assert capsys.readouterr().err.count("columns_withheld name=imputer columns=[2]") == 1
 
 
-def test_a_clipped_value_does_not_reveal_the_other_withheld_ones(run):
+@pytest.mark.parametrize(
+    "fill",
+    [
+        lambda table: np.nan_to_num(table, nan=5),
+        lambda table: np.nan_to_num(table, nan=5).clip(0, 65),
+    ],
+)
+def test_a_column_that_the_script_has_filled_does_not_reveal_its_few_values(run, fill):
     tables = np.full((3, 20, 1), 5.0)
     tables[1, :, 0] = [7, 900] + [np.nan] * 18
 
     def prepare(context):
-        table = tables[context.index]
         with at_site(context, 10):
-            imputer = fedcore.fit_across_sites("imputer", SimpleImputer(), table)
-            clipped = imputer.transform(table).clip(max=65)
-            return fedcore.fit_across_sites("scaler", StandardScaler(), clipped)
+            return fedcore.fit_across_sites("scaler", StandardScaler(), fill(tables[context.index]))
 
-    np.testing.assert_allclose(run(prepare).results[0][0].mean_, (59 * 5 + 65) / 60)
+    scaler = run(prepare).results[0][0]
+    assert (scaler.n_samples_seen_, scaler.mean_, scaler.var_) == (60, 5, 0)
 
 
-@pytest.mark.parametrize(
-    ("withheld", "flags", "reported"), [([3.5, 7.0], 6, "[1]"), ([1.0], 4, '"[0, 1]"')]
-)
-def test_a_rare_flag_counts_unless_it_may_be_a_filled_column(
-    run, capsys, withheld, flags, reported
-):
-    tables = np.zeros((3, 20, 2))
-    tables[:, :2, 0] = 1
-    # The imputer's fill is 0, like most values of the flag.
-    tables[1, :, 1] = withheld + [np.nan] * (20 - len(withheld))
-
-    def prepare(context):
-        table = tables[context.index]
-        with at_site(context, 10):
-            imputer = fedcore.fit_across_sites("imputer", SimpleImputer(), table)
-            return fedcore.fit_across_sites("scaler", StandardScaler(), imputer.transform(table))
-
-    np.testing.assert_allclose(run(prepare).results[0][0].mean_, [flags / 60, 0])
-    assert f"columns_withheld name=scaler columns={reported}" in capsys.readouterr().err
+@pytest.mark.parametrize("people", [[1], [[1], [2]], "id"])
+def test_people_must_fit_the_rows_even_alone(people):
+    with pytest.raises(TaskRefusedError, match="one identifier for each row"):
+        fedcore.fit_across_sites("scaler", StandardScaler(), [[1.0], [2.0]], people=people)
 
 
 @pytest.mark.parametrize(

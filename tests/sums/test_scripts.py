@@ -11,7 +11,7 @@ from fedcore.sandbox.start import start_task
 from fedcore.spec import Spec
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskRefusedError
-from fedcore.tasks.sums import Sums
+from fedcore.tasks.sums import Sums, SumThreshold
 from support.programs import program
 from tests.integrations.scripts.test_scripts import start
 from tests.reference.harness import run_job
@@ -95,7 +95,9 @@ def test_confined_code_gets_totals_and_the_sites_threshold(tmp_path):
     (project := tmp_path / "project").mkdir()
     (project / "task.py").write_text(CONFINED)
     (state := tmp_path / "state").mkdir()
-    context = Context(0, 3, 0, job_dir=project, state_dir=state, sums=Sums(triple, min_count=3))
+    context = Context(
+        0, 3, 0, job_dir=project, state_dir=state, sums=Sums(triple, SumThreshold(3, 3))
+    )
     task = start_task("task:task", SandboxSettings(), [state], context)
     np.testing.assert_equal(task.initial_weights(0), {"total": [3], "is_empty": [0, 1]})
 
@@ -106,7 +108,7 @@ from sklearn.impute import SimpleImputer
 
 class task:
     def __init__(self, context):
-        rows = [[1, 1], [2, 1], [3, np.nan]]
+        rows = [[1, 1], [2, 1], [3, np.nan], [4, np.nan]]
         self.imputer = fedcore.fit_across_sites("imputer", SimpleImputer(), rows)
         self.total = fedcore.sum_across_sites("total", np.ones(1))
 

@@ -5,11 +5,12 @@ import base64
 import numpy as np
 import pytest
 from safetensors.numpy import load_file
+from sklearn.impute import SimpleImputer
 
 import fedcore
 from fedcore.client.exit_status import PublicCause
 from fedcore.jobs.errors import JobError
-from fedcore.protocol.sums import Total, TotalRequest, dump_totals, pack_values
+from fedcore.protocol.sums import Total, TotalRequest, add_packed, dump_totals, pack_values
 from fedcore.shipping.archive import pack_files
 from fedcore.spec import StudySpec
 from support.federation import WarmFederation
@@ -115,6 +116,49 @@ def test_an_evaluator_adds_nothing(lead):
     lead.welcome |= {"index": 3, "evaluator": 0}
     lead.ask(index=3)
     assert (lead.received, lead.status.exit_code) == ([], 2)
+
+
+# -- minCount --------------------------------------------------------------------------------------
+
+PEOPLE = [*range(90), *["often"] * 12]
+LAB = [np.nan] * 90 + [4.21] * 12
+FLAG = [0] * 90 + [1] * 12
+FEW = [*range(15), *[np.nan] * 87]
+
+
+def fit_at_site(lead, data, **people):
+    """Return the counts and the totals that a site with `PEOPLE` sends for an imputer."""
+    if data == "table":
+        (lead.folder / data).write_text("id,age\n" + "".join(f"{one},50\n" for one in PEOPLE))
+        data = (lead.folder / data).rename(lead.folder / "stays.csv")
+    else:
+        (data := lead.folder / data).mkdir()
+
+    def fit_and_create(calls):
+        rows = np.column_stack([range(102), LAB, FLAG, FEW])
+        fedcore.fit_across_sites("imputer", SimpleImputer(), rows, **people)
+        return Clinic(calls)
+
+    lead.task, lead.approved["sums"] = fit_and_create, 8
+    lead.dataset = {"path": str(data), "person": "id"}
+    lead.ask()
+    return [add_packed([packed], 8) for packed in lead.received]
+
+
+@pytest.mark.parametrize("data", ["table", "images"])
+def test_min_count_counts_people(lead, data):
+    assert fit_at_site(lead, data, people=PEOPLE) == [[102, 0, 102, 15, 5151, 0, 0, 105]]
+
+
+def test_without_people_a_site_assumes_those_with_the_most_rows(lead, capsys):
+    # Nine people have 20 rows, so 15 values might be theirs.
+    assert fit_at_site(lead, "table") == [[102, 0, 102, 0, 5151, 0, 0, 0]]
+    assert "pass people" in capsys.readouterr().err
+
+
+def test_without_people_a_site_that_cannot_count_them_refuses(lead):
+    assert fit_at_site(lead, "images") == []
+    assert "the person of each row" in lead.status.message
 
 
 # -- the approval ----------------------------------------------------------------------------------

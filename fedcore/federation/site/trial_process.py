@@ -27,7 +27,7 @@ from fedcore.federation.site.job_folder import POLICY
 from fedcore.federation.site.pauses import find_storage_error
 from fedcore.federation.site.policy import WorkLimits
 from fedcore.federation.site.records import TrialOutcome
-from fedcore.federation.site.rows_per_person import has_one_row_per_person
+from fedcore.federation.site.rows_per_person import find_sum_threshold, has_one_row_per_person
 from fedcore.federation.site.trials import EXIT_STORAGE, OFFER, OUTCOME, TRIAL
 from fedcore.federation.site.verdicts import Finding, list_mismatches
 from fedcore.federation.site.worker_policy import WorkerPolicy
@@ -37,7 +37,7 @@ from fedcore.protocol.seeds import init_seed
 from fedcore.sandbox.model_caches import find_cached_model
 from fedcore.shipping.requirements import missing_requirements
 from fedcore.tasks.errors import TableError, TaskRefusedError
-from fedcore.tasks.sums import Parts, Sums, check_allowance, describe_sum
+from fedcore.tasks.sums import Parts, Sums, SumThreshold, check_allowance, describe_sum
 from fedcore.worker.diagnosis import list_origins
 from fedcore.worker.entrypoint import import_entrypoint
 from fedcore.worker.trial import train_briefly
@@ -190,7 +190,7 @@ class _SiteTrial:
             self._policy.pin(self._offer.entrypoint, welcome),
             self._options,
             state_dir,
-            sums=Sums(self._add_up_alone),
+            sums=Sums(self._add_up_alone, self._find_sum_threshold(welcome)),
         )
         if grant.disclosure.is_built_in:
             self._check_analysis(runner.task)
@@ -227,6 +227,13 @@ class _SiteTrial:
             )
         elif self._sum_sizes and samples is not None and samples < grant.min_samples("train"):
             yield self._explain_shortage(samples)
+
+    def _find_sum_threshold(self, welcome: Welcome) -> SumThreshold:
+        """Return a threshold that withholds nothing, but needs ``people`` if a worker's would."""
+        if not self._offer.study.sums or self._offer.evaluate_only:
+            return SumThreshold()
+        is_known = find_sum_threshold(welcome, self._options).rows is not None
+        return SumThreshold(rows=0 if is_known else None)
 
     def _add_up_alone(self, name: str, arrays: Parts) -> Parts:
         """Return the site's own arrays, of any shape, unless the gate would refuse their sum."""

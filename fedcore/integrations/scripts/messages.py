@@ -49,8 +49,8 @@ class ScriptJob:
     own. Otherwise empty."""
     is_export: bool = False
     """Whether the script runs only to save the final model."""
-    sum_min_count: int = 0
-    """See `fedcore.tasks.sums.Sums.min_count`."""
+    sum_threshold: tuple[int, int | None] = (0, 0)
+    """The fields of `fedcore.tasks.sums.SumThreshold`."""
 
     @property
     def length(self) -> float | None:

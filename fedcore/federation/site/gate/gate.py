@@ -44,6 +44,7 @@ from fedcore.federation.site.gate.audit import (
 )
 from fedcore.federation.site.gate.request_record import RequestRecord, Ticket
 from fedcore.federation.site.gate.row_minimum import RowMinimum
+from fedcore.federation.site.rows_per_person import find_sum_threshold
 from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.metrics.pooling import without_histograms
 from fedcore.privacy.secure_aggregation.metrics import TOTAL
@@ -51,7 +52,7 @@ from fedcore.protocol.causes import is_permanently_declined
 from fedcore.protocol.messages import OrderKind, UpdateReport
 from fedcore.shipping.requirements import installed_versions
 from fedcore.tasks.errors import TaskRefusedError
-from fedcore.tasks.sums import check_allowance
+from fedcore.tasks.sums import SumThreshold, check_allowance
 from fedcore.worker import allowlist
 from fedcore.worker.gate import Gate
 
@@ -240,6 +241,12 @@ class PolicyGate(Gate):
         self._count_failure_if_changed("samples", sample_counts, "the sample counts have changed")
 
     # -- sums across sites -------------------------------------------------------------------------
+
+    def find_sum_threshold(self, options: WorkerOptions) -> SumThreshold:
+        """Return the dataset's ``minCount``, unless the worker adds to no sum."""
+        if not self._policy.approved.sums or self._welcome.evaluator is not None:
+            return SumThreshold()
+        return find_sum_threshold(self._welcome, options)
 
     def compare_sum_layout(self, layout: SumLayout, position: int) -> None:
         """Count a failure if the task asks for another sum across sites than before its restart.

@@ -44,7 +44,7 @@ def describe_job(path: str, context: Context, files: Path) -> ScriptJob:
         steps=context.planned_steps,
         is_told_length=any("{epochs}" in word or "{steps}" in word for word in arguments),
         uses_torchrun=processes is not None,
-        sum_min_count=context.sums.min_count,
+        sum_threshold=context.sums.threshold,
     )
     secret = current_secret()
     if secret is None:
