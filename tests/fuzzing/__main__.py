@@ -5,7 +5,7 @@ runs a range.
 import sys
 import time
 
-from tests.fuzzing.coordinator import play, play_quietly
+from tests.fuzzing.histories import play, play_quietly
 
 
 def main(arguments):

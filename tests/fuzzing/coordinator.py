@@ -6,13 +6,12 @@ of events sooner than a uniform mix (Groce et al., Swarm Testing, ISSTA 2012).
 """
 
 import hashlib
-import io
 import json
 import os
 import random
 import tempfile
 from collections import defaultdict
-from contextlib import contextmanager, redirect_stderr, suppress
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import reduce
 from operator import getitem
@@ -119,6 +118,9 @@ def draw_mutation(generator, example, extras):
 class FuzzingCoordinator:
     """Plays one history with three to five sites. The first site is the victim."""
 
+    site_class = Site
+    entrypoint = "tests.fuzzing.task:SecretTask"
+
     def __init__(self, seed, folder):
         self.random = generator = random.Random(seed)
         count = generator.choice([3, 3, 4, 4, 4, 5])
@@ -127,11 +129,11 @@ class FuzzingCoordinator:
         )
         members = generator.choice(["all", "quorum", "quorum"])
         options = {
-            "entrypoint": "tests.fuzzing.task:SecretTask",
+            "entrypoint": self.entrypoint,
             "secure_aggregation": True,
             "members": members,
         }
-        self.sites = [Site(index, self, folder, **options) for index in range(count)]
+        self.sites = [self.site_class(index, self, folder, **options) for index in range(count)]
         self.sites[0].habit = generator.choice([*[None, "drifts"] * 9, "outlier", "raises"])
         self.seen = Observations(self.sites)
         self._rates = {
@@ -407,18 +409,3 @@ def fast_folder():
         patch.object(roster, "read_roster", _read_roster),
     ):
         yield Path(folder)
-
-
-def play(seed):
-    """Play the history of a seed, and return the `Observations`."""
-    with fast_folder() as folder:
-        return FuzzingCoordinator(seed, folder).play()
-
-
-def play_quietly(seed):
-    try:
-        with redirect_stderr(io.StringIO()):
-            return play(seed)
-    except Exception as error:
-        error.add_note(f"replay: python -m tests.fuzzing {seed}")
-        raise

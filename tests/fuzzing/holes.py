@@ -10,7 +10,20 @@ from typing import NamedTuple
 from tests.support.mutations import report, run_mutated
 
 HISTORIES = range(10_000)
+ALL_HISTORIES = range(12_000)
+"""Including those with sums across sites, and other later kinds."""
 _CLIENT = "privacy/secure_aggregation/client.py"
+_SEND_LABELS = [
+    (
+        "sums/calls.py",
+        "    parts = values if isinstance(values, tuple) else (values,)\n",
+        (
+            "    if isinstance(values, Mapping):\n"
+            "        name, values = f'{name} {sorted(values)}', tuple(values.values())\n"
+            "    parts = values if isinstance(values, tuple) else (values,)\n"
+        ),
+    )
+]
 HOLES = {
     "a trained model is uploaded as the initial weights": [
         (_CLIENT, "if model is None and self._has_trained:", "if False:")
@@ -53,13 +66,17 @@ HOLES = {
     "a model is reused with other epochs for one site": [
         (_CLIENT, "self._history.fraction(self._model_sha256)", "None")
     ],
+    "the keys of a sum leave": _SEND_LABELS,
+    "a sum's masks are bound only to its name": [
+        ("privacy/secure_aggregation/member.py", "basis {metric.basis} ", "")
+    ],
 }
 """For each hole: the file, the correct text and its replacement, once or several times."""
-QUICK_HISTORIES = (10, 24, 86, 118, 157, 264, 616, 965)
+QUICK_HISTORIES = (10, 24, 86, 118, 157, 264, 616, 965, 10_002, 10_027)
 """The histories of `make test`: for each hole, the first that reveals it. If one is no longer
 found, search with ``--all``."""
 _FIRST_LEAK = """
-from tests.fuzzing.coordinator import play_quietly
+from tests.fuzzing.histories import play_quietly
 for seed in {seeds}:
     if leak := play_quietly(seed).find_leak():
         print(f"seed {{seed}}: {{leak}}")
@@ -189,8 +206,44 @@ POLICY_HOLES = {
             )
         ],
     ),
+    "the keys of a sum depend on the records": PolicyHole(
+        "sums", "the records change.*layout", _SEND_LABELS
+    ),
+    "a sum shows which site has floats": PolicyHole(
+        "sums",
+        "the records change.*layout",
+        [
+            ("protocol/sums.py", "max_length=32)\n", "max_length=32)\n    dtype: str = ''\n"),
+            (
+                "tasks/sums.py",
+                "SumPart(shape=array.shape)",
+                "SumPart(shape=array.shape, dtype=array.dtype.name)",
+            ),
+        ],
+    ),
+    "minCount counts the rows of known people": PolicyHole(
+        "sums without masks",
+        "the records change.*values",
+        [("sums/min_count.py", "np.asarray(people).astype(str)", "range(len(people))")],
+    ),
+    "minCount counts rows if the people are unknown": PolicyHole(
+        "sums without masks",
+        "the records change.*values",
+        [("sums/min_count.py", "needed = threshold.rows", "needed = threshold.people")],
+    ),
+    "a few people may differ from the rest of a column": PolicyHole(
+        "sums without masks",
+        "the records change.*values",
+        [("sums/min_count.py", "if common.others >=", "if common.others + common.holders >=")],
+    ),
+    "a sum is repeated after another total": PolicyHole(
+        "sums",
+        "repeated with other earlier totals",
+        [(_GATE, "if first.basis != addend.basis:", "if False:")],
+    ),
 }
 QUICK_POLICY_HISTORIES = (9, 10, 14, 15, 29, 42, 48, 52, 63, 90, 144, 229, 378, 744)
+QUICK_POLICY_HISTORIES += (11_001, 11_005, 11_006, 11_008, 11_012)
 """Like `QUICK_HISTORIES`, for the holes of the policy."""
 _FIRST_PROBLEM = """
 import re
@@ -220,5 +273,5 @@ def find(name, seeds=None):
 
 if __name__ == "__main__":
     names = [argument for argument in sys.argv[1:] if argument != "--all"]
-    seeds = HISTORIES if "--all" in sys.argv else None
+    seeds = ALL_HISTORIES if "--all" in sys.argv else None
     sys.exit(report(names or [*POLICY_HOLES, *HOLES], lambda name: find(name, seeds)))

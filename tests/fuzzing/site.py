@@ -48,12 +48,16 @@ class Site:
 
         If it has exited, start it again first, as a supervisor would.
         """
+        self.start()
+        self._resume(order)
+
+    def start(self):
+        """Let a worker that has exited run again, until it waits for the coordinator."""
         if self._thread is None and self.starts < self.max_starts:
             self.starts += 1
             self._thread = threading.Thread(target=self._main, daemon=True)
             self._thread.start()
             self._paused.acquire()
-        self._resume(order)
 
     def kill(self):
         self._resume(None)

@@ -4,11 +4,13 @@ update.
 
 import pytest
 
-from tests.fuzzing.coordinator import play_quietly
+from tests.fuzzing.histories import play_quietly
 from tests.fuzzing.holes import HISTORIES, HOLES, QUICK_HISTORIES, find
+from tests.fuzzing.sums import SUM_HISTORIES
 from tests.support.mutations import is_applicable
 
 _BATCH = 100
+_FIRST_BATCHES = HISTORIES.start, SUM_HISTORIES.start
 
 
 @pytest.mark.parametrize("seed", QUICK_HISTORIES)
@@ -19,8 +21,10 @@ def test_a_history_that_revealed_a_former_hole_decodes_no_update(seed):
 @pytest.mark.parametrize(
     "first",
     [
-        pytest.param(first, marks=pytest.mark.seeds if first else pytest.mark.slow)
-        for first in HISTORIES[::_BATCH]
+        pytest.param(
+            first, marks=pytest.mark.slow if first in _FIRST_BATCHES else pytest.mark.seeds
+        )
+        for first in [*HISTORIES[::_BATCH], *SUM_HISTORIES[::_BATCH]]
     ],
 )
 def test_a_fuzzing_coordinator_decodes_no_update(first):

@@ -8,13 +8,13 @@ import pytest
 
 from tests.fuzzing.holes import HISTORIES, POLICY_HOLES, QUICK_POLICY_HISTORIES, find
 from tests.fuzzing.non_interference.checks import check_seeds, find_shallow
-from tests.fuzzing.non_interference.jobs import LATER_HISTORIES, kind_of
+from tests.fuzzing.non_interference.jobs import LATER_HISTORIES, SUM_HISTORIES, kind_of
 from tests.support.mutations import is_applicable
 
 pytestmark = pytest.mark.fresh_process
 
 _BATCHES = [range(*ends) for ends in pairwise([0, 72, *HISTORIES[1000::1000], len(HISTORIES)])]
-_BATCHES += [LATER_HISTORIES[:30], LATER_HISTORIES[30:]]
+_BATCHES += [LATER_HISTORIES[:30], LATER_HISTORIES[30:], SUM_HISTORIES[:30], SUM_HISTORIES[30:]]
 
 
 @pytest.mark.parametrize("seed", QUICK_POLICY_HISTORIES)

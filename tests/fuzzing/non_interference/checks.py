@@ -6,11 +6,12 @@ Each ``_check`` yields the problems that it finds.
 import io
 from collections import Counter, defaultdict
 from contextlib import redirect_stderr
-from itertools import zip_longest
+from itertools import chain, zip_longest
 
 from fedcore.client.exit_status import PublicCause
 from tests.fuzzing.non_interference.histories import History
 from tests.fuzzing.non_interference.jobs import read_call
+from tests.fuzzing.non_interference.sums import WITHOUT_THRESHOLD
 from tests.fuzzing.non_interference.world import play
 
 MAX_FAILURES = 3
@@ -64,6 +65,8 @@ def _without_approved(history, move, message):
         message["scores"] = [
             one | {part: unlisted(one.get(part, ())) for part in parts} for one in message["scores"]
         ]
+    if message.get("call") == "sum" and message["layout"]["name"] in WITHOUT_THRESHOLD:
+        message.pop("values", None)
     if move.kind == "train":
         message.pop("body", None)  # the other fuzzer checks its masks
     if not history.job.masked and history.job.level != "noisy":
@@ -189,8 +192,10 @@ def _check_equality(history, worlds, reached):
                     f"{'call' if 'call' in differing else ', '.join(differing)}"
                 )
                 return
-            if "shares" in one.get("sum", ()) or (
-                not history.job.masked and (one.get("metrics") or "body" in one)
+            if (
+                _is_contribution(one)
+                or "shares" in one.get("sum", ())
+                or (not history.job.masked and (one.get("metrics") or "body" in one))
             ):
                 reached.add("an equal result")
 
@@ -247,7 +252,7 @@ def _check_failures(history, sent):
             has_model |= message["call"] == "download"
             if has_model and _failure(history, message) not in {False, _WAITS}:
                 failed.add(request)
-            if "offer" in message.get("sum", ()):
+            if message["call"] != "sum" and "offer" in message.get("sum", ()):
                 like, own = (
                     (move.kind == "train" and method, bool(message["eval_samples"])),
                     _listed_names(history, message),
@@ -261,7 +266,8 @@ def _check_failures(history, sent):
 def _check_members(history, sent):
     earlier = {}
     for move, messages in zip(history.moves, sent, strict=True):
-        for answer in (message["sum"] for message in messages if "sum" in message):
+        reports = [message for message in messages if message["call"] != "sum"]
+        for answer in (report["sum"] for report in reports if "sum" in report):
             sums = {
                 ("a metric", name): move.holders
                 for name in (*answer.get("metrics", ()), *answer.get("statistics", ()))
@@ -284,15 +290,51 @@ def _check_members(history, sent):
                     yield f"two sums of {what} from one model have different members"
 
 
+def _is_contribution(message):
+    """Return whether a message has the site's part of a sum across sites, masked or not."""
+    is_masked = bool(message.get("sum", {}).get("statistics"))
+    return message.get("call") == "sum" and (is_masked or "values" in message)
+
+
+def _check_sums(history, sent):
+    names = list(history.totals)
+    first = {}
+    for message in filter(_is_contribution, chain.from_iterable(sent)):
+        name, loading = message["layout"]["name"], message["loading"]
+        earlier_names = names[: names.index(name)] if name in names else []
+        false_earlier_total = loading.inflated if loading.inflated in earlier_names else ""
+        if first.setdefault(("earlier totals", name), false_earlier_total) != false_earlier_total:
+            yield "a sum across sites is repeated with other earlier totals"
+        if not history.job.masked:
+            continue
+        if "values" in message:
+            yield "a part of a sum across sites has left without masks"
+        if len(loading.holders) < (history.sites if history.needs_all else 3):
+            yield "a sum across sites has too few members"
+        if first.setdefault(("members", name), loading.holders) != loading.holders:
+            yield "a sum across sites is repeated with other members"
+
+
+def _check_layouts(worlds):
+    """Compare the layouts of the sums apart from the rest, since they leave before any failure."""
+    layouts = []
+    for sent in worlds:
+        calls = [message for message in chain.from_iterable(sent) if message["call"] == "sum"]
+        layouts.append(dict.fromkeys(repr(call["layout"]) for call in calls))
+    if any(one != other for one, other in zip(*layouts, strict=False)):
+        yield "the records change the layout of a sum"
+
+
 def check(history, worlds):
     """Return the problems of a history, and how far it has got."""
     reached = set()
-    problems = list(_check_equality(history, worlds, reached))
+    problems = [*_check_equality(history, worlds, reached), *_check_layouts(worlds)]
     for sent in worlds:
         problems += [
             *_check_counts(history, sent),
             *_check_failures(history, sent),
             *_check_members(history, sent),
+            *_check_sums(history, sent),
         ]
         exits = " ".join(
             message["arguments"][-1]

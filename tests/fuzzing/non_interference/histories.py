@@ -11,7 +11,9 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.groups import split_groups
 from fedcore.protocol.messages import Welcome
-from tests.fuzzing.non_interference.jobs import JOBS, kind_of, with_reduction
+from fedcore.protocol.sums import dump_totals
+from tests.fuzzing.non_interference.jobs import JOBS, SUM_JOBS, kind_of, with_reduction
+from tests.fuzzing.non_interference.sums import draw_loadings, list_totals
 from tests.fuzzing.non_interference.tasks import Probe
 
 _RATES = {
@@ -82,6 +84,10 @@ class History:
         self.records = self._random.sample(range(1, 9), 2)
         """The seed of the site's table in each world."""
         self.comparison = self._random.random() < 0.3
+        self.totals, self.loadings = {}, []
+        if self.kind in SUM_JOBS:
+            self.totals = list_totals(seed)
+            self.loadings = draw_loadings(seed, self.sites, list(self.totals))
         self.policy, self.welcome = self._draw_policy(), self._draw_welcome()
         self.models, self.files, self.moves, self._run = [], [], [], 0
         self._draw_moves()
@@ -107,7 +113,12 @@ class History:
         return {
             "datasets": {"stays": dataset},
             "limits": {"epochs": 2, "rounds": self.rounds},
-            "approved": {"parameters": job.parameters, "methods": ["count"], "slots": self._slots},
+            "approved": {
+                "parameters": job.parameters,
+                "methods": ["count"],
+                "slots": self._slots,
+                "sums": 100 if self.loadings else 0,
+            },
             "reveal": {
                 "metrics": self.metrics,
                 "comparison": self.comparison,
@@ -161,10 +172,17 @@ class History:
         model = self.job.draw_model(self._random, self._random.choice(self._probes))
         if REQUEST in model and self._does("ask for each reply"):
             model = with_reduction(model, self._random.choice(["each", "concat", "max"]))
-        if (file := bytes(WeightsFile.encode(model).body)) not in self.files:
+        if (file := self._encode(model)) not in self.files:
             self.models.append(model)
             self.files.append(file)
         return self.files.index(file)
+
+    def _encode(self, model):
+        file = WeightsFile.encode(model)
+        if not self.totals:
+            return bytes(file.body)
+        header = file.layout.with_totals(dump_totals(self.totals.values())).encode()
+        return header + bytes(file.body[-file.layout.data_bytes :])
 
     def _draw_moves(self):
         job, last = self.job, self.rounds + self._does("exceed the rounds")

@@ -201,12 +201,19 @@ _LATER_JOBS = {
     ),
     "validation of a fit": replace(_analysis("validation", "aggregate", fit=_FIT), masked=False),
 }
-JOBS |= _LATER_JOBS
+_SUMS = replace(_TASK, entrypoint="tests.fuzzing.non_interference.sums:SummingTask")
+SUM_JOBS = {"sums": _SUMS, "sums without masks": replace(_SUMS, masked=False)}
+JOBS |= _LATER_JOBS | SUM_JOBS
 LATER_HISTORIES = range(10_000, 11_000)
 """These kinds have their own seeds, so that the histories of former holes stay the same."""
+SUM_HISTORIES = range(11_000, 12_000)
 
 
 def kind_of(seed):
     """Return the kind of job in a history."""
-    turns = list(_LATER_JOBS) if seed in LATER_HISTORIES else _TURNS
+    turns = _TURNS
+    if seed in LATER_HISTORIES:
+        turns = list(_LATER_JOBS)
+    if seed in SUM_HISTORIES:
+        turns = list(SUM_JOBS)
     return turns[seed % len(turns)]

@@ -13,9 +13,11 @@ from fedcore.aggregation.tensors.request import RequestFile
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.analyses.tables import reading
 from fedcore.client.transport.errors import HttpStatusError, TransientError
+from fedcore.federation.site.gate.audit import AUDIT
 from fedcore.integrations.scripts.script_side import handover, loop
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat
 from fedcore.privacy.secure_aggregation.member import Member, MemberState
+from fedcore.privacy.secure_aggregation.metrics import TOTAL, context_of_total
 from fedcore.privacy.secure_aggregation.trust import Trust
 from fedcore.protocol.auth.keys import public_text, sign
 from fedcore.protocol.cohort import MAX_EXPONENT, SumCohort, SumContext
@@ -27,9 +29,11 @@ from fedcore.protocol.messages import (
     UpdateReport,
     to_struct,
 )
+from fedcore.protocol.sums import dump_totals
 from fedcore.reporting.baseline_comparison import SiteComparison
 from fedcore.spec import loading
 from tests.fuzzing.coordinator import fast_folder
+from tests.fuzzing.non_interference.sums import Loading, make_summed_table
 from tests.fuzzing.non_interference.tasks import SCRIPT, make_study_table, make_table
 from tests.fuzzing.site import Site
 from tests.reference.harness import Killed
@@ -51,13 +55,13 @@ class _TappedSite(Site):
         fields, rest = (params[-1], params[:-1]) if isinstance(params[-1], dict) else ({}, params)
         if method == "fedcore.submit":  # with the defaults, which a worker leaves out
             fields = fields | UpdateReport.model_validate(fields).to_wire()
-        self._coordinator.sent[-1].append(
+        self._coordinator.record(
             {"call": method.removeprefix("fedcore."), "arguments": list(rest), **fields}
         )
         return super().call(method, params, **timeouts)
 
     def download(self, base, session, into):
-        self._coordinator.sent[-1].append({"call": "download", "arguments": [base.id, session]})
+        self._coordinator.record({"call": "download", "arguments": [base.id, session]})
         super().download(base, session, into)
 
     def upload(self, number, base, body, session, headers):
@@ -69,7 +73,7 @@ class _TappedSite(Site):
             headers | {REPORT_HEADER: "", SUM64_HEADER: ""},
         ]
         fields = {"body": hashlib.sha256(body).hexdigest(), **json.loads(headers[REPORT_HEADER])}
-        self._coordinator.sent[-1].append({"call": "upload", "arguments": arguments, **fields})
+        self._coordinator.record({"call": "upload", "arguments": arguments, **fields})
         return super().upload(number, base, body, session, headers)
 
 
@@ -81,15 +85,19 @@ class _Partner(Member):
         pass
 
 
-class _World:
+class World:
     def __init__(self, history, records, folder):
         self._history, self._sessions, self._run, self._interference = history, 0, "run-0", ""
-        self.sent = []
+        self.sent = [[]]
+        """The messages of each move. The first also has those of the loadings."""
+        self.audit = folder / f"site-{history.welcome.index}" / AUDIT
+        self._loading = Loading()
         (folder / "roster.json").write_text(
             json.dumps({index: public_text(_KEYS[index]) for index in range(history.sites)})
         )
         (folder / "site.json").write_text(json.dumps(history.policy))
         make = make_study_table if "codebook" in history.job.parameters else make_table
+        make = make_summed_table if history.loadings else make
         (folder / "stays.csv").write_text(make(records))
         (folder / "secrets").mkdir(parents=True)
         # It decides who is held out.
@@ -114,7 +122,35 @@ class _World:
         self._interference = ""
         return True
 
+    def record(self, message):
+        """Note a message that the site is about to send."""
+        if message["call"] == "sum":
+            message = message | {"loading": self._loading}
+        self.sent[-1].append(message)
+
+    def _answer_sum(self, request):
+        """Ask for the site's values if this loading does, and then hand it a total."""
+        loading, name = self._loading, request["layout"]["name"]
+        if loading.wants_values and not request["attempt"]:
+            return {"attempt": 1, "wants_contribution": True}
+        if "offer" in request.get("sum", ()):
+            context = context_of_total(self._run, self._welcome.signed_terms, name)
+            partners = range(1, self._history.sites)
+            offers = [_Partner(index).offer(context, bytes([index]) * 32) for index in partners]
+            offers.insert(0, request["sum"]["offer"])
+            cohort = SumCohort(context=context, threshold=len(offers), members=offers)
+            order = {"step": "share", "cohort": to_struct(cohort)}
+            return {"attempt": 1, "order": order | {"holders": {TOTAL: loading.holders}}}
+        total = self._history.totals.get(name)
+        if total is None:
+            return {"refusal": "there is no such sum"}
+        if name == loading.inflated:
+            total = total.model_copy(update={"values": (*total.values[:-1], 10**8)})
+        return {"total": dump_totals([total])}
+
     def answer(self, _site, method, argument):
+        if method == "sum":
+            return self._answer_sum(argument)
         if method == "register":
             self._sessions += 1
             return self._welcome.to_wire()
@@ -144,7 +180,6 @@ class _World:
         return next((message["sum"] for message in self.sent[-1][before:] if "sum" in message), {})
 
     def _make_move(self, move):
-        self.sent.append([])
         if move.restart:
             self._site.kill()
         self._interference = interference = (
@@ -209,11 +244,16 @@ class _World:
 
     def play(self):
         try:
+            for start in self._history.loadings:
+                self._loading = start
+                self._site.give(None)  # kills the worker as soon as it has loaded its task
+            self._loading = Loading()
             for move in self._history.moves:
                 self._make_move(move)
+                self.sent.append([])
         finally:
             self._site.kill()
-        return self.sent
+        return self.sent[:-1]
 
 
 def _read_file(path, *arguments, read=reading._read_file, **options):
@@ -245,4 +285,4 @@ def play(history, records):
             from tests.reference.scripts.threads import script_threads  # it imports PyTorch
 
             stack.enter_context(script_threads(SCRIPT, folder))
-        return _World(history, records, folder).play()
+        return World(history, records, folder).play()
