@@ -6,7 +6,7 @@ the site has approved (`fedcore.worker.extensions.SiteParts`).
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.process.log import log_event
 from fedcore.client.exit_status import ExitReason
@@ -30,6 +30,14 @@ if TYPE_CHECKING:
     from fedcore.protocol.sums import Addend, SumLayout, TotalRequest
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
+
+
+class HeartbeatProgress(NamedTuple):
+    """The fractions of a round's work that are done, and that are in a checkpoint."""
+
+    round: int
+    done: float
+    saved: float
 
 
 class Gate:
@@ -65,7 +73,7 @@ class Gate:
         """Return the threshold for a scaler or an imputer, given the options from `admit_job`."""
         return SumThreshold()
 
-    def compare_sum_layout(self, layout: SumLayout, position: int) -> None:
+    def admit_sum_layout(self, layout: SumLayout, position: int) -> None:
         """Admit the question for the task's sum across sites with this number, from 0."""
 
     def admit_sum(self, layout: SumLayout, values: Sequence[float], addend: Addend) -> Addend:  # noqa: ARG002 - for the subclass
@@ -124,9 +132,9 @@ class Gate:
             return hello.model_copy(update={"stalled": "its task made no progress for too long"})
         return hello
 
-    def clear_progress(self, done: float) -> float:
-        """Return the fraction of the work that a heartbeat reports."""
-        return done
+    def clear_progress(self, progress: HeartbeatProgress) -> HeartbeatProgress:
+        """Return the progress that a heartbeat reports."""
+        return progress
 
     def clear_report(self, order: Order, answer: Contribution) -> UpdateReport:  # noqa: ARG002 - for the subclass
         """Return the report to send. With secure aggregation, its metrics go under the masks."""

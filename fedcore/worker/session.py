@@ -59,6 +59,7 @@ from fedcore.protocol.sums import TotalReply, TotalRequest
 from fedcore.version import build_version
 from fedcore.worker.contract import find_breach
 from fedcore.worker.errors import ModelGoneError, SessionLostError
+from fedcore.worker.gate import HeartbeatProgress
 from fedcore.worker.retries import Retries
 
 if TYPE_CHECKING:
@@ -250,9 +251,10 @@ class Session:
         With ``wait``, return when the round is over or after a heartbeat interval.
         """
         wait_seconds = self._poll_seconds() if wait else 0.0
-        params = [round_number, self._gate.clear_progress(done), wait_seconds]
-        if saved:
-            params.append(self._gate.clear_progress(saved))
+        progress = self._gate.clear_progress(HeartbeatProgress(round_number, done, saved))
+        params = [round_number, progress.done, wait_seconds]
+        if progress.saved:
+            params.append(progress.saved)
         return self._call(HeartbeatReply, "fedcore.heartbeat", *params, wait_seconds=wait_seconds)
 
     def training(self) -> AbstractContextManager[None]:

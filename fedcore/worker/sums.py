@@ -86,7 +86,7 @@ class WorkerSums:
             layout = describe_sum(name, arrays)
             sizes = [total.layout.size for total in self._totals.values()]
             check_allowance([*sizes, layout.size], MAX_VALUES)
-            self._gate.compare_sum_layout(layout, position=len(sizes))
+            self._gate.admit_sum_layout(layout, position=len(sizes))
             self._totals[name] = total = self._fetch(layout, arrays)
             self._session.totals = dump_totals(self._totals.values())
             log_event("sum", name=name, workers=", ".join(total.workers))

@@ -35,6 +35,8 @@ class SiteTraffic:
     unmasked: int = 0
     answer_bytes: int = 0
     has_initial_weights: bool = False
+    announced_sums: set[str] = field(default_factory=set)
+    """The name and the shapes of each sum across sites that the site has asked for."""
     contributions: dict[str, bool] = field(default_factory=dict)
     """Whether the site's values were masked, for each sum across sites."""
     masked_metrics: set[str] = field(default_factory=set)
@@ -75,11 +77,19 @@ class SiteTraffic:
                     asked[slot] = line["kind"]
                 case "sent":
                     self._add_message(line, is_initial=asked.get(slot) == "init")
-                case "contributed":
-                    self.contributions[line["name"]] = line["masked"]
+                case "announced" | "contributed":
+                    self._add_total(line)
                 case "summed":
                     self._add_sum(line, is_answer=asked.get(slot) == "train")
         return self
+
+    def _add_total(self, line: Mapping[str, Any]) -> None:
+        """Note the name and the shapes of a sum across sites, or the site's part of it."""
+        if line["event"] == "announced":
+            shapes = ", ".join(map(str, line["shapes"]))
+            self.announced_sums.add(f"{line['name']} {shapes}")
+        else:
+            self.contributions[line["name"]] = line["masked"]
 
     def _add_sum(self, line: Mapping[str, Any], *, is_answer: bool) -> None:
         if "members" in line:

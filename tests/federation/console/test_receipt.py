@@ -56,6 +56,13 @@ def test_names_only_the_values_that_left_unmasked(site):
     assert rows(site)["Masked together with"].startswith("Nobody.")
 
 
+def test_names_a_sum_even_if_only_its_name_and_shape_have_left(site):
+    site.ask_with_code(masked=False, cohort=None)
+    site.log("joined", dataset="stays", disclosure="aggregate", columns=None)
+    site.log("announced", name="classes", shapes=[[4]])
+    assert "The name and shape of the total classes [4], unmasked." in rows(site)["What left"]
+
+
 def test_a_later_offer_does_not_change_the_receipt(site):
     site.ask()
     site.approve()

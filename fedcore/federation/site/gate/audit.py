@@ -53,10 +53,12 @@ AuditEvent: TypeAlias = (
     Literal[
         "joined",
         "registered",
+        "announced",
         "contributed",
         "summed",
         "left",
         "asked",
+        "progressed",
         "answered",
         "sent",
         "failed",

@@ -54,7 +54,7 @@ from fedcore.shipping.requirements import installed_versions
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.sums import SumThreshold, check_allowance
 from fedcore.worker import allowlist
-from fedcore.worker.gate import Gate
+from fedcore.worker.gate import Gate, HeartbeatProgress
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -109,6 +109,7 @@ class PolicyGate(Gate):
         self._has_run_task = False
         self._last_sum: object = None
         """The round, model and members of the sum of updates that was logged last."""
+        self._last_progress: HeartbeatProgress | None = None
         self._request = _AdmittedRequest(Ticket(0))
 
     # -- the job -----------------------------------------------------------------------------------
@@ -248,16 +249,18 @@ class PolicyGate(Gate):
             return SumThreshold()
         return find_sum_threshold(self._welcome, options)
 
-    def compare_sum_layout(self, layout: SumLayout, position: int) -> None:
-        """Count a failure if the task asks for another sum across sites than before its restart.
+    def admit_sum_layout(self, layout: SumLayout, position: int) -> None:
+        """Record the name and the shapes of a sum across sites, which leave unmasked.
 
-        ``position`` counts the task's calls of `fedcore.sum_across_sites`. The organizer sees the
-        name and the shapes of each sum, so a change could tell something about the records.
+        ``position`` counts the task's calls of `fedcore.sum_across_sites`. If the task asked for
+        another sum there before its restart, that could tell something about the records, so it
+        counts as a failure.
         """
         subject = f"sum {position} of {self._policy.approved.code_sha256}"
         self._count_failure_if_changed(
             subject, str(layout), "the name or shape of a sum has changed"
         )
+        self._log("announced", name=layout.name, shapes=[part.shape for part in layout.parts])
 
     def admit_sum(self, layout: SumLayout, values: Sequence[float], addend: Addend) -> Addend:
         """Refuse a sum that exceeds the approval, and charge any other durably.
@@ -290,7 +293,6 @@ class PolicyGate(Gate):
             self._log(
                 "contributed",
                 name=layout.name,
-                shapes=[part.shape for part in layout.parts],
                 values=values,
                 masked=self._protection.hides_metrics,
             )
@@ -710,12 +712,20 @@ class PolicyGate(Gate):
         )
         return hello
 
-    def clear_progress(self, done: float) -> float:
-        """Report the progress of a training in tenths, and no other progress.
+    def clear_progress(self, progress: HeartbeatProgress) -> HeartbeatProgress:
+        """Report the progress of a training in tenths, and no other progress. Record each change.
 
         The exact fraction would show the number of batches.
         """
-        return round(done, _FRACTION_DIGITS) if self._request.is_training else 0.0
+        if not self._request.is_training:
+            return progress._replace(done=0.0, saved=0.0)
+        done = round(progress.done, _FRACTION_DIGITS)
+        saved = round(progress.saved, _FRACTION_DIGITS)
+        rounded = progress._replace(done=done, saved=saved)
+        if (done or saved) and rounded != self._last_progress:
+            self._log("progressed", **rounded._asdict())
+            self._last_progress = rounded
+        return rounded
 
     def clear_report(self, order: Order, answer: Contribution) -> UpdateReport:
         """Return the allowlisted fields of a report, once the audit log has them on disk."""
