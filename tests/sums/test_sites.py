@@ -195,6 +195,16 @@ def test_the_trial_uses_the_sites_own_values_within_the_allowance(site, allowed,
     assert [problem in error.problem for error in errors] == ([True] if problem else [])
 
 
+@pytest.mark.slow
+def test_the_trial_stops_code_that_would_send_labels(site):
+    code = SUMMING_TASK.replace("[3, 4])", '{"porphyria": 1})')
+    offer = with_archive(site, pack_files({"task.py": code.encode()}))
+    site.offer(offer.model_copy(update={"study": StudySpec(sums=100)}))
+    review(site)
+    [error] = site.approve().trial.errors
+    assert "fixed list" in error.problem
+
+
 SCRIPT = """
 import sys, numpy as np, fedcore
 from sklearn.preprocessing import StandardScaler
