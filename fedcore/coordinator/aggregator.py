@@ -51,6 +51,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Upload
+    from fedcore.privacy.client_level.curator import Curator
     from fedcore.privacy.secure_aggregation.secure_sum import SecureSum
     from fedcore.spec import Spec
 
@@ -108,9 +109,8 @@ class Aggregator:
         Where to keep the sums that do not fit in memory.
     held : HeldSums, optional
         Where to keep the masked sum, in a job with secure aggregation.
-    begin_mean : callable, optional
-        Creates the accumulator of a round in place of the exact mean, see `Workspace`. The size
-        of its sums must not depend on the updates.
+    curator : Curator, optional
+        Adds the noise, in a job with client-level differential privacy.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class Aggregator:
         release: Callable[[Upload], None],
         spool_folder: Path,
         held: HeldSums | None = None,
-        begin_mean: Callable[..., Mean] | None = None,
+        curator: Curator | None = None,
     ) -> None:
         """Create the aggregator's thread, and a pool of "lanes": threads that share a reduction."""
         self._masking_encoding = spec.encoding
@@ -130,19 +130,22 @@ class Aggregator:
         self._versions = versions
         self._release = release
         self._held_sums = held
+        self._curator = curator
         # A pass over the model takes many temporary arrays, and is much slower on fresh pages.
         keep_freed_memory()
 
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="aggregator")
         lanes = min(os.cpu_count() or 1, _MAX_LANES)
         self._lanes = ThreadPoolExecutor(lanes, thread_name_prefix="lane")
-        has_custom_mean = begin_mean is not None
-        if spec.encoding is not None:
+        begin_mean: Callable[..., Mean] | None = None
+        if curator is not None:
+            begin_mean = curator.begin_mean
+        elif spec.encoding is not None:
             begin_mean = self._begin_masked_mean
         self._spool_folder = spool_folder
         self._stores: weakref.WeakSet[ArrayStore] = weakref.WeakSet()
         workspace = Workspace(lanes, self._start_all, begin_mean, self._create_store)
-        self._planner = ReplyPlanner(spec, workspace, has_custom_mean=has_custom_mean)
+        self._planner = ReplyPlanner(spec, workspace, has_custom_mean=curator is not None)
 
         self._stored: StoredVersion | None = None
         """The global model from which the open round has started."""
@@ -426,6 +429,9 @@ class Aggregator:
             else:
                 # Workers download deltas, so the model is rounded to what such a delta can carry.
                 checked = self._write_rounded(version, plan.base.layout, write_model, write)
+            # An algorithm can bypass the workspace's mean, which is the one that adds the noise.
+            if self._curator is not None:
+                self._curator.require_noise()
             aggregated_at = time.monotonic()
             return checked
 

@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Coroutine, Mapping
     from datetime import datetime
 
-    from fedcore.aggregation.exact_mean import Mean
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.metrics.counters import Counters
     from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
@@ -58,6 +57,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Spool, Upload
     from fedcore.engine.engine import Engine
+    from fedcore.privacy.client_level.curator import Curator
     from fedcore.runs.event_log import EventLog
 
 _MAX_MESSAGE_CHARS = 2000
@@ -93,7 +93,7 @@ class Runtime:
         masked sums.
     held : HeldSums, optional
         Where to keep masked sums, if updates are masked.
-    begin_mean : callable, optional
+    curator : Curator, optional
         See `Aggregator`.
     aggregator : callable, optional
         Creates the aggregator from the arguments of `Aggregator`.
@@ -115,7 +115,7 @@ class Runtime:
         attempt: int = 1,
         code: str | None = None,
         held: HeldSums | None = None,
-        begin_mean: Callable[..., Mean] | None = None,
+        curator: Curator | None = None,
         aggregator: Callable[..., Aggregator] = Aggregator,
         commit_end: Callable[[], asyncio.Future[None] | None] = lambda: None,
     ) -> None:
@@ -142,7 +142,7 @@ class Runtime:
         self.uploads = PendingUploads(spool)
         self.partial_uploads = PartialUploads(spool)
         self.aggregator = aggregator(
-            engine.spec, versions, self._release_upload, spool.folder, held, begin_mean
+            engine.spec, versions, self._release_upload, spool.folder, held, curator
         )
         self._calls: dict[int, asyncio.Future[msg.Reply]] = {}
         """The calls that wait for a reply from the engine, by ticket."""

@@ -340,7 +340,6 @@ class RunOpener:
         aggregator: Callable[..., Aggregator] = Aggregator,
     ) -> Runtime:
         """Create the runtime around an engine, with the spool and result writer of this run."""
-        begin_mean = None if curator is None else curator.begin_mean
         runtime = Runtime(
             engine,
             versions,
@@ -353,7 +352,7 @@ class RunOpener:
             attempt=self._options.attempt,
             code=self._input.code,
             held=sums,
-            begin_mean=begin_mean,
+            curator=curator,
             aggregator=aggregator,
             commit_end=self._storage.commit_end,
         )
