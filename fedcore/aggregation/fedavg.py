@@ -40,7 +40,7 @@ class WeightedMean:
 
     @property
     def option(self) -> Option:
-        """What the algorithm needs from a job, and what it rules out."""
+        """What the algorithm needs from a job, and what it rules out. No subclass inherits it."""
         return Option("aggregation.algorithm", (self.name,))
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
         Write,
     )
     from fedcore.aggregation.tensors.safetensors_header import Layout
-    from fedcore.protocol.capabilities import Option
 
 
 class Algorithm(Protocol):
@@ -25,10 +24,6 @@ class Algorithm(Protocol):
     @property
     def name(self) -> str:
         """Name in the job file."""
-
-    @property
-    def option(self) -> Option:
-        """What the algorithm needs from a job, and what it rules out."""
 
     @property
     def keeps_updates(self) -> bool:

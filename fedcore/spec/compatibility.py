@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, get_args
 
 from pydantic.alias_generators import to_snake
 
-from fedcore.aggregation.algorithms import ALGORITHMS
+from fedcore.aggregation.algorithms import ALGORITHMS, option_of
 from fedcore.protocol import conflicts
 from fedcore.protocol.conflicts import SECURE_AGGREGATION, find_conflict, find_conflicts
 from fedcore.spec.rules import rule
@@ -31,7 +31,7 @@ SECURE_CEL = f"(has({_MODE}) ? {_MODE} == 'required' : size(self.workers.sites) 
 JOB_OPTIONS = (
     SECURE_AGGREGATION,
     conflicts.SIMULATION,
-    *(algorithm.option for algorithm in ALGORITHMS.values()),
+    *map(option_of, ALGORITHMS.values()),
     conflicts.OTHER_ALGORITHM,
     conflicts.SERVER_OPTIMIZER,
     conflicts.CLIP_NORM,
