@@ -213,7 +213,10 @@ class _Round:
         if event.round_trip_s is not None:
             self.round_trips.append((event.round_trip_s, event.worker))
         if event.train_s is not None:
-            self.longest_train_s = max(self.longest_train_s or 0.0, event.train_s)
+            # A training may have begun before a restarted coordinator opened the round again.
+            open_seconds = (event.time - self.opened_at).total_seconds() - self.skipped_s
+            train_seconds = min(event.train_s, open_seconds)
+            self.longest_train_s = max(self.longest_train_s or 0.0, train_seconds)
 
     def add_bytes(self, sent: int | None, received: int | None) -> None:
         """Add transferred bytes. The totals are None until they are known."""

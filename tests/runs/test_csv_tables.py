@@ -129,3 +129,15 @@ def test_columns_add_up_to_the_updates_whatever_happens(run, request):
 )
 def test_quantile(ordered, share, expected):
     assert quantile(ordered, share) == expected
+
+
+def test_training_from_before_a_round_was_reopened_is_not_taken_from_its_overhead():
+    events = [
+        make_event("round_opened", 0, round=1),
+        make_event("round_opened", 60, round=1, resume=1),
+        make_event("update", 62, round=1, resume=1, result="accepted", train_s=50.0),
+        make_event("round_closed", 62, round=1, resume=1, outcome="full"),
+        make_event("round_opened", 63, round=2, resume=1),
+        make_event("run_finished", 64, resume=1),
+    ]
+    assert rows_of(events, "rounds")[0]["overhead_s"] == 1.0
