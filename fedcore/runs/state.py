@@ -7,6 +7,7 @@ rollback or a continuation has changed. Rows per round and per worker are not pa
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -132,10 +133,6 @@ class RunState:
     claimed_epsilons: dict[str, float] = field(default_factory=dict)
     """The largest epsilon that each worker's script has claimed, by `display_name`. No rollback
     undoes it."""
-    updates: dict[str, int] = field(
-        default_factory=lambda: dict.fromkeys(_RESULT_NAMES.values(), 0)
-    )
-    """Number of updates by their result."""
     attempts: dict[str, int] = field(default_factory=dict)
     """Highest attempt of each worker."""
     worker_restarts: int = 0
@@ -193,6 +190,10 @@ class RunState:
     _opened: RoundOpened | None = None
     _accepted_workers: set[str] = field(default_factory=set)
     """Workers with an accepted update in the latest round."""
+    _updates_by_round: dict[int, Counter[str]] = field(default_factory=dict)
+    """What each round has collected since it was last opened, by result."""
+    _turned_away: Counter[str] = field(default_factory=Counter)
+    """Number of uploads that were late, duplicates or rejected."""
 
     @classmethod
     def of(cls, events: Iterable[Event]) -> RunState:
@@ -229,6 +230,12 @@ class RunState:
         replicas = 0 if self.size is None else self.size.workers
         declared = {worker_name(index) for index in range(replicas)}
         return self._continued_worker_starts + len(self._stopped_workers & declared)
+
+    @property
+    def updates(self) -> dict[str, int]:
+        """Number of updates by their result. A round that was repeated counts once."""
+        counts = sum(self._updates_by_round.values(), self._turned_away)
+        return dict.fromkeys(_RESULT_NAMES.values(), 0) | counts
 
     @property
     def without_results(self) -> set[str]:
@@ -461,14 +468,18 @@ class RunState:
             self.with_quorum[before.round] = len(self._accepted_workers) >= before.required
             self.contributors |= self._accepted_workers
         self._opened = event
+        # After a restart or a continuation, the open round collects its updates again.
         self._accepted_workers = set()
+        self._updates_by_round[event.round] = Counter()
         self.traffic.add(event)
 
     def _receive_update(self, event: UpdateReceived) -> None:
-        self.updates[_RESULT_NAMES[event.result]] += 1
         is_for_open_round = self._opened is not None and event.round == self._opened.round
-        if event.result is Result.ACCEPTED and is_for_open_round:
+        if event.result is not Result.ACCEPTED:
+            self._turned_away[_RESULT_NAMES[event.result]] += 1
+        elif is_for_open_round:
             self._accepted_workers.add(event.worker)
+            self._updates_by_round[event.round]["accepted"] = len(self._accepted_workers)
 
     def _close_round(self, event: RoundClosed) -> None:
         """Record the end of a round. Only a round that was not aborted counts as completed."""
@@ -478,11 +489,16 @@ class RunState:
         self.epsilon = event.epsilon
         self.noise_multiplier = event.noise_multiplier
         self.workers_with_state = event.workers_with_state or 0
-        # Simulated clients have no events of their own.
-        self._count_updates("rejected", event.clients_rejected)
-        self._count_updates("empty", event.clients_empty)
-        self._count_updates("budget_spent", event.clients_spent)
-        if event.outcome is Outcome.ABORTED:
+        # The count of an aborted masked round includes members that have only finished training.
+        is_aborted = event.outcome is Outcome.ABORTED
+        self._updates_by_round[event.round] = Counter(
+            accepted=len(self._accepted_workers) if is_aborted else event.accepted,
+            # Simulated clients have no events of their own.
+            rejected=event.clients_rejected or 0,
+            empty=event.clients_empty or 0,
+            budget_spent=event.clients_spent or 0,
+        )
+        if is_aborted:
             return
 
         self.balancing_saves_s += event.balancing_saves_s or 0.0
@@ -502,10 +518,6 @@ class RunState:
             # no longer a candidate for the best model.
             self._keep_selectable(self.selectable.keys() - {self.evaluated.version})
 
-    def _count_updates(self, result: str, number: int | None) -> None:
-        if number:
-            self.updates[result] = self.updates.get(result, 0) + number
-
     def _roll_back(self, event: RolledBack) -> None:
         """Forget the rounds and evaluations after the version that the run has returned to."""
         self.rollbacks.append(event)
@@ -517,6 +529,9 @@ class RunState:
         newest = -1 if event.version is None else event.version
         self.with_quorum = {
             number: is_met for number, is_met in self.with_quorum.items() if number <= newest
+        }
+        self._updates_by_round = {
+            number: counts for number, counts in self._updates_by_round.items() if number <= newest
         }
         self.evaluations = [
             evaluation for evaluation in self.evaluations if evaluation.version <= newest

@@ -16,6 +16,7 @@ from safetensors.numpy import save_file
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.noise import rounded_gaussian
 from tests.reference import model
+from tests.reference.counts import check_counts
 from tests.reference.harness import noise_source, run_job, sampling_key
 from tests.reference.jobs import draw, required_updates
 from tests.reference.task import AwkwardTask, make_weights
@@ -130,6 +131,7 @@ def check(scenario):
             event["accepted"] if job.client_private else expected.rounds[number].samples
         )
     check_metrics(scenario, job, record, closed, expected)
+    check_counts(scenario, job, record, timing, expected)
     if not job.simulated:  # there the summary lists processes
         absent = set(range(job.clients)).difference(*(expected.rounds[n].counted for n in closed))
         names = [f"{'site' if index < job.sites else 'worker'}-{index}" for index in sorted(absent)]

@@ -138,6 +138,10 @@ class Record:
     """The members of each secure sum, by round."""
     ledger: list = field(default_factory=list)
     """The coordinator's charges, with client-level privacy."""
+    worker_restarts: int = 0
+    coordinator_restarts: int = 0
+    uploaded_bytes: int = 0
+    """What the coordinator has read of all uploads."""
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
@@ -356,6 +360,7 @@ class WorkerProcess:
                 if incoming.offset is not None:
                     raise TransientError(incoming.reply.reason, answered=True)
                 return incoming.status, incoming.reply
+            self.record.uploaded_bytes += stop - part.start
             try:
                 incoming.write(memoryview(bytes(body[part.start : stop])))
             except BodyRefusedError:
@@ -581,6 +586,7 @@ class Cluster:
             finally:
                 server.kill()
             await asyncio.sleep(1)
+            server.record.coordinator_restarts += 1
 
     async def _supervise(self, index):
         for _ in range(9):
@@ -591,6 +597,7 @@ class Cluster:
                 return
             # A site has no attempts, so its last process must count as lost.
             await asyncio.sleep(16 if options.site else 0.7)
+            self.coordinator.record.worker_restarts += 1
 
     def _worker_options(self, index, attempt):
         spec = self._scenario.spec

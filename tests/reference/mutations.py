@@ -69,6 +69,12 @@ MUTATIONS = {
         "                participant.waited_for = participant.sent_at is not None\n"
         "        usable = self._count_usable()\n        if usable >= state.required:\n",
     ),
+    "the summary counts an update again when its round is repeated": (
+        "runs/state.py",
+        "        self._updates_by_round[event.round] = Counter()\n",
+        "        self._turned_away += self._updates_by_round.get(event.round, Counter())\n"
+        "        self._updates_by_round[event.round] = Counter()\n",
+    ),
 }
 """For each bug: the file, the correct text, and its replacement."""
 STORED_JOBS = "regressions.REVEALING"

@@ -150,3 +150,25 @@ def test_workers_that_could_not_finish_are_named_with_the_reason(two_rounds):
     assert describe_caveats(RunSummary.from_json(summary)) == [
         "worker-1 (OSError at task.py:9) could not finish with the final model"
     ]
+
+
+def test_an_update_counts_once_unless_a_rollback_has_undone_it(tmp_path):
+    def update(number):
+        return make_event("update", round=number, worker="worker-0", result="accepted")
+
+    events = [
+        make_event("round_opened", round=1),
+        update(1),
+        make_event("round_opened", round=1),
+        update(1),
+        make_event("round_closed", round=1, outcome="aborted", accepted=1, clients_empty=3),
+        make_event("round_opened", round=1),
+        update(1),
+        make_event("round_closed", round=1, outcome="full", accepted=1, clients_empty=3),
+        make_event("round_opened", round=2),
+        update(2),
+    ]
+    counts = {"accepted": 2, "late": 0, "duplicate": 0, "rejected": 0, "empty": 3}
+    assert summarize(events, run_dir=tmp_path).updates == counts
+    events.append(make_event("rolled_back", version=1))
+    assert summarize(events, run_dir=tmp_path).updates == counts | {"accepted": 1}
