@@ -25,6 +25,8 @@ from fedcore.reporting.write_report import INSTALL_HINT, can_draw
 from fedcore.supervision.signals import interruptible
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from fedcore._util.process.launcher import Launcher
     from fedcore.jobs.local.plan import RunOptions
     from fedcore.runs.summary import RunSummary
@@ -40,11 +42,13 @@ def run_here(
     view_options: ViewOptions,
     *,
     as_json: bool = False,
+    check_result: Callable[[Path], None] = lambda _run_dir: None,
 ) -> int:
     """Run a job and return the exit code.
 
     ``path`` is a job file or its folder; by default the current folder, or else the demo.
     ``job_dir`` is the folder of the task's code, if that is not the job file's.
+    ``check_result`` is called with the run directory, after the result has been printed.
     """
     if ANSWER_VARIABLE in os.environ:  # nobody is looking
         view_options = ViewOptions(quiet=True)
@@ -70,7 +74,9 @@ def run_here(
         answer_starter(message=error.message, problems=list(map(asdict, error.problems)))
         raise
     job = LocalJob(run_dir, messenger)
-    return print_end(job, summary, *next_commands, as_json=as_json)
+    exit_code = print_end(job, summary, *next_commands, as_json=as_json)
+    check_result(run_dir)
+    return exit_code
 
 
 def _choose_demo(view_options: ViewOptions) -> Path:

@@ -89,6 +89,7 @@ class WorkerOptions(_Safeguards):
             "site_key",
             "coordinator_key",
             "finish_only",
+            "must_read_data",
         }
     )
 
@@ -131,6 +132,8 @@ class WorkerOptions(_Safeguards):
     read and modify them."""
     data_dir: Path | None = None
     """Directory with the dataset, passed to the task."""
+    must_read_data: bool = False
+    """For fedcore evaluate: refuse a task that evaluates without asking for that directory."""
     state_dir: Path | None = None
     """Directory that preserves the task's state across restarts, in a subfolder named after the
     worker. Use one per job. Without it, the state is lost when the process exits.

@@ -157,6 +157,8 @@ class TaskRunner:
         with self._user_code(CREATING_TASK), creating_task(context), seeding:
             self._task = create_task(context)
             profile = read_profile(self._task, trains=self._trains)
+        self._context = cast("_Context", context)
+        self._must_read_data = options.must_read_data
         self._methods = profile.methods
         self._relays_weights = profile.relays_weights
         self._model_buffer_file = state_dir / ".fedcore" / "model-buffer"
@@ -537,6 +539,12 @@ class TaskRunner:
         began = time.monotonic()
         evaluated = self._evaluate(model_tensors(file.tensors()), order, order.round)
         seconds = time.monotonic() - began
+        # Only now is it certain, because a task may load its data as late as this.
+        if self._must_read_data and not self._context.has_shown_data_dir:
+            raise WorkerExitError.invalid(
+                "the task never reads context.data_dir, so it has not evaluated what --data "
+                "names; load the data from that path"
+            )
         return _report(order, evaluated, samples=self.abilities.samples, seconds=seconds)
 
     def _evaluate(self, weights: Weights, order: Order, version: int) -> ClientMetrics:
@@ -699,15 +707,19 @@ def _report(order: Order, evaluated: ClientMetrics | None, **fields: Any) -> Upd
 
 
 class _Context(Context):
-    """A context that creates ``state_dir`` on first access.
+    """A context that creates ``state_dir`` on first access, and notes an access to ``data_dir``.
 
-    Most tasks never use it, and a process may simulate thousands of clients.
+    Most tasks never use their folder, and a process may simulate thousands of clients.
     """
+
+    has_shown_data_dir = False
 
     def __getattribute__(self, name: str) -> Any:
         value = super().__getattribute__(name)
         if name == "state_dir":
             value.mkdir(mode=0o700, parents=True, exist_ok=True)
+        elif name == "data_dir":
+            object.__setattr__(self, "has_shown_data_dir", True)  # the dataclass is frozen
         return value
 
 

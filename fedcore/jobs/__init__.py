@@ -11,4 +11,5 @@ These work on top of them:
 - `follow`: the live view and the final message of a job
 - `python_api`: ``fedcore.run``, for notebooks and scripts
 - `evaluation_project`: the job that evaluates the model of a finished one
+- `evaluation_data`: whether that job has used the data that it was given
 """

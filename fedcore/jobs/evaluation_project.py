@@ -55,10 +55,11 @@ _INHERITED: dict[str, Any] = {
 
 
 class EvaluationProject(NamedTuple):
-    """A job file, and the folder with its code."""
+    """A job file, the folder with its code, and the directory of the run that it evaluates."""
 
     file: Path
     code: Path
+    trained_run: Path
 
 
 @contextmanager
@@ -114,7 +115,7 @@ def evaluation_project(
             shutil.copyfile(model, folder / MODEL)
             code = folder
         (folder / JOB).write_text(dump_yaml(data), "utf-8")
-        yield EvaluationProject(folder / JOB, code)
+        yield EvaluationProject(folder / JOB, code, run_dir)
 
 
 def allows_calibration_plot(study: StudySpec) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -109,14 +110,25 @@ def _evaluate_here(
     launcher = start_launcher()
 
     from fedcore.cli.run import run_here
+    from fedcore.jobs.evaluation_data import provide_data, warn_of_known_result
     from fedcore.jobs.evaluation_project import evaluation_project
     from fedcore.jobs.local.plan import RunOptions
     from fedcore.jobs.messenger import TerminalMessenger
     from fedcore.reporting.views.choose_view import ViewOptions
 
-    os.environ["FEDCORE_DATA"] = str(data.absolute())
-    with evaluation_project(finished, project, TerminalMessenger(), best=best) as (file, code):
-        return run_here(file, code, RunOptions(overrides, run_dir), launcher, ViewOptions())
+    messenger = TerminalMessenger()
+    with evaluation_project(finished, project, messenger, best=best) as evaluation:
+        os.environ.update(provide_data(data, evaluation, overrides))
+        return run_here(
+            evaluation.file,
+            evaluation.code,
+            RunOptions(overrides, run_dir),
+            launcher,
+            ViewOptions(),
+            check_result=partial(
+                warn_of_known_result, evaluation.trained_run, messenger=messenger, best=best
+            ),
+        )
 
 
 def _evaluate_at_sites(
@@ -144,9 +156,10 @@ def _evaluate_at_sites(
         is_elsewhere = context.obj["on"] == "kubernetes" or context.obj["hub_dir"]
         if is_elsewhere and not is_run_location(finished):
             finished = str(backend.find(finished).files())
-        with evaluation_project(finished, project, messenger, best=best, sites=sites) as (file, _):
+        with evaluation_project(finished, project, messenger, best=best, sites=sites) as evaluation:
             has_name = "metadata.name" in dict(overrides)
-            job = backend.submit(RunRequest(file, overrides, sites, may_rename=not has_name))
+            request = RunRequest(evaluation.file, overrides, sites, may_rename=not has_name)
+            job = backend.submit(request)
         if detach:
             return print_detached(job)
         return watch_job(job, ViewOptions())

@@ -26,7 +26,12 @@ if TYPE_CHECKING:
 
 ANSWER_VARIABLE = "FEDCORE_ANSWER_FILE"
 """Is set for a run in the background. It names the file in which the run says how it has begun."""
-_SAVED_VARIABLES = ("FEDCORE_DATA", "FEDCORE_SCRIPT_PROCESSES", "PYTHONPATH")
+_SAVED_VARIABLES = (
+    "FEDCORE_DATA",
+    "FEDCORE_MUST_READ_DATA",
+    "FEDCORE_SCRIPT_PROCESSES",
+    "PYTHONPATH",
+)
 _LOOK_SECONDS = 0.05
 
 
