@@ -184,8 +184,9 @@ crd: $(VENV)/.base ## Generate the CRDs and docs/reference/job.md from the model
 cli: $(VENV)/.base ## Generate docs/reference/cli.md from the help texts
 	$(BIN)/python docs/site/cli_page.py > docs/reference/cli.md
 
-golden: $(VENV)/.dev ## Record the messages and results that guard the protocols of the analyses
+golden: $(VENV)/.dev ## Record the messages and results that guard the wire protocol and those of the analyses
 	PYTHONPATH=tests $(BIN)/python -m tests.analyses.golden
+	PYTHONPATH=tests $(BIN)/python -m tests.protocol.exchanges $(if $(SAME_MEANING),--same-meaning)
 
 events: $(VENV)/.base ## Generate docs/reference/events.md from the event classes
 	$(BIN)/python docs/site/events_page.py > docs/reference/events.md

@@ -20,7 +20,7 @@ import safetensors.numpy
 from bench.harness.echo import SAMPLES, random_model
 from fedcore.protocol.auth.tokens import make_token, read_key
 from fedcore.protocol.errors import RpcFaultError
-from fedcore.protocol.messages import REPORT_HEADER, RPC_PATH, UpdateReport, uploads_path
+from fedcore.protocol.messages import PROTOCOL, REPORT_HEADER, RPC_PATH, UpdateReport, uploads_path
 from fedcore.protocol.xmlrpc import encode_call, parse_response
 from tests.support.links import PIECE
 
@@ -109,7 +109,7 @@ async def simulate_worker(
     async with gate:
         await connection.open()
     hello = {
-        "protocol": "1",
+        "protocol": PROTOCOL,
         "name": f"worker-{index}",
         "index": index,
         "attempt": 1,

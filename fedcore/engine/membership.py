@@ -199,7 +199,8 @@ class Members:
         if hello.protocol != PROTOCOL:
             return Fault(
                 FaultCode.BAD_REQUEST,
-                f'unsupported protocol version "{hello.protocol}" (supported: "{PROTOCOL}")',
+                f'unsupported protocol version "{hello.protocol}" (supported: "{PROTOCOL}"); '
+                "upgrade the side that is older",
             )
         index = self.find_index(hello)
         if isinstance(index, Fault):

@@ -1,4 +1,4 @@
-"""The messages of protocol version 1 as typed models, shared by coordinator and worker.
+"""The messages of the wire protocol as typed models, shared by coordinator and worker.
 
 ``message.to_wire()`` returns the XML-RPC struct, ``Message.model_validate(struct)`` parses it.
 Integers of XML-RPC have 32 bits, so larger ones are sent as decimal strings, which the models
@@ -34,7 +34,9 @@ from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning, Rejection
 if TYPE_CHECKING:
     import builtins
 
-PROTOCOL = "1"
+PROTOCOL = "2"
+"""Raise it whenever a message changes its meaning, also in examples/ruby. The stored exchanges in
+tests/protocol/exchanges fail until then."""
 RPC_PATH = "/RPC2"
 HUB_PATH = "/site"
 """Path of a hub's calls, relative to its URL (`fedcore.federation.offers`). Behind a gateway, a

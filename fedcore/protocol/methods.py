@@ -1,4 +1,4 @@
-"""The XML-RPC methods of protocol version 1: their signatures, and their names in metrics."""
+"""The XML-RPC methods of the wire protocol: their signatures, and their names in metrics."""
 
 from __future__ import annotations
 

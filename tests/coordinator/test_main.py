@@ -329,7 +329,7 @@ def test_a_refused_worker_of_another_build_is_told_both_versions(tmp_path):
     coordinator = start_coordinator(tmp_path, job())
     try:
         with pytest.raises(xmlrpc.client.Fault, match="unsupported protocol") as refused:
-            Worker(coordinator, 0).register(protocol="2", client="fedcore/9.0")
+            Worker(coordinator, 0).register(protocol="1", client="fedcore/9.0")
     finally:
         stop_coordinator(coordinator)
     assert (

@@ -17,7 +17,7 @@ from fedcore.engine.saved_state import EngineState
 from fedcore.engine.startup import MIN_START_WAIT_SECONDS
 from fedcore.protocol.cohort import SUM_FORMAT
 from fedcore.protocol.events import Event
-from fedcore.protocol.messages import Hello, OrderKind, UpdateReport
+from fedcore.protocol.messages import PROTOCOL, Hello, OrderKind, UpdateReport
 from fedcore.spec import Spec
 
 if TYPE_CHECKING:
@@ -127,7 +127,7 @@ class Bottle:
     ):
         session = session or f"s{index}.{attempt}"
         hello = Hello(
-            protocol="1",
+            protocol=PROTOCOL,
             name=name or f"worker-{index}",
             index=index,
             attempt=attempt,

@@ -8,7 +8,7 @@ from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.saved_state import EngineState
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.fingerprints import named_hash
-from fedcore.protocol.messages import FaultCode, Hello, OrderKind, UpdateReport
+from fedcore.protocol.messages import PROTOCOL, FaultCode, Hello, OrderKind, UpdateReport
 from fedcore.protocol.reasons import EndReason, Phase, Rejection
 
 NO_INTERVAL = {"intervals": {"accuracy": "mean of sites"}}
@@ -689,7 +689,7 @@ def test_labels_are_compared_only_between_workers_that_have_them(bottle):
 
 def arrive(job, name, *, attempt=1, index=None, session=None, fingerprint=""):
     hello = Hello(
-        protocol="1",
+        protocol=PROTOCOL,
         name=name,
         index=index,
         attempt=attempt,

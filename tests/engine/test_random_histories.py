@@ -31,7 +31,7 @@ from fedcore.protocol.events import (
     RoundOpened,
     SpecChanged,
 )
-from fedcore.protocol.messages import Hello, OrderKind, UpdateReport, Welcome
+from fedcore.protocol.messages import PROTOCOL, Hello, OrderKind, UpdateReport, Welcome
 from fedcore.protocol.reasons import EXIT_CODE, EndReason, Phase, Rejection
 from fedcore.spec import Spec
 
@@ -267,7 +267,7 @@ class Rounds(RuleBasedStateMachine):
     )
     def register(self, index, attempt, process, kinds, samples):
         hello = Hello(
-            protocol="1",
+            protocol=PROTOCOL,
             name=f"w{index}",
             partial_work=index != 0,
             index=index,

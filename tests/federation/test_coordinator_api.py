@@ -27,7 +27,7 @@ from fedcore.federation.site.gate.audit import read_audit
 from fedcore.federation.site.gate.hub_watcher import HubWatcher
 from fedcore.federation.site.policy import HubAddress
 from fedcore.protocol.auth.keys import coordinator_key, prove, public_text
-from fedcore.protocol.messages import FaultCode
+from fedcore.protocol.messages import PROTOCOL, FaultCode
 from fedcore.shipping.archive import read_archive
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
@@ -82,7 +82,7 @@ class CallingSite:
         If it ``leaves``, it asks for the final model, but is gone before that is handed out.
         """
         hello = {
-            "protocol": "1",
+            "protocol": PROTOCOL,
             "name": "worker-0",
             "instance": "i",
             "samples": 9,
@@ -375,7 +375,7 @@ def test_a_site_learns_that_another_process_uses_its_key(serve, tmp_path, monkey
         watcher = HubWatcher(hub, tmp_path / "clinic.key", lambda: None)
         offer = Offer.model_construct(uid="uid", coordinator_key=HUB)
         watcher._fetch_offers = lambda **_: (offer,)
-        hello = {"protocol": "1", "name": "worker-0", "samples": 9, "tasks": ["init", "train"]}
+        hello = {"protocol": PROTOCOL, "name": "worker-0", "samples": 9, "tasks": ["init", "train"]}
         clinic.worker_rpc.register(hello | {"instance": "i", "token": clinic.token(1)})
         watcher.poll()
         assert watcher.answer[0][0].contested == 0
@@ -393,7 +393,7 @@ def test_a_suspended_site_loses_the_connections_of_its_workers(serve, tmp_path):
         nonce = bank.rpc.challenge("why")["nonce"]
         token = prove(coordinator_key("bank"), "bank", 1, 1, nonce, HUB)
         hello = {
-            "protocol": "1",
+            "protocol": PROTOCOL,
             "name": "worker-1",
             "instance": "i",
             "samples": 9,

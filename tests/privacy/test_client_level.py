@@ -32,7 +32,7 @@ from fedcore.privacy.client_level.curator import Curator
 from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise
-from fedcore.protocol.messages import Hello, UpdateReport
+from fedcore.protocol.messages import PROTOCOL, Hello, UpdateReport
 from fedcore.spec import Spec
 from fedcore.worker.trial import try_task
 from tests.reference import harness
@@ -251,7 +251,9 @@ def test_a_sum_that_was_ordered_before_a_restart_does_not_count(tmp_path):
     engine.start(0.0)
     engine.handle(
         msg.RegisterWorker(
-            1, Hello(protocol="1", name="worker-0", index=0, instance="a", samples=5), "session"
+            1,
+            Hello(protocol=PROTOCOL, name="worker-0", index=0, instance="a", samples=5),
+            "session",
         ),
         0.0,
     )

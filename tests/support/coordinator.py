@@ -23,6 +23,7 @@ import numpy as np
 import psutil
 
 from fedcore.protocol.auth.tokens import make_token
+from fedcore.protocol.messages import PROTOCOL
 from support import warm
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
@@ -150,7 +151,7 @@ class Worker:
 
     def register(self, **more):
         hello = {
-            "protocol": "1",
+            "protocol": PROTOCOL,
             "name": f"worker-{self.index}",
             "index": self.index,
             "attempt": 1,

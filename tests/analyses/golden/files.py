@@ -66,7 +66,7 @@ def _transcribe_all(analysis):
 def _require_unchanged(analysis, golden, transcripts):
     for case, recorded in golden.items():
         place = f"{analysis} / {case}"
-        difference = next(_find_differences(place, recorded, transcripts.get(case, {})), None)
+        difference = next(find_differences(place, recorded, transcripts.get(case, {})), None)
         if difference is not None:
             raise ProtocolChangedError(
                 f"{difference}. If that is intended, raise the protocol of {analysis} in "
@@ -74,17 +74,17 @@ def _require_unchanged(analysis, golden, transcripts):
             )
 
 
-def _find_differences(place, recorded, current):
+def find_differences(place, recorded, current):
     """Yield where two JSON values differ."""
     match recorded, current:
         case dict(), dict():
             for key in recorded | current:
-                yield from _find_differences(
+                yield from find_differences(
                     f"{place} / {key}", recorded.get(key, "absent"), current.get(key, "absent")
                 )
         case list(), list() if len(recorded) == len(current):
             for old, new in zip(recorded, current, strict=True):
-                yield from _find_differences(place, old, new)
+                yield from find_differences(place, old, new)
         case _ if not _is_same(recorded, current):
             yield f"{place} was {recorded}, and is now {current}"
 

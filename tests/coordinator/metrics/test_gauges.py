@@ -23,7 +23,7 @@ from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.state import GlobalModel
 from fedcore.privacy.rounds import PrivateRounds
 from fedcore.protocol.causes import Departure
-from fedcore.protocol.messages import Hello, OrderKind
+from fedcore.protocol.messages import PROTOCOL, Hello, OrderKind
 from fedcore.protocol.reasons import EXIT_CODE, EndReason
 from fedcore.protocol.run_files import EVENTS, SUMMARY
 from fedcore.runs.event_log import EventLog
@@ -56,7 +56,7 @@ class Job:
         kinds = frozenset({OrderKind.TRAIN, OrderKind.INIT} if samples else {OrderKind.EVALUATE})
         sizes = {"samples": samples, "eval_samples": 0 if samples else 10}
         hello = Hello(
-            protocol="1",
+            protocol=PROTOCOL,
             name=name,
             index=index,
             attempt=attempt,

@@ -13,7 +13,7 @@ from fedcore.coordinator.assembly import build_engine
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.federation.site.policy import WorkLimits
 from fedcore.privacy.ledger import read_ledger
-from fedcore.protocol.messages import Hello
+from fedcore.protocol.messages import PROTOCOL, Hello
 from fedcore.protocol.seeds import task_seed
 from fedcore.simulation.assignment import sample_clients
 from fedcore.spec import Spec
@@ -223,7 +223,7 @@ def test_steps_with_epochs_are_refused():
 def test_a_worker_that_does_not_know_steps_is_refused():
     engine = build_engine(make_spec(workload={"steps": 5}), "run", 0.0)
     engine.start(0.0)
-    hello = Hello(protocol="1", name="ruby", index=0, instance="a", samples=5)
+    hello = Hello(protocol=PROTOCOL, name="ruby", index=0, instance="a", samples=5)
     [answer] = engine.handle(msg.RegisterWorker(1, hello, "session"), 0.0)
     assert "would ignore workload.steps" in answer.reply.message
 
