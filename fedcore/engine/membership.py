@@ -66,6 +66,8 @@ class Worker:
     samples_unknown: bool = False
     eval_samples_unknown: bool = False
     partial_work: bool = False
+    client: str = ""
+    """Its software and version."""
 
     @property
     def preparing(self) -> bool:
@@ -253,6 +255,7 @@ class Members:
             samples_unknown=hello.samples_unknown,
             eval_samples_unknown=hello.eval_samples_unknown,
             partial_work=hello.partial_work,
+            client=hello.client,
         )
 
     def _registration_kind(self, hello: Hello, index: int) -> str:

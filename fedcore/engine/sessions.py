@@ -191,7 +191,11 @@ class Sessions:
             self._state.patience.note_live(worker)
         self._state.record(
             WorkerRegistered(
-                worker=worker.name, attempt=worker.attempt, kind=kind, samples=worker.samples
+                worker=worker.name,
+                attempt=worker.attempt,
+                kind=kind,
+                samples=worker.samples,
+                client=worker.client,
             )
         )
 

@@ -244,6 +244,8 @@ class WorkerRegistered(Event):
     after silence."""
     samples: int = 0
     """Size of its dataset."""
+    client: str = ""
+    """Its software and version, as it has stated them, such as ``fedcore/0.1.0+h3f9c2a71d4``."""
 
 
 class WorkerLost(Event):

@@ -135,6 +135,8 @@ class RunState:
     undoes it."""
     attempts: dict[str, int] = field(default_factory=dict)
     """Highest attempt of each worker."""
+    workers_by_version: dict[str, set[str]] = field(default_factory=dict)
+    """The workers that have registered with each version of their software."""
     worker_restarts: int = 0
     """Restarts of workers. The first start after a continuation does not count."""
     coordinator_restarts: int = 0
@@ -440,6 +442,8 @@ class RunState:
 
     def _register_worker(self, event: WorkerRegistered) -> None:
         self.attempts[event.worker] = max(self.attempts.get(event.worker, 1), event.attempt)
+        if event.client:
+            self.workers_by_version.setdefault(event.client, set()).add(event.worker)
         # An evaluator has no training samples.
         if event.samples or not self.evaluators:
             self.trainers[event.worker] = None

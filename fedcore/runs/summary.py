@@ -179,6 +179,8 @@ class RunSummary(_SummaryModel):
     goodput: float | None = None
     balancing_saves_percent: int | None = None
     workers_full_work: dict[str, FullWork] = {}
+    worker_versions: dict[str, list[str]] = {}
+    """The workers that have run each version of their software."""
     workers_left_out: list[str] = []
     workers_unfinished: dict[str, str] = {}
     warnings: dict[ModelWarning, list[str]] = {}
@@ -462,6 +464,11 @@ def _add_workers(summary: RunSummary, state: RunState) -> None:
     summary.workers_unfinished = {
         state.display_name(worker): reason for worker, reason in state.unfinished.items()
     }
+    if state.workers_by_version:
+        summary.worker_versions = {
+            version: sorted({state.display_name(worker) for worker in workers})
+            for version, workers in state.workers_by_version.items()
+        }
     if state.replaced_buffers:
         summary.replaced_buffers = sorted(state.replaced_buffers)
     if state.warned:

@@ -786,7 +786,7 @@ def test_worker_that_still_loads_its_data_has_a_slot_and_takes_no_part(bottle):
     assert not job.events("worker_registered")
     job.register(0, samples=100, instance="i")
     assert job.events("worker_registered") == [
-        {"worker": "worker-0", "attempt": 1, "kind": "new", "samples": 100}
+        {"worker": "worker-0", "attempt": 1, "kind": "new", "samples": 100, "client": ""}
     ]
     assert job.task(0).kind is OrderKind.INIT
 

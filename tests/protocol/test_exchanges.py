@@ -7,9 +7,12 @@ import pytest
 
 from fedcore.protocol import messages
 from fedcore.protocol.weighting import UpdateWeighting
+from fedcore.version import build_version
 from tests.analyses.golden.files import ProtocolChangedError
 from tests.protocol.exchanges import files
 from tests.protocol.exchanges.transcript import JOBS
+from tests.reference.compare import run
+from tests.reference.jobs import BASE, Faults, Scenario
 
 REPOSITORY = Path(__file__).parents[2]
 
@@ -38,3 +41,10 @@ def test_the_ruby_worker_and_the_specification_have_this_version():
     version = f'"{messages.PROTOCOL}"'
     assert f'"protocol" => {version}' in (REPOSITORY / "examples/ruby/worker.rb").read_text()
     assert f"`protocol` (`{version}`)" in (REPOSITORY / "docs/reference/protocol.md").read_text()
+
+
+def test_a_run_records_the_version_of_each_worker():
+    spec = BASE | {"rounds": 1, "task.entrypoint": "tests.protocol.exchanges.task:PlainTask"}
+    record, _ = run(Scenario(0, spec, Faults()))
+    workers = [f"worker-{index}" for index in range(4)]
+    assert record.summary["worker_versions"] == {f"fedcore/{build_version()}": workers}
