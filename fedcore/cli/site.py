@@ -715,17 +715,27 @@ def decline(
     note: Annotated[str, typer.Option(metavar="TEXT", help="Explanation for the organizer.")] = "",
     by: _By = "",
     state_dir: _StateDir = _STATE,
+    yes: _Yes = False,
 ) -> None:
     """Decline a study or a job, or withdraw from it.
 
     Declining a job that asks for a new study declines that study. Workers stop, but what has
-    already left the site cannot be recalled.
+    already left the site cannot be recalled. A withdrawal deletes the jobs' copies of the data,
+    their checkpoints and logs, and all files that their code has written.
     """
+    from fedcore.federation.site.withdrawal import WHAT_GOES
+
     with _steward(state_dir) as steward:
         study, request = _find(steward, name)
         subject = request.declined_subject if request else study.record.id
         is_study = subject == study.record.id
         if not pause:
+            deletes_work = request.decline_deletes_work if request else study.record.has_started
+            if deletes_work:
+                print(WHAT_GOES)
+            # A question must not keep a script from withdrawing.
+            if deletes_work and _is_at_terminal() and not yes:
+                typer.confirm("Withdraw?", abort=True)
             steward.decline(subject, _signer(by), note)
             print(f"declined the study {study.record.name}" if is_study else "declined this job")
         elif note or not is_study:
@@ -733,6 +743,10 @@ def decline(
         else:
             steward.manage(subject, "paused", _signer(by))
             print("paused")
+
+
+def _is_at_terminal() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
 
 
 @_command("tell study")

@@ -9,7 +9,7 @@ import yaml
 from fedcore.jobs.hub.backend import HubBackend
 from support.federation import WarmFederation
 from support.json_lines import read_json_lines
-from support.local_federation import HUB, write_project
+from support.local_federation import HUB, STEWARD, write_project
 from support.messenger import Transcript
 from support.slurm import on_isolated_node
 from support.waiting import eventually
@@ -51,6 +51,14 @@ class SlurmFederation(WarmFederation):
     def begin(self):
         self.start_all()
         self.approve_at(self.sites, self.job)
+
+    def approve_again(self):
+        """Undo a withdrawal at the hospital."""
+        steward = self.steward(HOSPITAL)
+        record = eventually(lambda: self.at_hospital().state == "declined" and self.at_hospital())
+        steward.review(record.id, record.version, STEWARD)
+        steward.approve(record.id, record.version, STEWARD)
+        eventually(lambda: self._has_taken_decisions(HOSPITAL, self.job))
 
     def finish(self):
         """Wait for the end, and return the model's bytes."""

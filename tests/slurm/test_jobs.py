@@ -6,6 +6,7 @@ import signal
 import pytest
 
 from fedcore.federation.offers import IN_QUEUE
+from support import withdrawal
 from support.local_federation import STEWARD
 from support.waiting import eventually
 from tests.slurm.federation import HOSPITAL
@@ -149,11 +150,24 @@ def test_a_withdrawal_cancels_the_allocation_and_nothing_is_answered(held, slurm
     eventually(lambda: slurm.list_states() == [state])
     withdraw(held)
     held.await_no_allocation()
-    held.hold.unlink()
+    eventually(lambda: not held.hold.exists(), "the withdrawal to delete the script's files")
     slurm.hold_queue(is_held=False)
     eventually(lambda: "the site has declined it" in held.why())
     assert [line["round"] for line in held.audit("answered")] == [0, 1]
     assert not slurm.list_states()
+
+
+@pytest.mark.parametrize("after_crash", [False, True])
+def test_a_withdrawal_leaves_no_row_on_the_shared_disk(federate, slurm, after_crash):
+    federation = federate(slurm, *withdrawal.SCRIPT_JOB)
+    withdrawal.hold_in_round_2(federation, HOSPITAL)
+    assert any(federation.shared in path.parents for path in withdrawal.find_marked(federation))
+    withdrawal.withdraw_and_check(federation, after_crash=after_crash)
+    federation.await_no_allocation()
+
+    federation.approve_again()
+    federation.finish()
+    assert withdrawal.list_answered_rounds(federation) == [1, 2, 3]
 
 
 def test_the_steward_is_asked_if_allocations_keep_ending_without_progress(held, slurm):

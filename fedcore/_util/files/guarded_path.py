@@ -14,6 +14,7 @@ import stat
 import uuid
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Literal, overload
 
 from fedcore._util.files.sync import part_name, sync_file, write_and_close
@@ -21,7 +22,6 @@ from fedcore._util.files.sync import part_name, sync_file, write_and_close
 if TYPE_CHECKING:
     import io
     from collections.abc import Iterable, Iterator
-    from pathlib import Path
 
 _MAX_READ_BYTES = 2**28
 _NOT_PLAIN = "a link or a special file is in the way; remove it"
@@ -81,6 +81,15 @@ class GuardedPath:
         except OSError:
             return False
         return stat.S_ISREG(mode) or stat.S_ISDIR(mode)
+
+    def list_names(self) -> list[str]:
+        """Return the names of everything in this folder, including links, sorted."""
+        return [name for name, _ in self._list()]
+
+    def read_link(self) -> Path:
+        """Return the target of a link, without following it."""
+        with _naming_errors(self), _open_folder(self.parent) as folder:
+            return Path(os.readlink(self.name, dir_fd=folder))
 
     def list_files(self) -> dict[str, int]:
         """Return the size in bytes of each regular file in this folder, sorted by name."""

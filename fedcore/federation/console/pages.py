@@ -25,6 +25,7 @@ from fedcore.federation.console.request import RequestStatus, SiteOverview, read
 from fedcore.federation.console.results import read_results
 from fedcore.federation.site.policy import SitePolicy
 from fedcore.federation.site.records import MAX_MESSAGE_CHARS, OfferRecord, SiteRecord, StudyRecord
+from fedcore.federation.site.withdrawal import WHAT_GOES
 from fedcore.protocol.run_files import RESULTS
 from fedcore.shipping.archive import MAX_UNPACKED_BYTES
 
@@ -290,6 +291,7 @@ class Pages:
             error=error,
             describe_end=describe_end,
             max_message=MAX_MESSAGE_CHARS,
+            what_goes=WHAT_GOES,
             **values,
         )
         return web.Response(

@@ -198,6 +198,13 @@ class RequestStatus:
         is_amendment = self.study.decisions.approval is not None and not self.was_approved
         return self.record.id if is_amendment else self.record.study_id
 
+    @property
+    def decline_deletes_work(self) -> bool:
+        """Whether declining would withdraw a job that has run at this site."""
+        if self.declined_subject == self.study.record.id:
+            return self.study.record.has_started
+        return self.job is not None and self.job.started_at is not None
+
     # -- what the page offers ----------------------------------------------------------------------
 
     @property

@@ -23,6 +23,7 @@ from fedcore._util.files.guarded_path import GuardedPath
 from fedcore._util.files.lock import lock_file
 from fedcore._util.process.log import log_event, log_failure
 from fedcore.analyses.cohort.files import mapping_file
+from fedcore.federation.errors import SiteStoreError
 from fedcore.federation.offers import Offer
 from fedcore.federation.site.agent.lifecycle import job_id
 from fedcore.federation.site.agent.observation import (
@@ -45,6 +46,7 @@ from fedcore.federation.site.pauses import StorageFaults
 from fedcore.federation.site.preparation import check_table, prepare_data
 from fedcore.federation.site.store.site_store import SiteStore
 from fedcore.federation.site.trials import TRIAL, Trials
+from fedcore.federation.site.withdrawal import Withdrawals
 from fedcore.federation.site.workers import JobWorkers
 from fedcore.protocol.run_files import MODEL, RESULTS, SITE_REPORT
 from fedcore.sandbox.bubblewrap import find_sandbox_problem
@@ -142,6 +144,8 @@ class SiteRunner:
         self._workers: dict[str, JobWorkers] = {}
         self._trials = Trials(self._processes, self._shared / "trials", settings, self._emit)
         settings.locate_code(self._shared / "trials", policy).discard()
+        self._withdrawals = Withdrawals(settings, self._store)
+        self._withdrawals.delete_data_copies(self._agent.state.jobs, policy)
         self._launcher_check = LauncherCheck(self._wake)
         self._allocations = AllocationWatch(settings.state_dir)
         self._inspector = Inspector(self._wake)
@@ -192,6 +196,7 @@ class SiteRunner:
             self._sync_workers(plan)
             self._sync_trials(plan)
             self._allocations.sweep_soon(self._find_launcher())
+            self._delete_withdrawn_work()
             if not is_stopping:
                 self._sync_hubs(plan)
                 self._sync_files(plan)
@@ -414,6 +419,17 @@ class SiteRunner:
         if self._agent.storage_problem is None:
             trials = {name: trial for name, trial in plan.trials.items() if faults.is_due(name)}
         self._trials.sync(trials, self._policy.max_jobs if self._policy else None)
+
+    def _delete_withdrawn_work(self) -> None:
+        # Slurm lets a canceled process write for a while, so an open job is never done with.
+        open_jobs = {job.id for job in self._agent.state.jobs if not job.has_ended}
+        unsettled = open_jobs | self._allocations.list_jobs()
+        try:
+            self._withdrawals.sync(self._agent.decisions, self._policy, self._workers, unsettled)
+        except (OSError, SiteStoreError) as error:
+            self._log_problem("work_not_deleted", str(error))
+        else:
+            self._log_problem("work_not_deleted", "")
 
     def _sync_hubs(self, plan: SitePlan) -> None:
         """Keep one watcher for each hub of the policy, and give it its report and downloads."""

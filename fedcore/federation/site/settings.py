@@ -32,6 +32,11 @@ class SiteSettings:
         """Name of the site."""
         return self.key.stem
 
+    @property
+    def shared_name(self) -> str:
+        """Name of the site's own folder in that of a launcher. It deletes what it finds there."""
+        return f"fedcore-{self.site}"
+
     def read_public_keys(self, policy: SitePolicy) -> dict[str, str]:
         """Return the site's public key at each hub, by the hub's key, or raise ValueError."""
         keys = {
@@ -62,8 +67,7 @@ class SiteSettings:
             command=launcher.command,
             idle_seconds=launcher.idle_seconds,
             site_dir=self.state_dir,
-            # The site deletes what it finds there, so it has to be a folder of its own.
-            shared_dir=launcher.folder / f"fedcore-{self.site}",
+            shared_dir=launcher.folder / self.shared_name,
         )
 
     def locate_code(self, folder: GuardedPath, policy: SitePolicy | None) -> GuardedPath:

@@ -85,6 +85,10 @@ class AllocationWatch:
                     queued[job_id] = reason
         return queued
 
+    def list_jobs(self) -> set[str]:
+        """Return the IDs of the jobs with an allocation that has not been canceled."""
+        return {file.name.rpartition(".")[0] for file in self._list_records()}
+
     def sweep_soon(self, launcher: JobLauncher | None) -> None:
         """Call `sweep` on another thread, because Slurm may be slow to answer."""
         is_sweeping = self._sweeper is not None and self._sweeper.is_alive()

@@ -267,7 +267,8 @@ def test_an_approval_can_be_withdrawn_after_the_end(site):
     site.approve()
     assert site.finish().state == "ended"
     form = re.search(r'href="([^"]*)">Withdraw your approval', site.get(RECEIPT).html)[1]
-    assert "does not recall or delete anything" in site.get(form).text
+    assert "does not recall anything" in site.get(form).text
+    assert "including any personal model" in site.get(form).text
     assert site.post(form).status == 303
     assert re.search("Withdrawn by Data Steward.*will not take part", site.get(RECEIPT).text)
     assert "withdrew its approval" in site.get("history").text

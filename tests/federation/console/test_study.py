@@ -3,7 +3,10 @@
 import re
 
 import pytest
+from typer.testing import CliRunner
 
+from fedcore.cli.site import app
+from fedcore.federation.site.withdrawal import WHAT_GOES
 from fedcore.protocol.messages import PrivacyPlan
 from fedcore.spec.sections.study import StudyTerms
 from support.console import approve
@@ -172,6 +175,20 @@ def test_a_study_is_paused_resumed_and_left(site, study):
         assert states(site) == [state]
     for text in site.get(RECEIPT).text, site.run("receipt", "study")[1]:
         assert re.search(f"heart, as approved by Data Steward.*Withdrawn by.*{version}", text)
+
+
+def test_the_steward_reads_what_a_withdrawal_deletes_before_it_counts(site, study, monkeypatch):
+    assert WHAT_GOES in site.get(study).text
+    with monkeypatch.context() as terminal:
+        terminal.setattr("fedcore.cli.site._is_at_terminal", lambda: True)
+        words = ["decline", "heart", "--state-dir", str(site.state_dir)]
+        refused = CliRunner().invoke(app, words, input="n\n")
+    assert refused.output.startswith(f"{WHAT_GOES}\nWithdraw?")
+    site.look()
+    assert states(site) == ["approved"]
+
+    assert site.run("decline", "heart") == (0, f"{WHAT_GOES} declined the study heart")
+    assert states(site) == ["declined"]
 
 
 def test_a_study_that_the_site_has_paused_can_be_resumed(site, study):

@@ -8,12 +8,14 @@ restarts.
 from __future__ import annotations
 
 import hashlib
+import json
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from pydantic import BaseModel
 
 from fedcore._util.files.checksums import dump_checked, load_checked
-from fedcore._util.files.sync import append_durably, sync_directory, write_atomically
+from fedcore._util.files.sync import append_durably, part_name, sync_directory, write_atomically
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.protocol.messages import OrderKind
@@ -23,7 +25,10 @@ from fedcore.worker.saved_work.answer_file import read_answer, write_answer
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from fedcore._util.files.guarded_path import GuardedPath
     from fedcore.client.lifecycle import Contribution
+
+_COUNTS = "counts.jsonl"
 
 
 class Ticket(NamedTuple):
@@ -110,20 +115,15 @@ class RequestRecord:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._file = folder / "counts.jsonl"
-        self.counts = RequestCounts()
-        content = self._file.read_bytes() if self._file.exists() else b""
-        # Nothing was done on the basis of a line without an end.
-        lines = content.split(b"\n")[:-1]
-        if lines:
-            try:
-                self.counts = RequestCounts.model_validate(load_checked(lines[-1]))
-            except ValueError:
-                raise _damaged(self._file) from None
+        self._file = folder / _COUNTS
+        try:
+            self.counts = _parse_counts(self._file.read_bytes() if self._file.exists() else b"")
+        except ValueError:
+            raise _damaged(self._file) from None
 
         # Rewrite the file with only the latest counts.
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._saved = self._line()
+        self._saved = _format_counts(self.counts)
         write_atomically(self._file, self._saved, mode=0o600)
         sync_directory(folder.parent)
 
@@ -132,7 +132,7 @@ class RequestRecord:
 
         Appending takes half as long as replacing the file.
         """
-        line = self._line()
+        line = _format_counts(self.counts)
         if line != self._saved:
             append_durably(self._file, line)
             self._saved = line
@@ -169,8 +169,53 @@ class RequestRecord:
             raise _damaged(path)
         return Addend(packed, charged.basis)
 
-    def _line(self) -> str:
-        return dump_checked(self.counts.model_dump(mode="json")).decode() + "\n"
+
+def forget_answers(folder: GuardedPath) -> None:
+    """Delete the answers in the folder of a `RequestRecord`, without granting their requests again.
+
+    The caller holds the lock of the slot. Raises OSError.
+    """
+    answers = {kind: folder / kind for kind in OrderKind if (folder / kind).exists()}
+
+    # 1. Without its answer, a repeated request would be computed anew. So forbid that first. A
+    #    request that was interrupted has no answer yet, and may still get one.
+    file = folder / _COUNTS
+    if answers and file.exists():
+        # Damaged counts stop the worker, and so grant nothing.
+        with suppress(ValueError):
+            counts = _parse_counts(file.read_bytes())
+            for kind, ticket in list(counts.latest.items()):
+                if kind in answers and not _is_older(answers[kind], ticket):
+                    counts.forbid_repeat(kind)
+            file.write(_format_counts(counts).encode())
+
+    # 2. Delete them, and any that a crash has left half written.
+    for kind in OrderKind:
+        for name in kind, part_name(kind):
+            (folder / name).unlink(missing_ok=True)
+
+
+def _is_older(answer: GuardedPath, ticket: Ticket) -> bool:
+    """Return whether a stored answer certainly belongs to a request before this one."""
+    with answer.open("rb") as file:
+        head = file.readline()
+    try:
+        # The gate's key for an answer begins with its ticket.
+        answered = Ticket(*json.loads(load_checked(head)["key"])[0])
+    except (ValueError, LookupError, TypeError):
+        return False
+    return answered.number < ticket.number
+
+
+def _parse_counts(content: bytes) -> RequestCounts:
+    """Return the latest counts in a file's content, or raise ValueError if they are damaged."""
+    # Nothing was done on the basis of a line without an end.
+    lines = content.split(b"\n")[:-1]
+    return RequestCounts.model_validate(load_checked(lines[-1])) if lines else RequestCounts()
+
+
+def _format_counts(counts: RequestCounts) -> str:
+    return dump_checked(counts.model_dump(mode="json")).decode() + "\n"
 
 
 def _damaged(path: Path) -> WorkerExitError:
