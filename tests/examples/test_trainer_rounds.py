@@ -24,3 +24,12 @@ def test_interruptions_within_a_round_leave_the_bytes_alone(tmp_path, monkeypatc
     monkeypatch.setenv("KERAS_BACKEND", "jax")
     text, spec, fraction = draw_job(way, seed)
     assert_same_bytes(tmp_path, text, spec, seed, fraction)
+
+
+@pytest.mark.parametrize("decays", [False, True])
+@pytest.mark.parametrize("way", ["transformers", "lightning", "keras"])
+def test_an_edited_rate_applies_after_a_restart(tmp_path, monkeypatch, way, decays):
+    from tests.reference.local_round.interrupted import assert_edited_rate_applies
+
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    assert_edited_rate_applies(tmp_path, way, decays=decays)

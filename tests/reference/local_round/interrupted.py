@@ -6,7 +6,7 @@ when a checkpoint is due.
 
 import random
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from unittest.mock import patch
 
@@ -26,6 +26,7 @@ from fedcore.worker.entrypoint import import_entrypoint
 from fedcore.worker.saved_work import checkpoint
 from fedcore.worker.saved_work.store import WorkOnDisk
 from tests.reference.jobs import nest
+from tests.reference.local_round import ways
 from tests.reference.scripts.threads import script_threads
 
 _MAX_INTERRUPTIONS = 3
@@ -92,10 +93,11 @@ class InterruptedWorker:
         )
         self.resumed_at = []
         self.reports = []
-        self._start()
+        self.start()
         self.model = bytes(self._client.initialize(Order(kind=OrderKind.INIT, seed=1)).body)
 
-    def _start(self):
+    def start(self):
+        """Start a new process, in place of any earlier one."""
         self._client = None  # which ends the previous script
         welcome = make_welcome(self._spec, "run")
         create_task = self._create_task or import_entrypoint(self._options)
@@ -112,7 +114,7 @@ class InterruptedWorker:
         order = Order(kind=OrderKind.TRAIN, round=number, base=base, work=work, seed=number)
         self._faults.interruptions_left = _MAX_INTERRUPTIONS
         while (answer := self._try(order)) is None:
-            self._start()
+            self.start()
         self._saved_work.keep(order, answer)
         self.model = bytes(answer.body)
         self.reports.append(answer.report)
@@ -140,8 +142,9 @@ class InterruptedWorker:
         return self
 
 
-def run_worker(folder, text, spec, faults, fraction=None, *, in_processes=False):
-    """Run all rounds of a script, or of a task in the module that the spec names."""
+@contextmanager
+def _project(folder, text, spec, *, in_processes=False):
+    """Write a script, or the module of a task that the spec names, and let workers find it."""
     folder.mkdir()
     module = spec.get("task.entrypoint", "train:").partition(":")[0]
     (folder / f"{module}.py").write_text(text)
@@ -149,6 +152,12 @@ def run_worker(folder, text, spec, faults, fraction=None, *, in_processes=False)
         stack.enter_context(patch.object(sys, "path", [str(folder), *sys.path]))
         if not in_processes:
             stack.enter_context(script_threads(text, folder))
+        yield
+
+
+def run_worker(folder, text, spec, faults, fraction=None, **options):
+    """Run all rounds of a script, or of a task in the module that the spec names."""
+    with _project(folder, text, spec, **options):
         return InterruptedWorker(folder, spec, faults).run(fraction)
 
 
@@ -163,10 +172,41 @@ def assert_same_bytes(folder, text, spec, seed, fraction=None, **options):
         np.testing.assert_allclose(report.train_loss or 0, expected.train_loss or 0, rtol=1e-5)
 
 
+def assert_edited_rate_applies(folder, way, *, decays):
+    """Raise `AssertionError` unless half the rate, edited after round 1, halves the next step."""
+    recipe = ways.Recipe(way, decays=decays)
+    spec = {"rounds": 3, "workers.replicas": 1, "workload.steps": 1}
+    spec |= _name_code(way, f"edited_{decays}", "steps")
+    steps = []
+    for factor in (1.0, 0.5):
+        with _project(folder / str(factor), recipe.text(), spec):
+            worker = InterruptedWorker(folder / str(factor), spec, Faults())
+            worker.train(1)
+            before = _to_vector(worker.model)
+            with patch.object(ways, "RATE", factor * ways.RATE):
+                sys.modules.pop(f"edited_{decays}", None)  # a task imports the rate
+                worker.start()
+                worker.train(2)
+            steps.append(_to_vector(worker.model) - before)
+            sys.modules.pop(f"edited_{decays}", None)
+    assert steps[0].any()
+    np.testing.assert_allclose(steps[1], steps[0] / 2, atol=1e-6)
+
+
+def _to_vector(model):
+    tensors = WeightsFile(bytearray(model)).tensors()
+    return np.concatenate([array.ravel() for array in tensors.values()])
+
+
+def _name_code(way, module, unit):
+    """Return the fields of a job that run a recipe, as the last of its sites."""
+    if way == "task":
+        return {"task.entrypoint": f"{module}:task", "task.parameters": {"rounds": "3"}}
+    return {"task.script.path": "train.py", "task.script.args": ["2", f"{{{unit}}}", unit]}
+
+
 def draw_job(way, seed):
     """Return a recipe of `ways` with shuffling and dropout, its job, and its planned fraction."""
-    from tests.reference.local_round.ways import Recipe
-
     rng = random.Random(f"interrupted {way} {seed}")
     spec = {"rounds": 3, "workers.replicas": 1}
     counts_steps = rng.random() < 0.4
@@ -177,14 +217,10 @@ def draw_job(way, seed):
     if rng.random() < 0.3:
         spec["workload.policy"] = "balanced"
         fraction = 0.8
-    if way == "task":
-        spec |= {"task.entrypoint": f"resumed_{seed}:task", "task.parameters": {"rounds": "3"}}
-    else:
-        unit = "steps" if counts_steps else "epochs"
-        spec |= {"task.script.path": "train.py", "task.script.args": ["2", f"{{{unit}}}", unit]}
+    spec |= _name_code(way, f"resumed_{seed}", "steps" if counts_steps else "epochs")
 
     is_torch_loop = way not in {"task", "keras"}
-    recipe = Recipe(
+    recipe = ways.Recipe(
         way,
         accumulation=rng.choice([1, 2]) if is_torch_loop else 1,
         momentum=0.5,

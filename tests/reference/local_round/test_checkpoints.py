@@ -13,6 +13,7 @@ from tests.integrations.scripts.test_batches import LOADERS, LOOP, SCRIPT
 from tests.reference.local_round.interrupted import (
     Faults,
     Killed,
+    assert_edited_rate_applies,
     assert_same_bytes,
     draw_job,
     run_worker,
@@ -49,6 +50,11 @@ torch.manual_seed(torch.distributed.get_rank())
 def test_a_random_job(tmp_path, way, seed):
     text, spec, fraction = draw_job(way, seed)
     assert_same_bytes(tmp_path, text, spec, seed, fraction)
+
+
+@pytest.mark.parametrize("way", ["task", "script"])
+def test_an_edited_rate_applies_after_a_restart(tmp_path, way):
+    assert_edited_rate_applies(tmp_path, way, decays=True)
 
 
 @pytest.mark.parametrize("loader", slow_except(LOADERS, ["stream"]))

@@ -2,7 +2,7 @@
 
 A scheduler's state includes its length, and most schedulers derive each rate from the previous one.
 Restoring that state would leave a linear decay at 0, and let a cosine climb again. So a scheduler
-whose length has changed is stepped from its start to the saved position.
+whose length or settings have changed is stepped from its start to the saved position.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from copy import deepcopy
 from typing import TYPE_CHECKING, Any
 
 from fedcore.integrations.scripts.opacus import is_from_opacus
+from fedcore.integrations.scripts.script_side.loaders import is_torch
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
@@ -24,8 +25,12 @@ _SCHEDULED = ("lr", "momentum", "betas")
 
 def has_length(value: object) -> bool:
     """Return whether a value is a scheduler that follows a plan, unlike ``ReduceLROnPlateau``."""
-    # Only a scheduler that reacts to a metric has a patience.
-    return _is_scheduler(value) and not hasattr(_unwrap(value), "patience")
+    return _is_scheduler(value) and not reacts_to_metric(value)
+
+
+def reacts_to_metric(value: object) -> bool:
+    """Return whether a value is a scheduler like ``ReduceLROnPlateau``."""
+    return _is_scheduler(value) and hasattr(_unwrap(value), "patience")
 
 
 def scheduled_optimizers(objects: Sequence[Any]) -> list[Any]:
@@ -117,9 +122,10 @@ class _Schedule:
             for group in scheduler.optimizer.param_groups
         ]
         # The plan changes if the schedule does. It includes the length, which the state of a
-        # LambdaLR does not show. Of the state, it includes only the numbers, because other objects
-        # may have their address in their repr.
-        self._plan = repr((length and float(length), _numbers(self._start)))
+        # LambdaLR does not show. Of the state, it includes only numbers and texts, because other
+        # objects may have their address in their repr.
+        self._plan = repr((length and float(length), _plain_values(self._start)))
+        self._has_loaded = False
 
     def state_dict(self) -> tuple[str, Any]:
         return self._plan, self.scheduler.state_dict()
@@ -131,6 +137,11 @@ class _Schedule:
             self.scheduler.load_state_dict(saved)
         else:
             self._replay(saved)
+
+        # No state shows an edited function. Only a new process can have one.
+        if not self._has_loaded and self.can_step and _has_other_function(self.scheduler):
+            self._replay(saved)
+        self._has_loaded = True
 
     @property
     def can_step(self) -> bool:
@@ -150,8 +161,9 @@ class _Schedule:
         scheduler = self.scheduler
         if not self.can_step:
             raise TaskRefusedError(
-                f"the schedule has a new length, but its {type(scheduler).__name__} cannot be "
-                "continued; start a new run from the last model with spec.task.initialWeights"
+                "the learning rate schedule has a new length or new settings, but its "
+                f"{type(scheduler).__name__} cannot be continued; undo the change, or start a new "
+                "run from the last model with spec.task.initialWeights"
             )
         for group, start in zip(scheduler.optimizer.param_groups, self._start_groups, strict=True):
             group.update(deepcopy(start))
@@ -195,14 +207,25 @@ def _position(state: Any) -> int:
     return _position(state["_schedulers"][0])
 
 
-def _numbers(value: object) -> list[float]:
-    """Return the numbers in nested dicts, lists and tuples."""
-    if isinstance(value, int | float):
+def _has_other_function(scheduler: Any) -> bool:
+    """Return whether the functions of a ``LambdaLR`` give other rates than it has restored."""
+    if not isinstance(scheduler, sys.modules["torch"].optim.lr_scheduler.LambdaLR):
+        return False
+    functions = zip(scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
+    rates = [base_rate * function(scheduler.last_epoch) for base_rate, function in functions]
+    return rates != list(scheduler.get_last_lr())
+
+
+def _plain_values(value: Any) -> list[float | str]:
+    """Return the numbers and texts in nested dicts, lists and tuples."""
+    if isinstance(value, int | float | str):
         return [value]
+    if is_torch(value, "Tensor"):
+        value = value.flatten().tolist()
     if isinstance(value, dict):
-        value = list(value.values())
-    numbers = []
+        value = list(value.items())  # the milestones of a MultiStepLR are keys
+    values = []
     if isinstance(value, list | tuple):
         for item in value:
-            numbers += _numbers(item)
-    return numbers
+            values += _plain_values(item)
+    return values

@@ -26,6 +26,7 @@ from fedcore.integrations.scripts.script_side.loaders import (
 )
 from fedcore.integrations.scripts.script_side.model import ScriptModel, TreeModel
 from fedcore.integrations.scripts.script_side.positions import find_position
+from fedcore.integrations.scripts.script_side.settings import find_settings
 from fedcore.integrations.scripts.script_side.trees import is_tree
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 
@@ -213,4 +214,7 @@ def _parts_of_all(objects: Sequence[Any]) -> list[_Part]:
                 "DataLoader, and objects with state_dict and load_state_dict"
             )
         parts += value_parts
+        settings = find_settings(value)
+        if settings is not None:
+            parts.append(_Part(settings.state_dict, settings.load_state_dict))
     return parts

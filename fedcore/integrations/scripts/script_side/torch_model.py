@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from contextlib import contextmanager
 from functools import partial
+from itertools import starmap
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -17,6 +18,7 @@ from fedcore.integrations.scripts.opacus import is_from_opacus
 from fedcore.integrations.scripts.script_side import step_hooks
 from fedcore.integrations.scripts.script_side.model import ScriptModel
 from fedcore.integrations.scripts.script_side.optimizers import AddedGroups, PendingGradients
+from fedcore.integrations.scripts.script_side.settings import merge_setting
 from fedcore.protocol.reasons import ModelWarning
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.torch.fedprox import ProximalTerm
@@ -50,6 +52,7 @@ class TorchModel(ScriptModel):
         _refuse_other_sharding(module)
         self._module = _unwrap(module)
         _refuse_lazy_layers(self._module)
+        self._initial_flags = self._flags()
         self._sort_tensors(share, objects)
         self._watch_steps(objects)
 
@@ -273,8 +276,8 @@ class TorchModel(ScriptModel):
         and the personal tensors.
         """
         return {
-            "training": [part.training for part in self._module.modules()],
-            "requires_grad": [parameter.requires_grad for parameter in self._module.parameters()],
+            "flags": self._flags(),
+            "initial_flags": self._initial_flags,
             "groups": [groups.state_dict() for groups in self._groups],
             "gradients": self._gradients.state_dict(),
             "personal": self._arrays(self._sharing.personal),
@@ -282,10 +285,17 @@ class TorchModel(ScriptModel):
 
     def load_state_dict(self, state: Any) -> None:
         """Restore what `state_dict` has returned."""
-        for part, training in zip(self._module.modules(), state["training"], strict=True):
+        # A flag that training has left alone follows the code, which may have been edited.
+        flags = {}
+        for name, new_start in self._initial_flags.items():
+            versions = zip(
+                state["flags"][name], state["initial_flags"][name], new_start, strict=True
+            )
+            flags[name] = list(starmap(merge_setting, versions))
+        for part, training in zip(self._module.modules(), flags["training"], strict=True):
             part.training = training
         for parameter, requires_grad in zip(
-            self._module.parameters(), state["requires_grad"], strict=True
+            self._module.parameters(), flags["requires_grad"], strict=True
         ):
             parameter.requires_grad = requires_grad
         for groups, saved in zip(self._groups, state["groups"], strict=True):
@@ -293,6 +303,13 @@ class TorchModel(ScriptModel):
         self._gradients.load_state_dict(state["gradients"])
         if state["personal"]:
             self._load_personal(state["personal"])
+
+    def _flags(self) -> dict[str, list[bool]]:
+        """Return the mode of each submodule, and whether each parameter is trained."""
+        return {
+            "training": [part.training for part in self._module.modules()],
+            "requires_grad": [parameter.requires_grad for parameter in self._module.parameters()],
+        }
 
     def _load_personal(self, arrays: Weights) -> None:
         to_state(self._module, arrays, partial=True)

@@ -21,6 +21,7 @@ from keras.src.trainers.data_adapters import array_slicing, get_data_adapter
 from xxhash import xxh3_128_hexdigest
 
 from fedcore.integrations.scripts.script_side.loaders import is_loader, loader_samples
+from fedcore.integrations.scripts.script_side.settings import merge_rate
 from fedcore.integrations.scripts.trainers.keras_data import JobAdapter
 from fedcore.integrations.scripts.trainers.training import (
     EARLY_STOPPING,
@@ -95,6 +96,12 @@ def _optimizer(model: Any) -> Any:
     """Return the optimizer without the wrapper for mixed precision, or None if there is none."""
     optimizer = getattr(model, "optimizer", None)
     return getattr(optimizer, "inner_optimizer", optimizer)
+
+
+def _adjustable_rate(model: Any) -> float | None:
+    """Return the optimizer's learning rate, or None if a schedule computes it."""
+    rate = _optimizer(model)._learning_rate
+    return None if callable(rate) else float(_to_array(rate))
 
 
 def _take_training_data(model: Any, arguments: dict[str, Any]) -> tuple[Any, JobAdapter]:
@@ -291,6 +298,7 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         self._options = options
         self._samples = None if adapter.is_stream else _count_samples(x)
         self._loaders = [x] if is_loader(x) else []
+        self._initial_rate = _adjustable_rate(model)
         self._unreported_logs: Any = None
         """Keras's latest logs, or None if the job has already got them."""
         self._batches_in_logs = 0
@@ -413,6 +421,7 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         return {
             "generator": None if generator is None else _to_array(generator.state),
             "variables": [_to_array(variable) for variable in self._local_variables()],
+            "initial_rate": self._initial_rate,
             "order": self.adapter.order,
             "reported": self._reported,
             "batches_in_logs": self._batches_in_logs,
@@ -423,6 +432,11 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         """Restore what `state_dict` has returned."""
         for variable, value in zip(self._local_variables(), state["variables"], strict=True):
             variable.assign(np.array(value))
+        # The learning rate is one of these variables, but the script may have been edited.
+        rate = _adjustable_rate(self.model)
+        if rate is not None and self._initial_rate is not None:
+            rate = merge_rate(rate, state["initial_rate"], self._initial_rate)
+            _optimizer(self.model).learning_rate = rate
         if state["generator"] is None:
             global_state.set_global_attribute(_GLOBAL_GENERATOR, None)
         else:
