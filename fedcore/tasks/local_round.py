@@ -80,7 +80,7 @@ class LocalRound:
         self.steps = steps
         self.position = Position() if position is None else position
         self.batches_per_epoch: int | None = None
-        """If it is known, a round by epochs can stop within an epoch."""
+        """If it is known, a round by epochs can send a part of an epoch as its update."""
         self.was_stopped = False
         """Whether the worker has ended the round early."""
         self._rules = rules
@@ -113,6 +113,11 @@ class LocalRound:
         return self.counts_steps or self.batches_per_epoch is not None
 
     @property
+    def knows_fraction(self) -> bool:
+        """Whether the fraction that is done is known now, so that the round could end early."""
+        return self.stops_within_epochs or not self.position.batch
+
+    @property
     def is_over(self) -> bool:
         """Whether the training has to end now."""
         if self.was_stopped:
@@ -133,8 +138,7 @@ class LocalRound:
     def end_step(self) -> None:
         """Count a step, and find out whether to stop."""
         self.position.step += 1
-        if self.stops_within_epochs:
-            self._report()
+        self._report()
 
     def end_epoch(self) -> None:
         """Count an epoch, and in a round by epochs, find out whether to stop."""
@@ -163,10 +167,14 @@ class LocalRound:
     def _report(self) -> None:
         """Report the progress, and note whether the worker ends the round early."""
         self.work.report(self._fraction_done())
-        self.was_stopped = self.work.should_stop()
+        if self.knows_fraction:
+            self.was_stopped = self.work.should_stop()
+        else:
+            # The update's weight would be unknown, which matters only if it is still wanted.
+            self.was_stopped = self.work.superseded()
 
     def _fraction_done(self) -> float:
-        """Return how much of the round is done, from 0 to 1."""
+        """Return how much of the round is done, from 0 to 1; of a stream, only whole epochs."""
         if self.steps is not None:
             return min(self.steps_taken / self.steps, 1.0)
         epochs = float(self.position.epoch - self._first_epoch)

@@ -121,6 +121,8 @@ class ScriptProgress(NamedTuple):
     """Whether it could leave out the rest."""
     can_save: bool = False
     """Whether a new process could go on from here."""
+    skipped: int = 0
+    """How many reports it has not sent since the last one."""
 
 
 class ScriptVerdict(NamedTuple):

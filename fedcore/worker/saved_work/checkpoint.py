@@ -56,6 +56,9 @@ class TrainingCheckpoint:
         self._began_at = time.monotonic()
         self._due_at = self._began_at + interval_seconds
         self._served_requests = 0
+        self.was_restored = False
+        self.was_offered = False
+        """Whether the task has offered its state, as it does after a step."""
         self.is_rare = False
         """Whether saving takes so long that the interval has been stretched."""
 
@@ -80,11 +83,13 @@ class TrainingCheckpoint:
             self._path.unlink()
             return {}
         self._activity.resumed = self._activity.saved = SavedProgress(done, seconds)
+        self.was_restored = True
         log_event("training_resumed", round=self._activity.round, done=round(done, 3))
         return arrays
 
     def _save_if_due(self, get_state: StateGetter) -> bool:
         """Save the training if it is time, or if the worker is about to stop."""
+        self.was_offered = True
         requests = self._activity.checkpoint_requests
         is_requested = requests > self._served_requests
         if time.monotonic() < self._due_at and not is_requested:

@@ -379,6 +379,21 @@ def test_a_worker_that_always_stops_early_gets_to_all_rows_of_an_unshuffled_load
     assert np.ravel(worker.accepted).tolist() == [*range(14), 0, 1]
 
 
+def test_a_stream_stops_within_an_epoch_only_if_its_round_is_over(tmp_path):
+    setup = "loader = DataLoader(Stream(), 2)"
+    with script_threads(
+        SCRIPT.format(setup=setup, loop=LOOP.replace("*others", "samples=14")), tmp_path
+    ):
+        worker = Worker(tmp_path)
+        reports = []
+        by_epochs = {"epochs": 3, "steps": None, "report": reports.append}
+        worker.train(counts=False, superseded=lambda: bool(reports), **by_epochs)
+        assert len(worker.read("trained")) == 1
+        worker.train(time_is_up=lambda: True, **by_epochs)
+        assert len(worker.read("trained")) == 7
+        assert reports[-1] == 1 / 3
+
+
 def test_client_level_privacy_publishes_nothing_that_a_script_has_noted(tmp_path):
     text = SCRIPT.format(setup="loader = DataLoader(Stream(), 2)", loop=LOOP)
     options = {"workload.steps": 2, "privacy.unit": "client", "privacy.epsilon": 8}

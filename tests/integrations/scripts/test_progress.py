@@ -22,7 +22,9 @@ def reported_steps(monkeypatch):
         for step, seconds in enumerate(durations, 1):
             clock.now += seconds
             if step == next_report:
-                verdict = judge.decide([ScriptProgress(step / len(durations), can_stop=True)])
+                skipped = step - max(steps, default=0) - 1
+                report = ScriptProgress(step / len(durations), can_stop=True, skipped=skipped)
+                verdict = judge.decide([report])
                 next_report += verdict.reports_to_skip + 1
                 steps.append(step)
         return steps

@@ -51,7 +51,7 @@ class Faults:
         if self._rng.random() < 0.6:
             activity.checkpoint_requests += 1
         # A worker that fails twice without a step would give up its checkpoint.
-        has_advanced = activity.done > activity.resumed.done
+        has_advanced = activity.done > activity.resumed.done or activity.reports > 1
         if not self.interruptions_left or not has_advanced or self._rng.random() > 0.4:
             return
         self.interruptions_left -= 1
@@ -73,7 +73,10 @@ class Faults:
 
 
 class _FaultyActivity(Activity):
+    reports = 0
+
     def report(self, done):
+        self.reports += 1
         super().report(done)
         self.faults.at_report(self)
 
@@ -128,7 +131,7 @@ class InterruptedWorker:
                 patch.object(progress, "_MAX_GROWTH", 1.0),  # a script reports each step
                 self._saved_work.checkpointing(order, activity),
             ):
-                if activity.resumed.done:
+                if activity.resumed.seconds:
                     self.resumed_at.append(activity.resumed.done)
                 return self._client.train(order, WeightsFile(bytearray(self.model)), activity)
         except WorkerExitError as error:

@@ -65,6 +65,75 @@ def test_each_kind_of_loader(tmp_path, loader):
     )
 
 
+class _KilledAtReports(Faults):
+    """Saves at each report, and kills the worker at these, counted over all of its processes."""
+
+    def __init__(self, *numbers):
+        super().__init__()
+        self._numbers = numbers
+        self._reports = 0
+
+    def at_report(self, activity):
+        activity.checkpoint_requests += 1
+        self._reports += 1
+        if self._reports in self._numbers:
+            raise Killed
+
+
+_ONE_EPOCH = SPEC | {"rounds": 1, "workload.epochs": 1}
+_STREAMS = {
+    "generator": "(batch for batch in loader)",
+    "two loaders": "(first + second for first, second in zip(loader, loader))",
+    "noisy": "(batch + torch.rand(1) for batch in loader)",
+    "dataset": "DataLoader(Stream(), 2)",
+}
+_STREAM_LOOP = """
+for epoch in fedcore.epochs(6, model, optimizer, loader):
+    for batch in fedcore.batches({}):
+        step(batch)
+    note("last", batch.tolist())
+"""
+
+
+def _count_steps(folder):
+    return len((folder / "trained").read_text().splitlines())
+
+
+@pytest.mark.parametrize("stream", _STREAMS.values(), ids=_STREAMS)
+def test_batches_without_a_length_repeat_only_the_steps_since_a_checkpoint(tmp_path, stream):
+    text = SCRIPT.format(setup="", loop=_STREAM_LOOP.format(stream))
+    whole = run_worker(tmp_path / "whole", text, _ONE_EPOCH, Faults())
+    disturbed = run_worker(tmp_path / "disturbed", text, _ONE_EPOCH, _KilledAtReports(3, 5, 7))
+    assert _count_steps(tmp_path / "disturbed") == 7 + 3
+    assert disturbed.model == whole.model
+
+
+def test_a_stream_is_not_resumed_after_its_last_batch(tmp_path):
+    text = SCRIPT.format(setup="", loop=_STREAM_LOOP.format("iter(list(loader))"))
+    run_worker(tmp_path / "job", text, _ONE_EPOCH, _KilledAtReports(8))
+    assert _count_steps(tmp_path / "job") == 7 + 1
+
+
+def test_a_checkpoint_in_a_stream_is_given_up_if_the_script_cannot_go_on_from_it(tmp_path):
+    text = SCRIPT.format(setup="", loop=_STREAM_LOOP.format(_STREAMS["generator"]))
+    run_worker(tmp_path / "job", text, _ONE_EPOCH, _KilledAtReports(3, 4, 5))
+    assert _count_steps(tmp_path / "job") == 5 + 7
+
+
+@pytest.mark.long
+def test_processes_with_streams_of_different_lengths_do_not_wait_for_each_other(tmp_path):
+    loop = """
+for epoch in fedcore.epochs(6, model, optimizer, loader):
+    with model.join():
+        for batch in fedcore.batches(itertools.islice(loader, 2 + torch.distributed.get_rank())):
+            step(batch)
+"""
+    text = SCRIPT.format(setup=_TWO_PROCESSES, loop=loop)
+    spec = _ONE_EPOCH | {"task.script.processes": 2}
+    run_worker(tmp_path / "job", text, spec, Faults(), in_processes=True)
+    assert _count_steps(tmp_path / "job") == 2 + 3
+
+
 def test_a_script_without_batches_goes_on_after_its_last_whole_epoch(tmp_path):
     text = SCRIPT.format(setup="", loop=_WHOLE_EPOCHS.format(sync=""))
     assert_same_bytes(tmp_path, text, SPEC | {"workload.epochs": 6, "rounds": 1}, 3)

@@ -21,7 +21,7 @@ from fedcore.protocol.reasons import ModelWarning
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from fedcore.integrations.scripts.script_side.handover import Handover
     from fedcore.integrations.scripts.script_side.model import ScriptModel
@@ -68,6 +68,8 @@ class _Epoch:
 
     data: TrainingData | None = None
     """None until the script iterates over its batches."""
+    batches: Lookahead | None = None
+    """Those that are left; None if a trainer fetches them itself."""
     has_pending_batch: bool = False
     pending_rows: int = 0
     has_pending_step: bool = False
@@ -115,6 +117,7 @@ class BatchLoop:
         self._epoch = _Epoch(first_step_of_stretch=position.step)
         if not position.is_within_epoch:
             position.first_step_of_epoch = position.step
+            position.generators_before_peek = b""
 
     def begin(self, data: TrainingData) -> Iterator[Any]:
         """Return an iterator over the batches that are left of this epoch."""
@@ -134,7 +137,13 @@ class BatchLoop:
 
     def _resume(self, data: TrainingData) -> Iterator[Any]:
         """Return the rest of an epoch that an earlier process has begun."""
-        batches = data.rotated(self._position.first_batch, done=self._position.batch)
+        position = self._position
+        rest = data.rotated(position.first_batch, done=position.batch)
+        batches = Lookahead(without_restart(rest))
+        # The saved generators have already drawn for the next batch, so fetch it as it was then.
+        if position.generators_before_peek:
+            self._loop.handover.state.load_generators(position.generators_before_peek)
+            batches.is_used_up()
         # The script has just run the code at the top of its epoch once more, and the loader has
         # drawn random numbers. Loading the saved state again undoes both.
         self._loop.handover.load_again()
@@ -159,7 +168,7 @@ class BatchLoop:
         loop = self._loop
         if loop.is_over:
             return
-        batches = Lookahead(self.begin(data))
+        batches = self._epoch.batches = Lookahead(self.begin(data))
         for batch in batches:
             self._note_pending(batch, data)
             yield batch
@@ -175,7 +184,7 @@ class BatchLoop:
             if not self._epoch.has_pending_batch:
                 continue
 
-            needs_next_batch = self.end_batch(self._epoch.pending_rows, batches.is_used_up)
+            needs_next_batch = self.end_batch(self._epoch.pending_rows)
             if not needs_next_batch:
                 return
         self.end()
@@ -184,6 +193,7 @@ class BatchLoop:
         """Note the batch that the script is about to get."""
         self._epoch.has_pending_batch = True
         self._epoch.is_counted_early = False
+        self._position.generators_before_peek = b""
         self._replay_check.latest_batch = batch
         # Only a round by steps needs the rows.
         if self._loop.round.counts_steps:
@@ -197,11 +207,8 @@ class BatchLoop:
             raise TaskRefusedError(_NEEDS_BATCHES)
         self._epoch.has_pending_step = True
 
-    def end_batch(self, rows: int, is_used_up: Callable[[], bool] = lambda: False) -> bool:
-        """Count a batch, and return whether to fetch the next. This may wait for the next round.
-
-        ``is_used_up`` says whether a stream has ended.
-        """
+    def end_batch(self, rows: int) -> bool:
+        """Count a batch, and return whether to fetch the next. This may wait for the next round."""
         loop = self._loop
         data = self._epoch.data
         assert data is not None
@@ -211,8 +218,7 @@ class BatchLoop:
 
         # After the epoch's last batch, let the data run out, so that the round ends with the epoch.
         # A restarted script would otherwise resume an epoch without batches.
-        is_last_batch = is_used_up() if data.length is None else self._position.batch == data.length
-        if is_last_batch:
+        if self._is_after_last_batch(data):
             return True
 
         if loop.round.counts_steps:
@@ -250,14 +256,24 @@ class BatchLoop:
         if self._loop.round.was_stopped:
             self._skip_rest()
 
-    @property
     def can_resume(self) -> bool:
-        """Whether a new process could go on with the next batch."""
+        """Return whether a new process could go on with the next batch."""
         data = self._epoch.data
         if data is None or not data.can_resume or self._epoch.is_counted_early:
             return False
         # After the last batch, it would resume an epoch without batches.
-        return self._position.batch != data.length
+        return not self._is_after_last_batch(data)
+
+    def _is_after_last_batch(self, data: TrainingData) -> bool:
+        """Return whether the data has ended. Of a stream, this fetches the next batch."""
+        position = self._position
+        if data.length is not None:
+            return position.batch == data.length
+        if self._epoch.batches is None:
+            return False  # a trainer that fetches its own batches can resume an epoch without any
+        if not position.generators_before_peek:
+            position.generators_before_peek = self._loop.handover.state.save_generators()
+        return self._epoch.batches.is_used_up()
 
     def steps_so_far(self) -> int:
         """Return the job's steps, including one that is still pending."""
@@ -283,20 +299,23 @@ class BatchLoop:
         if local_round.steps is not None:
             return local_round.steps - local_round.steps_taken
 
+        # A stream is stopped within an epoch only if its update is no longer wanted.
+        all_batches = local_round.batches_per_epoch
+        if all_batches is None:
+            return 0
+
         steps_in_epoch = self._position.step - self._position.first_step_of_epoch
         steps_per_epoch = self._loop.steps_per_epoch
         if steps_per_epoch is None:
             # Estimate it from the batches so far. Rounding down never leads past a schedule's end.
-            all_batches = local_round.batches_per_epoch
-            assert all_batches is not None
             steps_per_epoch = steps_in_epoch * all_batches // self._position.batch
         return steps_per_epoch - steps_in_epoch
 
     def _cut_epoch(self, data: TrainingData) -> None:
         """End the epoch's batches early, and let the next pass begin with those it has missed."""
-        assert data.length is not None
         position = self._position
-        position.first_batch = (position.first_batch + position.batch) % data.length
+        if data.length is not None:
+            position.first_batch = (position.first_batch + position.batch) % data.length
         data.abandon()
         self.end()
 

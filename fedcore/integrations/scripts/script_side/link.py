@@ -79,6 +79,12 @@ class TrainingLoop(Protocol):
     def can_stop_early(self) -> bool:
         """Return whether the script can leave out the rest of the round and stay in step."""
 
+    def may_report(self) -> bool:
+        """Return whether all of the script's processes get here, so that they can wait together."""
+
+    def must_report(self) -> bool:
+        """Return whether a round that may stop early has no other chance for a whole epoch."""
+
     def can_save(self) -> bool:
         """Return whether a new process could go on from here."""
 
@@ -154,11 +160,14 @@ class WorkerLink:
 
         def report(done: float) -> None:
             """Send the progress and wait for the verdict, unless the worker has asked to skip."""
-            if self._unsent_reports < self._verdict.reports_to_skip:
+            if not loop.may_report():
+                return
+            if self._unsent_reports < self._verdict.reports_to_skip and not loop.must_report():
                 self._unsent_reports += 1
                 return
+            skipped = self._unsent_reports
             self._unsent_reports = 0
-            progress = ScriptProgress(done, loop.can_stop_early(), loop.can_save())
+            progress = ScriptProgress(done, loop.can_stop_early(), loop.can_save(), skipped)
             self._verdict = self._send_progress(progress, loop)
 
         return Work(

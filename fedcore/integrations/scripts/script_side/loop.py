@@ -350,7 +350,21 @@ class Loop:
 
     def can_stop_early(self) -> bool:
         """Return whether the script can leave out the rest of the round and stay in step."""
+        if not self.round.knows_fraction:
+            return False
         return self.round.counts_steps or self.follows_epochs
+
+    def may_report(self) -> bool:
+        """Return whether all of the script's processes get here, so that they can wait together."""
+        if self.round.counts_steps or not self.position.is_within_epoch:
+            return True
+        return not self.model.has_uneven_inputs()
+
+    def must_report(self) -> bool:
+        """Return whether a round that may stop early has no other chance for a whole epoch."""
+        if not self.round.work.may_stop_early or self.round.stops_within_epochs:
+            return False
+        return not self.position.is_within_epoch
 
     # -- from round to round -----------------------------------------------------------------------
 
@@ -408,7 +422,7 @@ class Loop:
         if self.handover.opacus.is_used or self.round.is_over:
             return False
         if self.position.is_within_epoch:
-            return self.batches.can_resume and self.sees_state_between_batches()
+            return self.sees_state_between_batches() and self.batches.can_resume()
         return not self._has_rest_of_epoch
 
     def sees_state_between_batches(self) -> bool:

@@ -109,6 +109,10 @@ class ScriptModel:
         """Return whether an optimizer with a state has stepped that the script has not passed."""
         return False
 
+    def has_uneven_inputs(self) -> bool:
+        """Return whether the script lets its processes take different numbers of steps."""
+        return False
+
     def has_local_average(self) -> bool:
         """Return whether the script is known to keep a moving average of its local weights."""
         return False

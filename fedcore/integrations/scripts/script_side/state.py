@@ -150,6 +150,19 @@ class ClientState:
         for part, value in zip(self._order_parts(), values, strict=True):
             part.set(value)
 
+    def save_generators(self) -> bytes:
+        """Return the state of the random number generators."""
+        return pickle.dumps([part.get() for part in self._generator_parts()])
+
+    def load_generators(self, saved: bytes) -> None:
+        """Restore what `save_generators` has returned."""
+        values = pickle.loads(saved)  # noqa: S301 - the script's own state
+        for part, value in zip(self._generator_parts(), values, strict=True):
+            part.set(value)
+
+    def _generator_parts(self) -> list[_Part]:
+        return [part for part in self._parts if part.kind is _Kind.GENERATOR]
+
     def _order_parts(self) -> list[_Part]:
         """Return the parts that may decide the order of the data: positions and generators."""
         return [part for part in self._parts if part.kind is not _Kind.OTHER]

@@ -204,6 +204,11 @@ class TorchModel(ScriptModel):
         """Return whether an optimizer with a state has stepped that the script has not passed."""
         return self._checks.has_unsaved_optimizer
 
+    def has_uneven_inputs(self) -> bool:
+        """Return whether the script has used ``join`` of ``DistributedDataParallel``."""
+        join_settings = getattr(self.value, "_join_config", None)
+        return bool(getattr(join_settings, "enable", False))
+
     def has_local_average(self) -> bool:
         """Return whether the script is known to keep a moving average of its local weights."""
         return self._checks.moving_average.has_local_average()
@@ -288,9 +293,8 @@ class TorchModel(ScriptModel):
         # A flag that training has left alone follows the code, which may have been edited.
         flags = {}
         for name, new_start in self._initial_flags.items():
-            versions = zip(
-                state["flags"][name], state["initial_flags"][name], new_start, strict=True
-            )
+            saved, old_start = state["flags"][name], state["initial_flags"][name]
+            versions = zip(saved, old_start, new_start, strict=True)
             flags[name] = list(starmap(merge_setting, versions))
         for part, training in zip(self._module.modules(), flags["training"], strict=True):
             part.training = training

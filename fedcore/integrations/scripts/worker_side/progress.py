@@ -26,7 +26,6 @@ class ProgressJudge:
 
     def __init__(self, work: Work) -> None:
         self._work = work
-        self._reports_to_skip = 0
         self._previous: tuple[float, float] | None = None
         """The time and the fraction of the last report."""
 
@@ -44,16 +43,18 @@ class ProgressJudge:
             should_stop = self._work.superseded()
 
         now = time.monotonic()
+        reports_to_skip = 0
         if self._previous is not None:
             previous_time, previous_done = self._previous
-            self._reports_to_skip = self._plan_gap(
-                seconds=now - previous_time, fraction=done - previous_done
+            skipped = max(report.skipped for report in progress)
+            reports_to_skip = self._plan_gap(
+                skipped, seconds=now - previous_time, fraction=done - previous_done
             )
         self._previous = (now, done)
-        return ScriptVerdict(should_stop, self._reports_to_skip)
+        return ScriptVerdict(should_stop, reports_to_skip)
 
-    def _plan_gap(self, seconds: float, fraction: float) -> int:
-        """Return how many reports to skip, given the time and the work since the last one."""
+    def _plan_gap(self, skipped: int, seconds: float, fraction: float) -> int:
+        """Return how many reports to skip, given the reports, time and work of the last gap."""
         # Scale the last gap so that the next one takes the desired time.
         scale = _MAX_GROWTH
         if seconds > 0:
@@ -62,6 +63,6 @@ class ProgressJudge:
         if self._work.may_stop_early and fraction > 0:
             scale = min(scale, _WORK_BETWEEN_REPORTS / fraction)
         # A gap consists of the skipped reports and the one that is sent.
-        last_gap = self._reports_to_skip + 1
+        last_gap = skipped + 1
         next_gap = math.floor(last_gap * scale)
         return max(next_gap - 1, 0)
