@@ -175,6 +175,8 @@ class ModelWarning(StrEnum):
     """It sets the rate by hand, and was resumed within an epoch."""
     OTHER_ROWS = "got other batches after a restart"
     """It was resumed within an epoch, and its data did not come out the same again."""
+    PARTIAL_SUMS = "logged numbers for an epoch that was resumed after a restart"
+    """What it adds up in its own variables lacks the batches before the restart."""
     STREAM_WEIGHT = "is weighted by the rows of a round"
     """Its number of samples is unknown, as with a stream."""
     NO_UPLOAD = "had push_to_hub turned off"

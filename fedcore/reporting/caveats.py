@@ -63,8 +63,13 @@ _SCRIPT_ADVICE = {
         "fedcore.batches(loader).enumerate()"
     ),
     ModelWarning.OTHER_ROWS: (
-        "rows may have been repeated or left out; pass the data itself to fedcore.batches, and "
-        "give a DataLoader inside it its own generator=torch.Generator()"
+        "rows may have been repeated or left out; pass the data itself to fedcore.batches, give a "
+        "DataLoader inside it its own generator=torch.Generator(), and give a sampler of your own "
+        "state_dict and load_state_dict"
+    ),
+    ModelWarning.PARTIAL_SUMS: (
+        "if it adds them up itself, they lack the batches before the restart; call fedcore.log "
+        "after each batch, and pass samples=N to fedcore.epochs"
     ),
     ModelWarning.STREAM_WEIGHT: (
         "that ignores how much data each site has; pass samples=N to FedCore, or set "

@@ -2,7 +2,8 @@
 
 import pytest
 
-from tests.reference.local_round.ways import draw
+from fedcore.protocol.reasons import ModelWarning
+from tests.reference.local_round.ways import Recipe, draw
 
 pytestmark = [pytest.mark.examples, pytest.mark.fresh_process, pytest.mark.filterwarnings("ignore")]
 
@@ -33,3 +34,42 @@ def test_an_edited_rate_applies_after_a_restart(tmp_path, monkeypatch, way, deca
 
     monkeypatch.setenv("KERAS_BACKEND", "jax")
     assert_edited_rate_applies(tmp_path, way, decays=decays)
+
+
+_ELSEWHERE = "import numpy as np\nelsewhere = np.random.default_rng(0)\n"
+_OWN_ORDER = """
+class Unseen(OwnSampler):
+    def __iter__(self):
+        return iter(elsewhere.permutation(len(self)).tolist())
+
+sampler = Unseen(len(x))
+"""
+_OWN_BATCHES = """
+class Unseen(keras.utils.PyDataset):
+    order = np.arange(len(x))
+
+    def __len__(self):
+        return 6
+
+    def __getitem__(self, number):
+        chosen = self.order[number * BATCH_SIZE :][:BATCH_SIZE]
+        return x[chosen], y[chosen]
+
+    def on_epoch_end(self):
+        self.order = elsewhere.permutation(len(x))
+
+model.fit(Unseen(), epochs=length, shuffle=False, verbose=0)
+"""
+
+
+@pytest.mark.parametrize("way", ["transformers", "lightning", "keras"])
+def test_an_order_that_a_restart_changes_is_warned_of(tmp_path, monkeypatch, way):
+    from tests.reference.local_round.interrupted import warnings_after_restart
+
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    text = _ELSEWHERE + Recipe(way, has_own_sampler=True).text()
+    if way == "keras":
+        text = text[: text.index("if IS_STREAM:")] + _OWN_BATCHES
+    else:
+        text = text.replace("\ntorch.manual_seed", f"{_OWN_ORDER}torch.manual_seed")
+    assert warnings_after_restart(tmp_path / "job", way, text) == (ModelWarning.OTHER_ROWS,)

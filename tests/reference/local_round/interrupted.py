@@ -7,6 +7,7 @@ when a checkpoint is due.
 import random
 import sys
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -196,6 +197,17 @@ def assert_edited_rate_applies(folder, way, *, decays):
     np.testing.assert_allclose(steps[1], steps[0] / 2, atol=1e-6)
 
 
+def warnings_after_restart(folder, way, text):
+    """Return the warnings of a script that is restarted within its second epoch."""
+    spec = {"rounds": 2, "workers.replicas": 1, "workload.steps": 9} | _name_code(way, "", "steps")
+    with _project(folder, text, spec):
+        worker = InterruptedWorker(folder, spec, Faults())
+        worker.train(1)
+        worker.start()
+        worker.train(2)
+    return worker.reports[-1].warnings
+
+
 def _to_vector(model):
     tensors = WeightsFile(bytearray(model)).tensors()
     return np.concatenate([array.ravel() for array in tensors.values()])
@@ -228,12 +240,15 @@ def draw_job(way, seed):
         accumulation=rng.choice([1, 2]) if is_torch_loop else 1,
         momentum=0.5,
         decays=True,
-        is_stream=is_torch_loop and counts_steps and rng.random() < 0.3,
+        # Of the epochs of a stream, only a script can tell how many there are.
+        is_stream=is_torch_loop and (counts_steps or way == "script") and rng.random() < 0.3,
     )
+    if is_torch_loop and not recipe.is_stream:
+        recipe = replace(recipe, has_own_sampler=rng.random() < 0.4)
     text = recipe.text()
     for plain, noisy in _DROPOUT.items():
         text = text.replace(plain, noisy)
-    if not recipe.is_stream and rng.random() < 0.7:
+    if not recipe.is_stream and not recipe.has_own_sampler and rng.random() < 0.7:
         for plain, noisy in _SHUFFLING.items():
             text = text.replace(plain, noisy)
     return text, spec, fraction
@@ -246,7 +261,7 @@ _DROPOUT = {
     "rows(context.index)": "rows(2)",
 }
 _SHUFFLING = {
-    "DataLoader(data, BATCH_SIZE)": "DataLoader(data, BATCH_SIZE, shuffle=True)",
+    "sampler=sampler": "shuffle=True",
     '"sequential"': '"random"',
     "shuffle=False": "shuffle=True",
 }

@@ -5,7 +5,7 @@ import math
 import numpy as np
 
 from fedcore.tasks.batches import Batches, StepBatches
-from tests.reference.local_round.ways import BATCH_SIZE, RATE, rows
+from tests.reference.local_round.ways import BATCH_SIZE, RATE, OwnSampler, rows
 
 
 class PlainSite:
@@ -18,6 +18,7 @@ class PlainSite:
         self.samples = len(self._inputs)
         numbers = np.arange(self.samples)
         self._batches = np.split(numbers, numbers[BATCH_SIZE::BATCH_SIZE])
+        self._sampler = OwnSampler(self.samples)
         self._steps_per_epoch = math.ceil(len(self._batches) / recipe.accumulation)
         self._steps = spec.get("workload.steps")
         self._epochs = spec.get("workload.epochs", 1)
@@ -84,9 +85,18 @@ class PlainSite:
             series.save_position(steps)
         return [[batch] for batch in batches[:steps]]
 
+    def _begin_pass(self):
+        """Shuffled data has a new order in each pass, and so always begins with its first batch."""
+        if self._recipe.has_own_sampler:
+            order = np.array(list(self._sampler))
+            self._batches = np.split(order, range(BATCH_SIZE, self.samples, BATCH_SIZE))
+            self._next_batch = 0
+
     def _steps_by_steps(self, steps):
         """The data goes on where it was."""
         for _ in range(steps):
+            if not self._next_batch:
+                self._begin_pass()
             batches = self._batches[self._next_batch :][: self._recipe.accumulation]
             self._next_batch = (self._next_batch + len(batches)) % len(self._batches)
             yield batches
@@ -98,6 +108,7 @@ class PlainSite:
         epochs_begun = 0
         while batches_left:
             epochs_begun += 1
+            self._begin_pass()
             rotated = self._batches[self._next_batch :] + self._batches[: self._next_batch]
             trained = rotated[:batches_left]
             batches_left -= len(trained)

@@ -20,6 +20,20 @@ def rows(index):
     return inputs.astype(np.float32), targets.astype(np.float32)
 
 
+class OwnSampler:
+    """Yields the numbers of the rows, in a new order each time."""
+
+    def __init__(self, count):
+        self._count = count
+        self._generator = np.random.default_rng(count)
+
+    def __len__(self):
+        return self._count
+
+    def __iter__(self):
+        return iter(self._generator.permutation(self._count).tolist())
+
+
 @dataclass(frozen=True)
 class Recipe:
     """The choices of the training code."""
@@ -30,6 +44,8 @@ class Recipe:
     decays: bool = False
     """Whether the learning rate falls linearly to 0 over the job."""
     is_stream: bool = False
+    has_own_sampler: bool = False
+    """Whether a sampler of the script's own shuffles the rows, with a generator of its own."""
 
     def text(self):
         """Return the code. A script takes its index, and the job's length and unit."""
@@ -40,7 +56,7 @@ class Recipe:
 _IMPORTS = """
 import math, sys
 import fedcore
-from tests.reference.local_round.ways import BATCH_SIZE, RATE, rows
+from tests.reference.local_round.ways import BATCH_SIZE, RATE, OwnSampler, rows
 """
 _SITE = """
 index, length, unit = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
@@ -58,6 +74,7 @@ class Stream(IterableDataset):
         return iter(records)
 
 data = Stream() if IS_STREAM else records
+sampler = OwnSampler(len(x)) if HAS_OWN_SAMPLER else None
 torch.manual_seed(index)
 net = torch.nn.Linear(3, 1)
 optimizer = torch.optim.SGD(net.parameters(), RATE, MOMENTUM)
@@ -88,7 +105,7 @@ def task(context):
     "script": _SITE
     + _TORCH
     + """
-loader, scheduler = DataLoader(data, BATCH_SIZE), make_scheduler()
+loader, scheduler = DataLoader(data, BATCH_SIZE, sampler=sampler), make_scheduler()
 for epoch in fedcore.epochs(length, net, optimizer, scheduler, loader, samples=len(x)):
     has_gradients = False
     for number, batch in fedcore.batches(loader).enumerate(1):
@@ -117,6 +134,8 @@ arguments = TrainingArguments(
     lr_scheduler_type="linear" if DECAYS else "constant", train_sampling_strategy="sequential", save_strategy="no", disable_tqdm=True,
 )
 trainer = Trainer(Model(), arguments, train_dataset=data, optimizers=(optimizer, None))
+if HAS_OWN_SAMPLER:
+    trainer._get_train_sampler = lambda *_: sampler
 fedcore.federate(trainer, samples=len(x)).train()
 """,  # noqa: E501
     "lightning": _SITE
@@ -139,7 +158,7 @@ trainer = lightning.Trainer(
     accumulate_grad_batches=ACCUMULATION, logger=False, enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
     **{f"max_{unit}": length},
 )
-fedcore.federate(trainer, samples=len(x)).fit(Model(), DataLoader(data, BATCH_SIZE))
+fedcore.federate(trainer, samples=len(x)).fit(Model(), DataLoader(data, BATCH_SIZE, sampler=sampler))
 """,  # noqa: E501
     "keras": _SITE
     + """
@@ -196,6 +215,8 @@ def draw(way, seed):
         decays=rng.random() < 0.7,
         is_stream=rng.random() < 0.25,
     )
+    if way not in {"task", "keras"} and not recipe.is_stream:
+        recipe = replace(recipe, has_own_sampler=rng.random() < 0.4)
     if way == "task":
         recipe = replace(recipe, accumulation=1, is_stream=False)
         spec |= {"task.entrypoint": f"way_{seed}:task", "task.parameters": {"rounds": str(rounds)}}

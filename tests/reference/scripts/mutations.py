@@ -55,8 +55,8 @@ MUTATIONS = {
     "the generator of a batch sampler is not restored": [
         (
             f"{_SCRIPTS}/script_side/loaders.py",
-            '"generator", None) for part in (loader, *samplers)',
-            '"generator", None) for part in (loader, loader.sampler)',
+            "for part in (*samplers, ",
+            "for part in (loader.sampler, ",
         )
     ],
 }

@@ -9,7 +9,8 @@ A *stretch* is a run of batches that lies within one epoch and one round. When t
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections import deque
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fedcore.integrations.scripts.checks.rate_jump import RateJumpCheck
@@ -70,6 +71,10 @@ class _Epoch:
     """None until the script iterates over its batches."""
     batches: Lookahead | None = None
     """Those that are left; None if a trainer fetches them itself."""
+    fetched: deque[Any] = field(default_factory=deque)
+    """The batches that have not been counted yet. A trainer may fetch ahead."""
+    is_resumed: bool = False
+    """Whether an earlier process has trained on the first batches."""
     has_pending_batch: bool = False
     pending_rows: int = 0
     has_pending_step: bool = False
@@ -133,12 +138,18 @@ class BatchLoop:
             batches = data.rotated(self._position.first_batch)
         self._loop.round.batches_per_epoch = data.length
         self._begin_stretch()
-        return without_restart(batches)  # a `for` over a loader's iterator may begin a new pass
+        batches = without_restart(batches)  # a `for` over a loader's iterator may begin a new pass
+        return map(self._note_fetched, batches) if data.can_resume else batches
+
+    def _note_fetched(self, batch: Any) -> Any:
+        self._epoch.fetched.append(batch)
+        return batch
 
     def _resume(self, data: TrainingData) -> Iterator[Any]:
         """Return the rest of an epoch that an earlier process has begun."""
         position = self._position
         rest = data.rotated(position.first_batch, done=position.batch)
+        indices_hash = data.hash_indices(position.first_batch, position.batch)
         batches = Lookahead(without_restart(rest))
         # The saved generators have already drawn for the next batch, so fetch it as it was then.
         if position.generators_before_peek:
@@ -148,8 +159,8 @@ class BatchLoop:
         # drawn random numbers. Loading the saved state again undoes both.
         self._loop.handover.load_again()
         self._rate_check.after_resume()
-        if data.last_replayed is not None:
-            self._replay_check.after_replay(data.last_replayed)
+        self._replay_check.after_replay(data.last_replayed, indices_hash)
+        self._epoch.is_resumed = True
         return batches
 
     def _begin_stretch(self) -> None:
@@ -194,7 +205,6 @@ class BatchLoop:
         self._epoch.has_pending_batch = True
         self._epoch.is_counted_early = False
         self._position.generators_before_peek = b""
-        self._replay_check.latest_batch = batch
         # Only a round by steps needs the rows.
         if self._loop.round.counts_steps:
             self._epoch.pending_rows = data.count_rows(batch)
@@ -248,6 +258,7 @@ class BatchLoop:
         self._epoch.has_pending_batch = False
         self._epoch.has_pending_step = False
         self._position.batch += 1
+        self._remember_batch()
         self._loop.report.rows.add(rows, ends_step=ends_step)
         if not ends_step:
             return
@@ -255,6 +266,18 @@ class BatchLoop:
         self._loop.round.end_step()
         if self._loop.round.was_stopped:
             self._skip_rest()
+
+    def _remember_batch(self) -> None:
+        """Keep what a resumed epoch is compared with."""
+        epoch = self._epoch
+        if epoch.data is not None and epoch.fetched:
+            indices_hash = epoch.data.hash_indices(self._position.first_batch, self._position.batch)
+            self._replay_check.after_batch(epoch.fetched.popleft(), indices_hash)
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether the script's own variables have missed the first batches of this epoch."""
+        return self._epoch.is_resumed
 
     def can_resume(self) -> bool:
         """Return whether a new process could go on with the next batch."""

@@ -118,12 +118,37 @@ def loader_samples(loader: Any, batches: int | None = None) -> int | None:
 def loader_objects(loader: Any) -> list[Any]:
     """Return the objects that decide a loader's next order, apart from the global generators."""
     samplers = samplers_of(loader)
-    generators = [getattr(part, "generator", None) for part in (loader, *samplers)]
-    objects = [generator for generator in generators if generator is not None]
+    # A loader of Accelerate has the generator of an inner one, and not as its own attribute.
+    objects = [] if loader.generator is None else [loader.generator]
+    for part in (*samplers, *_datasets_of(loader.dataset)):
+        objects += generators_of(part)
     objects += [sampler for sampler in samplers if hasattr(sampler, "load_state_dict")]
     if hasattr(loader, "iteration"):
         objects.append(_Iteration(loader))
     return objects
+
+
+def generators_of(owner: Any) -> list[Any]:
+    """Return the random number generators among the attributes of an object and of its classes."""
+    attributes: dict[str, Any] = {}
+    for holder in (*reversed(type(owner).__mro__), owner):
+        attributes.update(getattr(holder, "__dict__", {}))
+    return list(filter(_is_generator, attributes.values()))
+
+
+def _is_generator(value: object) -> bool:
+    if isinstance(value, random.SystemRandom):
+        return False  # it has no state
+    is_plain = isinstance(value, random.Random | np.random.Generator | np.random.RandomState)
+    return is_plain or is_torch(value, "Generator")
+
+
+def _datasets_of(outer: Any) -> list[Any]:
+    """Return a dataset, followed by those that it wraps, as a ``Subset`` does."""
+    inner = getattr(outer, "__dict__", {}).get("dataset")
+    if inner is None or inner is outer:
+        return [outer]
+    return [outer, *_datasets_of(inner)]
 
 
 class _Iteration:

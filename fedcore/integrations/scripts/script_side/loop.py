@@ -68,6 +68,8 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
     from fedcore.tasks.torch.sharing import Share
 
+    _LoopState = tuple[dict[str, Any], tuple[int | None, bool], Weights]
+
 ROUNDING = 1e-6
 """Tolerance for sums of fractions of epochs."""
 
@@ -101,7 +103,7 @@ def log(*, samples: int | None = None, **metrics: Any) -> None:
     loop = current_loop()
     if loop is None or loop.stage is LoopStage.LEFT:
         raise TaskSetupError("call fedcore.log inside the federated loop")
-    loop.log(metrics, samples)
+    loop.log_for_script(metrics, samples)
 
 
 class Loop:
@@ -236,6 +238,34 @@ class Loop:
         """Note that the script has left the loop, and stop reporting progress."""
         self.stage = LoopStage.LEFT
         self._link.fall_silent()
+
+    def log_for_script(self, metrics: dict[str, Any], samples: int | None) -> None:
+        """Carry out `fedcore.log`, but do not trust what a resumed epoch has added up."""
+        # The top of a resumed epoch runs a second time, and has been logged before.
+        if self.stage is LoopStage.BEFORE_BATCHES and self.position.is_within_epoch:
+            metrics = {}
+
+        # What follows its batches is mostly a mean, of which the first batches are missing.
+        has_metrics = any(value is not None for value in metrics.values())
+        if has_metrics and self.batches.is_resumed and self.stage is LoopStage.AFTER_BATCHES:
+            self.report.warnings.add(ModelWarning.PARTIAL_SUMS)
+
+        self.log(metrics, None if samples is None else self._complete_samples(samples))
+
+    def set_samples(self, samples: int) -> None:
+        """Take the number of samples from a call of `fedcore.sync`."""
+        self.report.samples = self._complete_samples(samples)
+        self.report.knows_samples = True
+
+    def _complete_samples(self, samples: int) -> int:
+        """Return the samples to report. A resumed epoch may have counted only some of them."""
+        if not self.batches.is_resumed:
+            return samples
+        if self.report.knows_samples:
+            assert self.report.samples is not None
+            return self.report.samples
+        self.report.warnings.add(ModelWarning.PARTIAL_SUMS)
+        return samples
 
     def log(self, metrics: dict[str, Any], samples: int | None = None) -> None:
         """Record metrics that are not None, and the number of samples. This counts as progress."""
@@ -602,15 +632,16 @@ class Loop:
     def _save_state(self) -> bytes:
         return self.handover.state.save(is_within_pass=self.position.is_within_epoch)
 
-    def state_dict(self) -> tuple[dict[str, Any], int | None, Weights]:
+    def state_dict(self) -> _LoopState:
         """Return the position, the samples, and the rules' arrays, of any shape and dtype."""
-        return asdict(self.position), self.report.samples, self._rule_state
+        samples = self.report.samples, self.report.knows_samples
+        return asdict(self.position), samples, self._rule_state
 
-    def load_state_dict(self, state: tuple[dict[str, Any], int | None, Weights]) -> None:
+    def load_state_dict(self, state: _LoopState) -> None:
         """Restore a result of `state_dict`, with its shapes and dtypes, into the same objects."""
         position, samples, rule_state = state
         vars(self.position).update(position)
         self._rule_state.clear()
         self._rule_state.update(rule_state)
         if self.report.samples is None:
-            self.report.samples = samples
+            self.report.samples, self.report.knows_samples = samples

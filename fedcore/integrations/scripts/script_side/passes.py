@@ -7,13 +7,22 @@ pass is begun again from its start, with the same generators, and the earlier ba
 from __future__ import annotations
 
 import sys
+from array import array
 from collections.abc import Mapping, Sized
 from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from xxhash import xxh3_64
+
+from fedcore.integrations.scripts.checks.replayed_data import plain_bytes
 from fedcore.integrations.scripts.opacus import poisson_sampler
-from fedcore.integrations.scripts.script_side.loaders import is_loader, is_torch, samplers_of
+from fedcore.integrations.scripts.script_side.loaders import (
+    generators_of,
+    is_loader,
+    is_torch,
+    samplers_of,
+)
 from fedcore.tasks.stall_clock_reset import report_progress
 
 if TYPE_CHECKING:
@@ -43,6 +52,8 @@ class TrainingData:
         """The number of batches, or None for a stream."""
         self.last_replayed: Any = None
         """The last batch that `after` has read again; None if a sampler did the skipping."""
+        self._sampler: _WatchedSampler | None = None
+        """That of the latest pass."""
         self.can_resume = True
         """Whether a new process can begin at a later batch. A trainer may fetch its own."""
         self._is_shuffled = _has_random_sampler(self.loader) if is_shuffled is None else is_shuffled
@@ -50,19 +61,51 @@ class TrainingData:
     def after(self, count: int) -> Iterator[Any]:
         """Return a pass in the state that it has after its first ``count`` batches."""
         # The batches of Opacus are independent, and leaving some out would upset its steps.
-        if not count or poisson_sampler(self.loader) is not None:
+        if poisson_sampler(self.loader) is not None:
             return iter(self._batches)
+        if not count:
+            return self._begin_pass()
         # Skip all but the last of these batches without loading them. That one is loaded, because a
         # sampler draws its seed only when the first batch is fetched.
-        with _skipping_indices(self.loader, count - 1) as sampler:
+        sampler = self._sampler = _WatchedSampler(self.loader, to_skip=count - 1)
+        with sampler.installed():
             batches = iter(self._batches)
             batch = next(batches, None)
+        sampler.to_skip = 0  # a loader with persistent workers reuses it in later passes
         # Read and discard those that the sampler could not skip, as in a stream.
         for _ in range(count - 1 - sampler.skipped):
             batch = next(batches, None)
             report_progress()
         self.last_replayed = None if sampler.is_in_use else batch
         return batches
+
+    def _begin_pass(self) -> Iterator[Any]:
+        """Return a whole pass, whose indices are noted."""
+        sampler = self._sampler = _WatchedSampler(self.loader, to_skip=0)
+        with sampler.installed():
+            batches = iter(self._batches)
+
+        def fetch() -> Iterator[Any]:
+            # A progress bar begins its loader's pass only with the first batch.
+            with sampler.installed():
+                first = list(islice(without_restart(batches), 1))
+            if first:
+                yield first.pop()
+                yield from without_restart(batches)
+
+        return fetch()
+
+    def hash_indices(self, first: int, done: int) -> int | None:
+        """Return a hash of the indices that lead up to the latest batch; None if they are unknown.
+
+        The arguments are those of `rotated`.
+        """
+        count = done if self._is_shuffled else first + done
+        if self.length is not None and count > self.length:
+            count -= self.length  # the second pass has begun
+        if self._sampler is None or not 0 < count <= len(self._sampler.digests):
+            return None
+        return self._sampler.digests[count - 1]
 
     def rotated(self, first: int, done: int = 0) -> Iterator[Any]:
         """Return a pass that begins with the batch ``first``, and ends with those before it.
@@ -83,7 +126,7 @@ class TrainingData:
     def _wrap_around(self, batches: Iterator[Any], first: int) -> Iterator[Any]:
         """Yield the rest of a pass, and then the batches before ``first`` from a second pass."""
         yield from without_restart(batches)
-        yield from islice(self._batches, first)
+        yield from islice(self._begin_pass(), first)
 
     def abandon(self) -> None:
         """Note that a pass will not reach its end."""
@@ -156,19 +199,56 @@ def start_persistent_workers(objects: Sequence[Any]) -> None:
             iter(loader)
 
 
-class _SkippingSampler:
-    """Leaves out the first items of a sampler, once."""
+class _WatchedSampler:
+    """Stands in for a loader's sampler. It notes the indices of a pass, and leaves out its first.
 
-    def __init__(self, sampler: Any, count: int) -> None:
-        self._sampler = sampler
-        self.to_skip = count
+    Parameters
+    ----------
+    loader : object
+        Unless it is a ``DataLoader`` that loads by index, this sampler is never in use.
+    to_skip : int
+        The number of batches to leave out without loading them.
+    """
+
+    def __init__(self, loader: Any, to_skip: int) -> None:
+        # Accelerate iterates over an inner loader.
+        if type(loader).__name__ == "DataLoaderShard":
+            loader = loader.base_dataloader
+        self._loader = loader
+        self._sampler: Any = None
+        self.to_skip = to_skip
         self.skipped = 0
         self.is_in_use = False
         """Whether the loader has iterated over this sampler, and so has let it do the skipping."""
+        self.digests = array("Q")
+        """For each batch, a hash of all indices of the pass up to its own."""
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Let a pass that begins in this block use this sampler, if it can."""
+        if not _loads_by_index(self._loader):
+            yield
+            return
+        name = "sampler" if self._loader.batch_sampler is None else "batch_sampler"
+        attributes = vars(self._loader)  # a loader does not let its samplers be assigned
+        self._sampler = attributes[name]
+        attributes[name] = self
+        try:
+            yield
+        finally:
+            attributes[name] = self._sampler
 
     def __iter__(self) -> Iterator[Any]:
         self.is_in_use = True
-        for indices in self._sampler:
+        self.digests = array("Q")
+        # A sampler may draw its order at once, before the loader draws a seed for its processes.
+        return self._watch(iter(self._sampler))
+
+    def _watch(self, items: Iterator[Any]) -> Iterator[Any]:
+        digest = xxh3_64()
+        for indices in without_restart(items):
+            digest.update(plain_bytes(indices))
+            self.digests.append(digest.intdigest())
             if self.skipped < self.to_skip:
                 self.skipped += 1
             else:
@@ -179,29 +259,6 @@ class _SkippingSampler:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._sampler, name)
-
-
-@contextmanager
-def _skipping_indices(loader: Any, count: int) -> Iterator[_SkippingSampler]:
-    """Let a pass that begins in this block leave out batches without loading them, if it can.
-
-    The sampler that is yielded tells how many were left out.
-    """
-    # Accelerate iterates over an inner loader.
-    if type(loader).__name__ == "DataLoaderShard":
-        loader = loader.base_dataloader
-    if not _loads_by_index(loader):
-        yield _SkippingSampler((), count=0)  # a stand-in that skips nothing
-        return
-    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-    attributes = vars(loader)  # a loader does not let its samplers be assigned
-    original = attributes[name]
-    skipping = attributes[name] = _SkippingSampler(original, count)
-    try:
-        yield skipping
-    finally:
-        attributes[name] = original
-        skipping.to_skip = 0  # a loader with persistent workers reuses it in later passes
 
 
 def _loads_by_index(loader: Any) -> bool:
@@ -224,11 +281,11 @@ def _without_progress_bar(batches: Any) -> Any:
 
 
 def _has_random_sampler(loader: Any) -> bool:
-    return any(
-        is_torch(sampler, f"utils.data.{name}")
-        for sampler in samplers_of(loader)
-        for name in _RANDOM_SAMPLERS
-    )
+    for sampler in samplers_of(loader):
+        is_known = any(is_torch(sampler, f"utils.data.{name}") for name in _RANDOM_SAMPLERS)
+        if is_known or generators_of(sampler):
+            return True
+    return False
 
 
 def _find_length(batches: Any) -> int | None:

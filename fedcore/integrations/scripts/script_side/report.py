@@ -18,6 +18,8 @@ class TrainingReport:
 
     def __init__(self, samples: int | None, warnings: set[ModelWarning]) -> None:
         self.samples = samples
+        self.knows_samples = samples is not None
+        """False while ``samples`` is None, or only stands in for the size of a stream."""
         self.warnings = warnings
         self.metrics = LoggedMetrics()
         self.rows = RowCount()
@@ -38,6 +40,7 @@ class TrainingReport:
                     "most once in an epoch"
                 )
             self.samples = int(samples)
+            self.knows_samples = True
             self._epoch_with_samples = epoch
         self.metrics.add(metrics)
 

@@ -196,7 +196,7 @@ def _update_options(
     if evaluate is not None:
         loop.evaluate = evaluate
     if samples is not None:
-        loop.report.samples = samples
+        loop.set_samples(samples)
 
 
 def _check_passed_before(objects: Sequence[Any], earlier: Sequence[Any]) -> None:
