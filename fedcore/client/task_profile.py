@@ -17,6 +17,7 @@ OptionalMethod: TypeAlias = Literal[
     "eval_patients",
     "accepted",
     "finish",
+    "fedcore_reload",
 ]
 _OPTIONAL_METHODS: tuple[OptionalMethod, ...] = get_args(OptionalMethod)
 

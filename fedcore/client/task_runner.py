@@ -209,6 +209,12 @@ class TaskRunner:
             with self._user_code(CREATING_TASK):
                 wait(activity)
 
+    def reload(self, round_number: int) -> None:
+        """Let a script prepare for its next round, because this one has closed without it."""
+        if "fedcore_reload" in self._methods:
+            with self._user_code(CREATING_TASK):
+                self._task.fedcore_reload(round_number)  # type: ignore[attr-defined]  # checked above
+
     # -- creating the task -------------------------------------------------------------------------
 
     def _make_context(

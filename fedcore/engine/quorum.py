@@ -46,6 +46,8 @@ def closing_outcome(
         # Only a participant that is waited for and has not answered can keep the round open.
         if participant is None or participant.answered is not None or not participant.waited_for:
             continue
+        if participant.sits_out:
+            continue
         if not is_grace_over:
             return None
         if participant.has_long_grace and allows_long_grace:

@@ -35,6 +35,8 @@ class Participant:
     late, or that was restarted too late (`fedcore.engine.patience`)."""
     has_long_grace: bool = False
     """Whether that wait lasts until the round's deadline. False for a worker that may be hung."""
+    sits_out: bool = False
+    """Whether it was denied its order for asking too late; see `fedcore.engine.late_starts`."""
     plan: PlannedWork = field(default_factory=PlannedWork)
     knows_limit: bool = False
     """Whether it has been told `Round.train_limit` since it got its order."""

@@ -8,6 +8,7 @@ from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.absentees import awaited_absentees, patience_for_round
 from fedcore.engine.evaluation import evaluation_of, summarize_evaluation
 from fedcore.engine.exchange import WorkerExchange
+from fedcore.engine.late_starts import LateStarts
 from fedcore.engine.patience import Mark
 from fedcore.engine.quorum import closing_outcome, grace_seconds
 from fedcore.engine.round import Answered, Participant, Round
@@ -75,6 +76,7 @@ class TrainingRounds:
         self._features = features
         self._evaluators = evaluators
         self._checkpoint = checkpoint
+        self._late_starts = LateStarts()
         self._closing_events: list[Event] = []
         """The events of the closed round. They are recorded once its global model is on disk."""
         self._unresponsive: set[int] = set()
@@ -155,6 +157,9 @@ class TrainingRounds:
             return None
         participant = self._participant(worker, now)
         if participant.answered is not None:
+            return None
+        participant.sits_out = self._late_starts.should_sit_out(state, current, worker.index, now)
+        if participant.sits_out:
             return None
 
         assert state.model is not None
@@ -563,6 +568,7 @@ class TrainingRounds:
 
         # 3. Update the state that is saved with the new model.
         self._update_last_counted_rounds()
+        self._late_starts.note_closed(current)
         state.patience.round_length.close_round(now - current.opened_at)
         state.enter(Stage.CLOSING)
         state.rejoin.expected.clear()

@@ -64,6 +64,7 @@ _Result: TypeAlias = "tuple[TaskAnswer, ArrayGroups]"
 _PROGRESS_SECONDS = 0.05
 _ACTIONS = {
     "create": CREATING_TASK,
+    "fedcore_reload": CREATING_TASK,
     "initial_weights": "creating the initial weights",
     "train": "training",
     "evaluate": "evaluation",
@@ -293,6 +294,10 @@ class TaskServer:
 
     def _accepted(self, _arrays: ArrayGroups, round_number: int) -> _Result:
         self._task.accepted(round_number)
+        return TaskAnswer(), {}
+
+    def _fedcore_reload(self, _arrays: ArrayGroups, round_number: int) -> _Result:
+        self._task.fedcore_reload(round_number)
         return TaskAnswer(), {}
 
     def _finish(self, arrays: ArrayGroups) -> _Result:

@@ -169,6 +169,9 @@ class IsolatedTask:
     def _accepted(self, round_number: int) -> None:
         self._call("accepted", {}, round_number=round_number)
 
+    def _fedcore_reload(self, round_number: int) -> None:
+        self._call("fedcore_reload", {}, round_number=round_number)
+
     def _finish(self, weights: Weights) -> None:
         self._call("finish", {"weights": weights})
 

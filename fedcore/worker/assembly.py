@@ -52,6 +52,8 @@ class WorkerAssembly:
     """See `TaskRunner.allocate_model`."""
     await_process: Callable[[Order, Activity], None] = lambda _order, _activity: None
     """See `TaskRunner.await_process`."""
+    reload: Callable[[int], None] = lambda _round_number: None
+    """See `TaskRunner.reload`."""
 
 
 def options_in_effect(welcome: Welcome, options: WorkerOptions) -> list[Option]:
@@ -178,6 +180,7 @@ def assemble(
         options_in_effect(welcome, options),
         runner.allocate_model,
         runner.await_process,
+        runner.reload,
     )
 
 

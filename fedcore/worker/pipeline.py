@@ -8,6 +8,7 @@ repeated order gets the same update under new masks.
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -94,6 +95,7 @@ class OrderPipeline:
         self._options_in_effect = assembly.options_in_effect
         self._allocate_model = assembly.allocate_model
         self._await_process = assembly.await_process
+        self._reload = assembly.reload
         self._gate = gate
         self._session = session
         self._downloader = downloader
@@ -397,6 +399,17 @@ class OrderPipeline:
         if order.kind is OrderKind.TRAIN:
             self._observer.training_ended("superseded", epochs=activity.done * self._epochs(order))
         self._session.heartbeat(order.round, activity.done, wait=False)
+        self._reload_task(order)
+
+    def _reload_task(self, order: Order) -> None:
+        """After a training that came too late, let a script load before it asks for an order."""
+        if order.kind is not OrderKind.TRAIN or self._leaving.is_set():
+            return
+        # Most calls return at once, so their times must not shorten the limit for hanging.
+        is_untimed = threading.Event()
+        is_untimed.set()
+        with self._heartbeat.activity(None), self._timer.watching("loading", None, is_untimed):
+            self._reload(order.round)
 
     # -- 6. protect --------------------------------------------------------------------------------
 
@@ -428,6 +441,8 @@ class OrderPipeline:
             train_s=round(answer.report.seconds, 3),
             upload_s=round(upload_seconds, 3),
         )
+        if reply.result == Result.STALE:
+            self._reload_task(order)
 
 
 def _body_of(model: WeightsFile | None) -> memoryview | None:

@@ -3,7 +3,7 @@
 import pytest
 
 from fedcore.protocol.reasons import ModelWarning
-from tests.reference.local_round.ways import Recipe, draw
+from tests.reference.local_round.ways import Recipe, draw, draw_late
 
 pytestmark = [pytest.mark.examples, pytest.mark.fresh_process, pytest.mark.filterwarnings("ignore")]
 
@@ -15,6 +15,15 @@ def test_a_job_equals_the_plain_loop_or_is_refused(tmp_path, monkeypatch, way, s
 
     monkeypatch.setenv("KERAS_BACKEND", "jax")
     check(*draw(way, seed), tmp_path)
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("way", ["transformers", "lightning", "keras"])
+def test_a_site_that_loads_slowly_returns_after_a_late_round(tmp_path, monkeypatch, way, seed):
+    from tests.reference.local_round.compare import check
+
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    check(*draw_late(way, seed), tmp_path)
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -310,6 +310,14 @@ class WorkerProcess:
         if seconds > 2:
             self._heartbeat.beat()
 
+    def load(self):
+        """Let the time pass that a task needs to load its data. Nothing cuts that short."""
+        seconds = self._cluster.loading_seconds
+        while seconds > 0:
+            self._await(asyncio.sleep, min(seconds, 2))
+            self._heartbeat.beat()
+            seconds -= 2
+
     def _begin_answer(self):
         self.killed |= self._dies_when_it_answers
 
@@ -490,6 +498,7 @@ class Cluster:
         self.coordinator = Server()
         self._scenario, self._folder = scenario, folder
         self.requests = 0
+        self.loading_seconds = scenario.faults.loading_seconds
         self._token_key = ""
         options = {"job": folder / "job.json", "run_dir": folder / "run", "host": "127.0.0.1"}
         self._attempts = defaultdict(lambda: itertools.count(1))

@@ -232,6 +232,8 @@ class Faults:
     coordinator_crashes: set[int] = field(default_factory=set)
     slow: dict[tuple[int, int], float] = field(default_factory=dict)
     """Additional seconds of training, by client and round."""
+    loading_seconds: float = 0.0
+    """How long each start of a script or a `TorchTask` takes."""
     failures: set[int] = field(default_factory=set)
     """The job fails, and is continued."""
     first_rounds: int = 0

@@ -124,6 +124,32 @@ def test_a_script_that_has_paused_in_its_epoch_keeps_its_allocation(tmp_path):
     assert not task.fedcore_notes.skipped_rest
 
 
+_COUNTS_STARTS = """
+import numpy as np
+import fedcore
+
+print("the script starts", flush=True)
+model = {"w": np.zeros(3)}
+for epoch in fedcore.epochs(9, model, samples=5):
+    for row in fedcore.batches([1.0] * 5):
+        model["w"] += row
+"""
+
+
+@pytest.mark.slow
+def test_a_late_script_loads_again_in_its_child(tmp_path, capfd):
+    task = start(tmp_path, script=_COUNTS_STARTS)
+    task.train({"w": np.zeros(3)}, Work(epochs=1, seed=0, round=1, steps=2))
+    task.fedcore_reload(1)
+    outputs = []
+
+    def has_started_twice():
+        outputs.extend(capfd.readouterr())
+        return "".join(outputs).count("the script starts") == 2
+
+    eventually(has_started_twice)
+
+
 @pytest.mark.slow
 def test_an_answer_after_the_schedulers_signal_is_not_used(tmp_path):
     task = start(tmp_path, "while not work.superseded(): work.report(0.5)")

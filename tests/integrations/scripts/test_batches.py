@@ -322,6 +322,28 @@ def test_a_restart_that_changes_the_rows_is_warned_of(tmp_path, loader, batches,
     assert (ModelWarning.OTHER_ROWS in restarted.task.fedcore_notes.warnings) == is_warned
 
 
+@pytest.mark.parametrize(
+    ("work", "starts"),
+    [({}, 2), ({"steps": None}, 1), ({"round": ROUNDS}, 1)],
+    ids=["by steps", "by epochs", "last round"],
+)
+def test_a_late_script_loads_at_once_if_its_next_round_needs_that(tmp_path, work, starts):
+    with script_threads(SCRIPT.format(setup="note('started', 1)", loop=LOOP), tmp_path):
+        worker = Worker(tmp_path)
+        worker.train(counts=False, **work)
+        worker.task.fedcore_reload(work.get("round", 1))
+        assert len(worker.read("started")) == starts
+
+
+def test_a_round_that_closes_while_the_script_loads_costs_no_further_start(tmp_path):
+    with script_threads(SCRIPT.format(setup="note('started', 1)", loop=LOOP), tmp_path):
+        worker = Worker(tmp_path)
+        worker.train(counts=False, superseded=lambda: True)
+        worker.task.fedcore_reload(1)
+        worker.train(round=2)
+        assert len(worker.read("started")) == 1
+
+
 def test_a_stream_is_not_resumed_at_its_very_end(tmp_path):
     loop = LOOP + "    note('last', batch.tolist())"
     worker = run(tmp_path, "loader = DataLoader(Stream(), 5)", loop, restarts={2})

@@ -18,9 +18,11 @@ from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, nest
 from tests.reference.local_round.plain_loop import PlainSite
 from tests.reference.scripts.compare import counted_updates
-from tests.reference.scripts.threads import script_threads, with_virtual_time
+from tests.reference.scripts.threads import script_threads, timed_loading, with_virtual_time
 
 TOLERANCE = 2e-5
+MAX_MISSED_ROUNDS = 3
+"""The late round, one in which the site is loading, and one whose start it has missed."""
 
 
 class RecordedOrder(NamedTuple):
@@ -64,6 +66,7 @@ def recording():
     with (
         patch.object(ScriptTask, "train", train_script),
         patch.object(TorchTask, "_train", train_task),
+        timed_loading(),
     ):
         yield orders, changes
 
@@ -109,7 +112,21 @@ def check(recipe, scenario, folder):
         return {}
     assert record.summary["phase"] == "Succeeded", message
     assert not record.summary.get("warnings"), record.summary["warnings"]
-    return _compare_rounds(recipe, spec, record, *recorded)
+    fractions = _compare_rounds(recipe, spec, record, *recorded)
+    _check_late_sites_return(scenario, fractions)
+    return fractions
+
+
+def _check_late_sites_return(scenario, counted):
+    """Without crashes, a site that is late once misses only a few rounds."""
+    faults, spec = scenario.faults, scenario.spec
+    if faults.worker_crashes or faults.coordinator_crashes:
+        return
+    for index in range(spec["workers.replicas"]):
+        missed = [
+            number for number in range(1, spec["rounds"] + 1) if (number, index) not in counted
+        ]
+        assert len(missed) <= MAX_MISSED_ROUNDS, f"worker {index} has missed the rounds {missed}"
 
 
 def _compare_rounds(recipe, spec, record, orders, changes):

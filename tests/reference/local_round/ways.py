@@ -228,3 +228,31 @@ def draw(way, seed):
     if way == "keras":
         recipe = replace(recipe, accumulation=1, momentum=0.0)
     return recipe, Scenario(seed, spec, faults, is_random=True)
+
+
+def draw_late(way, seed):
+    """Return a recipe, and a job by steps in which a site that loads slowly is late once."""
+    rng = random.Random(f"late {way} {seed}")
+    recipe, scenario = draw(way, seed)
+    rounds = 7
+    spec = {
+        path: value
+        for path, value in scenario.spec.items()
+        if path.startswith("task.") or path == "workload.proximalMu"
+    }
+    spec |= {"rounds": rounds, "workers.replicas": 3, "quorum.percent": 66}
+    spec |= {"workload.steps": rng.choice([2, 3, 5]), "quorum.graceSeconds": 5}
+    if way == "task":
+        spec["task.parameters"] = {"rounds": str(rounds)}
+    else:
+        spec["task.script.args"] = ["{index}", "{steps}", "steps"]
+
+    # A training takes about 7 s, so a round that waits in vain takes 12 s. Loading ends early in
+    # the next round, around the end of its grace period, later in it, or in the round after it.
+    faults = Faults(loading_seconds=[8.0, 20.0, 4.0, 1.0][seed % 4])
+    faults.slow = {(index, number): 6.0 for index in range(3) for number in range(1, rounds + 1)}
+    faults.slow[rng.randrange(3), rng.choice([1, 2])] = 30.0
+    if seed % 3 == 2:
+        faults.worker_crashes = set(rng.sample(range(2, 20 * rounds), 2))
+        faults.coordinator_crashes = set(rng.sample(range(2, 20 * rounds), rng.choice([0, 1])))
+    return recipe, Scenario(seed, spec, faults, is_random=True)

@@ -22,8 +22,9 @@ from unittest.mock import patch
 import numpy as np
 import torch
 
-from fedcore.integrations.scripts.script_side import link, main
+from fedcore.integrations.scripts.script_side import link, main, step_hooks
 from fedcore.integrations.scripts.worker_side import processes, task
+from fedcore.tasks import TorchTask
 from fedcore.tasks.errors import TaskRefusedError
 from tests.reference import task as reference_task
 from tests.reference.harness import Record, run_job
@@ -57,6 +58,17 @@ class _PerThread(threading.local):
     """Stands in for the state that `link` keeps for its process."""
 
     job = connection = loop = None
+
+
+class _OwnListeners(threading.local):
+    """Stands in for `step_hooks.listeners`, so that a script sees only its own steps."""
+
+    def __init__(self):
+        self._listeners = weakref.WeakSet()
+
+    def __call__(self, install_hooks=step_hooks.listeners):
+        install_hooks()
+        return self._listeners
 
 
 class _ScriptConnection(Connection):
@@ -110,17 +122,38 @@ class _ScriptThread(threading.Thread):
 def with_virtual_time(index, work):
     """Return work whose training lets the time pass that the scenario has for this worker."""
     process = reference_task.process.get()
-    if work.time_is_up is None:
-        process.train(index, work)
-        return work
-    reported = [0.0]
+    reported = []
 
     def report(done):
-        process.spend(index, work.round, done - reported[-1])
+        # The time passes only after a step, so that a script is ahead if its round then closes.
+        if work.may_stop_early:
+            process.spend(index, work.round, done - max(reported, default=0.0))
+        elif not reported:
+            process.train(index, work)
         reported.append(done)
         work.report(done)
 
     return replace(work, report=report)
+
+
+@contextmanager
+def timed_loading():
+    """Let each start of a script or a `TorchTask` take the time that the scenario has for it."""
+
+    def timed(start):
+        def load(*arguments, **options):
+            process = reference_task.process.get()
+            if process is not None:
+                process.load()
+            return start(*arguments, **options)
+
+        return load
+
+    with (
+        patch.object(task.ScriptTask, "_start_script", timed(task.ScriptTask._start_script)),
+        patch.object(TorchTask, "__init__", timed(TorchTask.__init__)),
+    ):
+        yield
 
 
 @contextmanager
@@ -177,6 +210,7 @@ def script_threads(text, folder):
         (main, "_end_with_worker", lambda: None),
         (main, "runpy", SimpleNamespace(run_path=run_path)),
         (link, "process", _PerThread()),
+        (step_hooks, "listeners", _OwnListeners()),
         (link, "on_progress", lambda _listener: None),
         (link.ForwardWatch, "start", lambda _watch: None),
         (sys, "argv", []),
@@ -191,6 +225,6 @@ def script_threads(text, folder):
 
 def run_script(text, scenario, folder):
     """Run a script as a job in an empty folder."""
-    with script_threads(text, folder) as outcome, timed_training():
+    with script_threads(text, folder) as outcome, timed_training(), timed_loading():
         outcome.record = run_job(scenario, folder)
     return outcome

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from dataclasses import replace
 from statistics import fmean
@@ -98,6 +99,8 @@ class ScriptTask:
         self.fedcore_notes = ScriptNotes()
         self._unchanged: list[str] | None = None
         """The tensors that should train, but that no round has changed. None before the first."""
+        self._irreversible_round: int | None = None
+        """The latest round, if only a new process could take it back, and another one follows."""
         # Run the script up to its loop, and keep the state and the model with which it gets there.
         self._script: ScriptProcesses | None = self._start_script()
         self._description = self._script.descriptions[0]
@@ -162,7 +165,12 @@ class ScriptTask:
         saved = checkpoints.restore()
         self._stop_if_ahead(work, has_checkpoint=bool(saved))
         script = self._load(weights)
+        # If the round has closed while the script was loading, a step would cost another start.
+        if script.place is WaitingPlace.AT_START and work.superseded():
+            return Trained(weights, 1)
         self._run_round(script, work, saved, checkpoints)
+        is_irreversible = _counts_steps(script, work) and not self._is_last_round(work)
+        self._irreversible_round = work.round if is_irreversible else None
         is_paused = script.place is WaitingPlace.IN_SYNC
         # The result of a superseded round is not used, so there is no need to fetch it. But a
         # paused script needs its snapshot in any case, to run the rest of its epoch.
@@ -208,13 +216,30 @@ class ScriptTask:
         script = self._script
         if script is None or script.place is WaitingPlace.AT_START:
             return
-        counts_steps = work.steps is not None or script.place is WaitingPlace.IN_BATCHES
         # The worker rolls back the client state if an update does not count, so the two differ.
         has_not_counted = script.states != self._states.latest()
-        if has_checkpoint or (counts_steps and has_not_counted):
-            log_event("script_restarted", why="its last update has not counted")
-            script.close()
-            self._script = None
+        if has_checkpoint or (_counts_steps(script, work) and has_not_counted):
+            self._stop_script(script)
+
+    def _stop_script(self, script: ScriptProcesses) -> None:
+        log_event("script_restarted", why="its last update has not counted")
+        script.close()
+        self._script = None
+        self._irreversible_round = None
+
+    def fedcore_reload(self, round_number: int) -> None:
+        """Start the script again now, if it cannot take back a round that has closed without it.
+
+        With the next order, loading would take that round's time, and make it late once more.
+        """
+        if self._script is not None and round_number == self._irreversible_round:
+            self._stop_script(self._script)
+            self._script = self._start_script()
+
+    def _is_last_round(self, work: Work) -> bool:
+        """Return whether the job plans no further round."""
+        round_length = work.epochs if work.steps is None else work.steps
+        return math.isclose(work.round * round_length, self._job.length or math.inf)
 
     def _run_round(
         self,
@@ -394,6 +419,11 @@ class ScriptTask:
         noisy_steps = self.ledger.spent.history
         script.ask(ScriptCommand.LOAD, [(state, noisy_steps) for state in states])
         self._files.weights.unlink()
+
+
+def _counts_steps(script: ScriptProcesses, work: Work) -> bool:
+    """Return whether the script's rounds may end within an epoch."""
+    return work.steps is not None or script.place is WaitingPlace.IN_BATCHES
 
 
 def _check_training(snapshots: Sequence[ScriptSnapshot], base: Weights, trained: Weights) -> None:
