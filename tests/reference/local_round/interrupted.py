@@ -243,6 +243,9 @@ def draw_job(way, seed):
         # Of the epochs of a stream, only a script can tell how many there are.
         is_stream=is_torch_loop and (counts_steps or way == "script") and rng.random() < 0.3,
     )
+    # With one epoch, a stream has nothing but its steps to save after.
+    if recipe.is_stream and not counts_steps:
+        spec["workload.epochs"] = rng.choice([1, 3])
     if is_torch_loop and not recipe.is_stream:
         recipe = replace(recipe, has_own_sampler=rng.random() < 0.4)
     text = recipe.text()

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 
 from fedcore.integrations.scripts.script_side.sync import EpochsAlone
-from tests.reference.scripts.idioms import RATE, draw, steps_after_training
+from tests.reference.scripts.idioms import draw, steps_after_training
 from tests.reference.scripts.threads import get_generators, run_script, set_generators
 
 TOLERANCE = 1e-6
@@ -73,10 +73,14 @@ class ScriptCopy:
         with this many epochs.
         """
         variables = self._variables
+        old_rate = variables["rate"]()
         variables["EPOCHS"] = epochs
+        rate = variables["rate"]()
+        group = variables["optimizer"].param_groups[0]
         if self._script.idioms["scheduler"] in {"none", "by hand", "plateau"}:
+            group["lr"] *= rate / old_rate
             return
-        variables["optimizer"].param_groups[0].update(lr=RATE, initial_lr=RATE)
+        group.update(lr=rate, initial_lr=rate)
         with warnings.catch_warnings(action="ignore"):  # about the order of the steps
             exec(self._script.schedule, variables)
             for _ in range(variables["epoch"] * variables["PER_EPOCH"] - self._skipped_steps):

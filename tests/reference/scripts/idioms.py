@@ -33,8 +33,9 @@ _LOADERS = {
         "drop_last=False))"
     ),
     "own batch sampler": "DataLoader(data, batch_sampler=Buckets())",
+    "own sampler": "DataLoader(data, 4, sampler=Shuffled())",
 }
-_OPTIMIZERS = {"SGD": f"SGD(trained, {RATE}, momentum=0.9)", "AdamW": f"AdamW(trained, {RATE})"}
+_OPTIMIZERS = {"SGD": "SGD(trained, rate(), momentum=0.9)", "AdamW": "AdamW(trained, rate())"}
 _SCHEDULERS = {
     "none": "",
     "by hand": "",
@@ -74,12 +75,18 @@ _ITERABLES = {
     "iterable": "list(range(1, EPOCHS + 1))",
     "endless": "itertools.count(1)",
 }
+_BATCHES = {
+    "loader": "loader",
+    "without a length": "fedcore.batches(batch for batch in loader)",
+}
 LOOP_IDIOMS = {
     "loop": [*_ITERABLES, "bare sync", "trees"],
     "sync inside": [False, True],
     "optional object": [False, True],
+    "batches": [*_BATCHES],
+    "edited rate": [False, True],
 }
-"""How the script calls FedCore."""
+"""How the script calls FedCore, and whether a continued run has another learning rate."""
 _BARE_SYNC = """\
 synced = fedcore.sync(model, {objects}, evaluate={evaluate})
 while synced.epochs < EPOCHS and not synced.is_over:
@@ -111,6 +118,7 @@ while synced.epochs < EPOCHS and not synced.is_over:
 """  # noqa: E501
 _IMPORTS = """\
 import copy, itertools, math, random, sys
+import fedcore
 import numpy as np
 import torch
 from torch import nn
@@ -133,6 +141,16 @@ class Buckets:
     def __iter__(self):
         order = random.sample(rows, len(rows))
         return iter([order[:2], order[2:7], order[7:]])
+
+class Shuffled:
+    def __init__(self):
+        self.random = np.random.default_rng(INDEX)
+
+    def __len__(self):
+        return len(rows)
+
+    def __iter__(self):
+        return iter(self.random.permutation(rows).tolist())
 
 def evaluate():
     losses = [(model["net"](inputs) - targets).square().mean().item() for inputs, targets in DataLoader(data, 12)]
@@ -216,6 +234,7 @@ def draw(seed):
     )
     if workers > 1 and rng.random() < 0.7:
         faults.slow = {(rng.randrange(workers), rng.randrange(1, rounds)): 30.0}
+    faults.loading_seconds = rng.choice([0.0, 0.0, 3.0, 9.0])
     return write(idioms), Scenario(seed, spec, faults, is_random=True)
 
 
@@ -241,7 +260,7 @@ def _draw_loop(seed, scheduler):
     if idioms["loop"] == "trees" and scheduler not in {"none", "by hand"}:
         idioms["loop"] = "bare sync"
     if idioms["loop"] == "trees":
-        idioms |= {"freezing": "never", "ema": "none", "last batches": "step"}
+        idioms |= {"freezing": "never", "ema": "none", "last batches": "step", "edited rate": False}
     return idioms
 
 
@@ -289,6 +308,7 @@ def _setup(idioms):
         idioms["ema"] == "in the model" and "model['ema'] = ema",
         _DATA,
         f"loader = {_LOADERS[idioms['loader']]}",
+        f"rate = lambda: {RATE}{' * (1 + 1 / EPOCHS)' * idioms['edited rate']}",
         f"optimizer = {_OPTIMIZERS[idioms['optimizer']]}",
     )
 
@@ -302,7 +322,7 @@ def _epoch(idioms):
         idioms["scheduler"] == "by hand"
         and f"optimizer.param_groups[0]['lr'] = {RATE} * (1 - epoch / EPOCHS)",
         "total = 0.0",
-        "for step, (inputs, targets) in enumerate(loader, 1):",
+        f"for step, (inputs, targets) in enumerate({_BATCHES[idioms['batches']]}, 1):",
         idioms["noise"] and "    inputs = inputs + 0.1 * (random.random() + np.random.random())",
         "device" in idioms and "    inputs = inputs + 0.1 * torch.rand_like(inputs)",
         idioms["zero_grad"] == "before the batch"

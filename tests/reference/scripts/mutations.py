@@ -2,7 +2,8 @@
 former bugs back, one at a time.
 
 Each bug goes into a temporary copy of the package, and the scripts of ``make test`` run until one
-of them differs from the reference.
+of them differs from the reference. Random jobs of tests/reference/local_round follow, which are
+late by steps, or are interrupted within an epoch.
 """
 
 import sys
@@ -59,17 +60,54 @@ MUTATIONS = {
             "for part in (loader.sampler, ",
         )
     ],
+    "the generator of a script's own sampler is not restored": [
+        (
+            f"{_SCRIPTS}/script_side/loaders.py",
+            "filter(_is_generator, attributes.values())",
+            'filter(None, [attributes.get("generator")])',
+        )
+    ],
+    "the saved learning rate beats an edited one": [
+        (f"{_SCRIPTS}/script_side/state.py", "if settings is not None:", "if False:")
+    ],
+    "batches without a length save no checkpoint": [
+        (
+            "tasks/local_round.py",
+            "step += 1\n        self._report()",
+            "step += 1\n        if self.stops_within_epochs:\n            self._report()",
+        )
+    ],
+    "a late script loads only when it has its next order": [
+        ("worker/pipeline.py", "self._reload(order.round)", "pass")
+    ],
+    "a script that has been loading begins in the middle of a round": [
+        ("engine/late_starts.py", "if not _restarts_when_late(state.spec) or", "if True or")
+    ],
 }
 """For each bug, its replacements: the file, the correct text, and the wrong one."""
 _FIRST_DIFFERENCE = """
+import pathlib, tempfile
+from tests.reference.local_round import compare, interrupted, ways
 from tests.reference.scripts.compare import check
 from tests.reference.scripts.regressions import REVEALING
-for script, scenario in REVEALING:
-    try:
+
+def run_all(new_folder):
+    for script, scenario in REVEALING:
+        yield f"seed {scenario.seed}"
         check(script, scenario)
-    except AssertionError as error:
-        print(f"seed {scenario.seed}: {' '.join(str(error).split())[:100]}")
-        break
+    for seed in range(4):
+        yield f"late job {seed}"
+        compare.check(*ways.draw_late("script", seed), new_folder())
+    for seed in range(20):
+        yield f"interrupted job {seed}"
+        text, spec, fraction = interrupted.draw_job("script", seed)
+        interrupted.assert_same_bytes(new_folder(), text, spec, seed, fraction)
+
+try:
+    for job in run_all(lambda here=pathlib.Path.cwd(): pathlib.Path(tempfile.mkdtemp(dir=here))):
+        pass
+except AssertionError as error:
+    print(f"{job}: {' '.join(str(error).split())[:100]}")
 """
 
 

@@ -137,5 +137,17 @@ REVEALING = [
         {"rounds": 3, "workers.replicas": 3, "workload.epochs": 3, "quorum.graceSeconds": 5},
         Faults(slow={(2, 1): 30.0}),
     ),
+    _job(
+        35,
+        {
+            "loader": "own sampler",
+            "scheduler": "plateau",
+            "batches": "without a length",
+            "edited rate": True,
+            "dtype": "float64",
+        },
+        {"rounds": 3, "workers.replicas": 1, "workload.epochs": 2},
+        Faults(first_rounds=2, loading_seconds=3.0),
+    ),
 ]
-"""Together, these jobs reveal every bug in mutations.py. ``make test`` runs them."""
+"""These jobs reveal each bug in mutations.py that shows between epochs. ``make test`` runs them."""
