@@ -3,6 +3,8 @@
 ``python -m tests.reference.scripts SEED`` replays one.
 """
 
+from dataclasses import replace
+
 import pytest
 
 from support.tiers import slow_except
@@ -121,6 +123,12 @@ def test_many_balanced_scripts_equal_the_reference(seed):
 def test_a_straggler_is_superseded_while_it_trains():
     script, scenario = SUPERSEDED_WHILE_TRAINING
     check(write(script.idioms | {"sync inside": False}), scenario)
+
+
+def test_a_late_stream_leaves_no_gradients_that_only_the_script_knows_of():
+    idioms = {"loop": "trees", "batches": "without a length", "accumulation": 3}
+    _, scenario = SUPERSEDED_WHILE_TRAINING
+    check(write(_PLAIN | idioms), replace(scenario, faults=Faults(slow={(1, 1): 30.0})))
 
 
 @pytest.mark.parametrize("last_batches", ["step", "carry over"])

@@ -80,7 +80,7 @@ class TrainingLoop(Protocol):
         """Return whether the script can leave out the rest of the round and stay in step."""
 
     def may_report(self) -> bool:
-        """Return whether all of the script's processes get here, so that they can wait together."""
+        """Return whether the script can wait here for the worker, which may save or stop it."""
 
     def must_report(self) -> bool:
         """Return whether a round that may stop early has no other chance for a whole epoch."""

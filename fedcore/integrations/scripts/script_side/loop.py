@@ -385,10 +385,14 @@ class Loop:
         return self.round.counts_steps or self.follows_epochs
 
     def may_report(self) -> bool:
-        """Return whether all of the script's processes get here, so that they can wait together."""
+        """Return whether the script can wait here for the worker, which may save or stop it."""
         if self.round.counts_steps or not self.position.is_within_epoch:
             return True
-        return not self.model.has_uneven_inputs()
+        # Its other processes may never get here.
+        if self.model.has_uneven_inputs():
+            return False
+        # With state that is out of sight, a part of an epoch can be neither saved nor taken back.
+        return self.round.stops_within_epochs or self.sees_state_between_batches()
 
     def must_report(self) -> bool:
         """Return whether a round that may stop early has no other chance for a whole epoch."""
