@@ -10,7 +10,7 @@ import numpy as np
 
 from fedcore._util.process.log import log_event
 from fedcore.sums.calls import find_sums, sum_across_sites
-from fedcore.sums.min_count import apply_min_count
+from fedcore.sums.min_count import apply_min_count, list_fills
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
@@ -46,8 +46,8 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any, *, people: Any = 
 
     This is built on `sum_across_sites`, whose rules apply. The organizer and all sites see the
     count and the mean of each column, and for a scaler its variance. A site leaves out a column
-    in which fewer people than its ``minCount`` have a value. If so few differ from all the others,
-    it counts them with the others' value.
+    in which fewer people than its ``minCount`` have a value. If so few differ from the column's
+    common values, it counts them with one of those.
 
     Parameters
     ----------
@@ -104,7 +104,7 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any, *, people: Any = 
     columns = _to_columns(x)
     if is_imputer and isinstance(model.missing_values, int | float | np.number):
         columns = np.where(columns == model.missing_values, np.nan, columns)
-    admitted = apply_min_count(columns, people, sums.threshold)
+    admitted = apply_min_count(columns, people, sums.threshold, sums.fills)
     is_withheld = (~np.isnan(columns) & (admitted != columns)).any(axis=1)
 
     # 3. Replace what the local fit has found.
@@ -114,6 +114,7 @@ def fit_across_sites(name: str, estimator: _Estimator, x: Any, *, people: Any = 
     if is_imputer:
         if_empty = 0.0 if model.keep_empty_features else np.nan
         model.statistics_ = np.where(pooled.counts > 0, pooled.means, if_empty)
+        sums.fills.extend(list_fills(columns, admitted, model.statistics_))
     else:
         _set_scaler(name, model, admitted, pooled)
 

@@ -1,32 +1,28 @@
 """Apply a site's ``minCount`` to the columns that it adds to a scaler or an imputer.
 
-The total of a column describes few people in two cases: if few have a value, and if all but a few
-have the same one. The second covers a rare diagnosis, and a column that an imputer has filled.
+A value is *common* if at least ``minCount`` people have it, and otherwise *rare*. Common values can
+be guessed and subtracted from a total, such as the zeros of a flag. What is left is the sum of the
+rare ones, so these must together belong to enough people too.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from fedcore.aggregation.tensors.weights_file import Array
     from fedcore.tasks.sums import SumThreshold
 
 
-class _CommonValue(NamedTuple):
-    """The value that the most people have in all of their rows."""
-
-    value: float
-    holders: int
-    others: int
-    """The number of people who have any other value."""
-
-
-def apply_min_count(columns: Array, people: Any, threshold: SumThreshold) -> Array:
+def apply_min_count(
+    columns: Array, people: Any, threshold: SumThreshold, fills: Sequence[float]
+) -> Array:
     """Return the columns without the values that would describe too few people.
 
     Parameters
@@ -37,6 +33,8 @@ def apply_min_count(columns: Array, people: Any, threshold: SumThreshold) -> Arr
         The person of each row.
     threshold : SumThreshold
         The site's ``minCount``.
+    fills : sequence of float
+        The results of `list_fills` for the earlier imputers.
 
     Raises
     ------
@@ -58,33 +56,54 @@ def apply_min_count(columns: Array, people: Any, threshold: SumThreshold) -> Arr
     if needed <= 1:
         return columns
 
-    # 2. Change each column in which too few people differ from the rest.
+    # 2. Replace the rare values of each column in which too few people have one.
     admitted = columns.copy()
     for column in admitted:
-        is_present = ~np.isnan(column)
-        common = _find_common_value(column[is_present], person_of_row[is_present])
-        if common.others >= needed:
-            continue
-        # Leaving the column out would lower the pooled count by this site's known size, and so
-        # show where those few are. With the common value, the site looks like one without them.
-        column[is_present] = common.value if common.holders >= needed else np.nan
+        common = _find_common_values(column, person_of_row, needed)
+        is_rare = ~np.isnan(column) & ~np.isin(column, common)
+        # Everybody knows what an imputer has filled in, so that hides nobody.
+        is_fill = _is_among(column, fills)
+        if len(np.unique(person_of_row[is_rare & ~is_fill])) < needed:
+            column[is_rare] = _choose_substitute(common[~_is_among(common, fills)], column[is_fill])
     return admitted
 
 
-def _find_common_value(values: Array, person_of_row: Array) -> _CommonValue:
-    """Take float64 values and the numbers of their people, both of shape (n_values,)."""
-    # 1. Find the people who have only one value.
-    distinct_people, person_of_value = np.unique(person_of_row, return_inverse=True)
-    people = len(distinct_people)
-    lowest = np.full(people, np.inf)
-    highest = np.full(people, -np.inf)
-    np.minimum.at(lowest, person_of_value, values)
-    np.maximum.at(highest, person_of_value, values)
-    only_values = lowest[lowest == highest]
-    if not len(only_values):
-        return _CommonValue(np.nan, holders=0, others=people)
+def list_fills(columns: Array, admitted: Array, means: Array) -> list[float]:
+    """Return the values that an imputer will bring into a site's columns.
 
-    # 2. Take the most frequent of their values.
-    candidates, counts = np.unique(only_values, return_counts=True)
-    holders = int(counts.max())
-    return _CommonValue(candidates[counts.argmax()], holders, others=people - holders)
+    ``columns`` and ``admitted`` are the argument and the result of `apply_min_count`, and ``means``
+    has the shape (n_features,). All are float64.
+    """
+    fills = []
+    for column, sent, mean in zip(columns, admitted, means, strict=True):
+        is_new_value = not np.isnan(mean) and not _is_among(sent, [mean]).any()
+        if np.isnan(column).any() and is_new_value:
+            fills.append(float(mean))
+    return fills
+
+
+def _find_common_values(column: Array, person_of_row: Array, needed: int) -> Array:
+    """Return the sorted values of enough people. Both arrays have the shape (n_samples,)."""
+    is_present = ~np.isnan(column)
+    values, value_of_row = np.unique(column[is_present], return_inverse=True)
+    # Number each pair of a person and a value, so that it counts once.
+    pairs = np.unique(person_of_row[is_present] * len(values) + value_of_row)
+    holders = np.bincount(pairs % max(len(values), 1), minlength=len(values))
+    return values[holders >= needed]
+
+
+def _choose_substitute(common: Array, fills: Array) -> float:
+    """Return what stands in for a column's rare values, given two float64 vectors of its others."""
+    # Leaving the values out would lower the pooled count, and so show that they exist. The choice
+    # must be the same before and after an imputer, or the two totals would differ by their number.
+    if len(common):
+        return float(common[(len(common) - 1) // 2])
+    if len(fills):
+        return float(fills[0])
+    return np.nan
+
+
+def _is_among(values: Array, fills: Sequence[float]) -> Array:
+    """Return which entries of a float64 vector are fills, even after a conversion to float32."""
+    with np.errstate(over="ignore"):
+        return np.isin(values.astype(np.float32), np.array(fills, np.float32))

@@ -63,6 +63,8 @@ class Sums:
     threshold: SumThreshold = field(default_factory=SumThreshold)
     names: set[str] = field(default_factory=set)
     """Those that the task has used."""
+    fills: list[float] = field(default_factory=list)
+    """The values that its imputers put in place of missing ones."""
 
 
 def describe_sum(name: str, arrays: Parts) -> SumLayout:

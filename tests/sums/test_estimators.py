@@ -1,7 +1,7 @@
 """`fit_across_sites` against scikit-learn on the pooled rows."""
 
 import warnings
-from collections import Counter, defaultdict
+from collections import defaultdict
 from dataclasses import replace
 
 import numpy as np
@@ -44,14 +44,14 @@ def admit(table, min_count, people=None):
     admitted = table.copy()
     people = range(len(table)) if people is None else people
     for column in admitted.T:
-        values_of = defaultdict(set)
+        holders = defaultdict(set)
         for person, value in zip(people, column, strict=True):
             if not np.isnan(value):
-                values_of[person].add(value)
-        holders = Counter(min(values) for values in values_of.values() if len(values) == 1)
-        common, count = holders.most_common(1)[0] if holders else (np.nan, 0)
-        if len(values_of) - count < min_count:
-            column[~np.isnan(column)] = common if count >= min_count else np.nan
+                holders[value].add(person)
+        common = sorted(value for value in holders if len(holders[value]) >= min_count)
+        rare = [value for value in holders if value not in common]
+        if len({person for value in rare for person in holders[value]}) < min_count:
+            column[np.isin(column, rare)] = common[(len(common) - 1) // 2] if common else np.nan
     return admitted
 
 
@@ -138,6 +138,29 @@ def test_a_column_that_the_script_has_filled_does_not_reveal_its_few_values(run,
 
     scaler = run(prepare).results[0][0]
     assert (scaler.n_samples_seen_, scaler.mean_, scaler.var_) == (60, 5, 0)
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("blanks", [0, 3, 9, 15, 30, 51, 57])
+@pytest.mark.parametrize("common", [[0], [0, 1]])
+def test_an_imputer_and_a_scaler_together_reveal_no_rare_value(run, dtype, blanks, common):
+    """The totals must be those of a site at which the rare values are ordinary ones."""
+
+    def fit(rare):
+        tables = np.random.default_rng(0).normal(20, 5, (3, 60, 1)).astype(dtype)
+        tables[1, :, 0] = [*rare, *[np.nan] * blanks, *np.resize(common, 57 - blanks)]
+
+        def prepare(context):
+            table = tables[context.index]
+            with at_site(context, 10):
+                imputer = fedcore.fit_across_sites("imputer", SimpleImputer(), table)
+                filled = imputer.transform(table)
+                scaler = fedcore.fit_across_sites("scaler", StandardScaler(), filled)
+            return imputer.statistics_, scaler.n_samples_seen_, scaler.mean_, scaler.var_
+
+        return run(prepare).results[0]
+
+    np.testing.assert_equal(fit([37.5, 2, 2]), fit([0, 0, 0]))
 
 
 @pytest.mark.parametrize("people", [[1], [[1], [2]], "id"])
