@@ -25,7 +25,9 @@ def describe_absences(summary: RunSummary) -> Iterator[str]:
         workers = first_names(summary.workers_left_out, _MAX_NAMES)
         rounds = count(summary.rounds_completed, "round")
         whose = "its" if len(summary.workers_left_out) == 1 else "their"
-        yield f"{workers} took part in 0 of {rounds}: {whose} data is not in this model"
+        # The sums across sites are stored with the model, and were made before the rounds.
+        model = "this model's weights" if summary.sums else "this model"
+        yield f"{workers} took part in 0 of {rounds}: {whose} data is not in {model}"
 
     labels = []
     for name, worker in summary.participation.items():

@@ -123,6 +123,8 @@ def _is_tensor(value: object) -> bool:
 
 def _to_array(name: str, value: Any) -> Array:
     """Return a value as an int64 or float64 array of its own shape."""
+    if np.ma.is_masked(value):
+        raise TaskRefusedError(f"the sum {name!r} has a masked array; pass values.filled(0)")
     if _is_tensor(value):
         tensor = value.detach().cpu()
         value = tensor.double() if tensor.is_floating_point() else tensor

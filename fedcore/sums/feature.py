@@ -40,7 +40,7 @@ from fedcore.protocol.sums import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Iterable, Mapping
 
     from fedcore.engine.membership import Worker
     from fedcore.engine.state import SharedState
@@ -170,6 +170,7 @@ class SumsAcrossSites(Feature):
         if not sessions.keys() >= self._members:
             return _WAIT
         if sessions != self._attempt.sessions:
+            self._check_members(request.layout.name, sessions)
             self._attempt = _Attempt(self._attempt.number + 1, sessions)
         attempt = self._attempt
 
@@ -229,6 +230,22 @@ class SumsAcrossSites(Feature):
                 "same columns and classes, for example with minlength"
             )
 
+    def _check_members(self, name: str, indexes: Iterable[int]) -> None:
+        """Fail the job if a site has been revoked or admitted since an earlier sum.
+
+        A variance would be divided by the count of other sites, and the difference of two totals
+        would reveal that site's part.
+        """
+        workers = set(map(self.state.display_name, indexes))
+        for earlier_name, earlier in self._totals.items():
+            differing = workers ^ set(earlier.workers)
+            if differing and earlier_name not in self._inherited:
+                raise _FailedSumError(
+                    f"the sums {earlier_name!r} and {name!r} would differ by "
+                    f"{first_names(sorted(differing), _MAX_NAMES)}, but all sums of a job need the "
+                    "same sites; start a new run"
+                )
+
     # -- one attempt -------------------------------------------------------------------------------
 
     def _take(self, index: int, request: TotalRequest) -> None:
@@ -256,7 +273,7 @@ class SumsAcrossSites(Feature):
     def _begin_masked_sum(self, name: str) -> SecureSum:
         spec = self.state.spec
         welcome = make_welcome(spec, self.state.run_id)
-        context = context_of_total(welcome.run_id, welcome.signed_terms, name)
+        context = context_of_total(welcome.run_id, welcome.signed_terms)
         colluding = spec.security.secure_aggregation.colluding
         offers = self._attempt.offers
         masked = SecureSum.begin(spec.groups(context.round), context, offers, colluding)
@@ -279,7 +296,7 @@ class SumsAcrossSites(Feature):
             if TOTAL not in masked.statistics[index]:
                 raise _FailedSumError(
                     f"{self._name({index})} refuses a sum of these workers: it requires all sites, "
-                    "or has made the same sum with others before"
+                    "or has made a sum with others before"
                 )
             self._attempt.values[index] = masked.statistics[index][TOTAL]
 

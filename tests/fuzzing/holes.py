@@ -67,12 +67,15 @@ HOLES = {
         (_CLIENT, "self._history.fraction(self._model_sha256)", "None")
     ],
     "the keys of a sum leave": _SEND_LABELS,
+    "two sums have different members": [
+        ("privacy/secure_aggregation/member.py", "self._history.add(context.base, joined_sums)", "")
+    ],
     "a sum's masks are bound only to its name": [
         ("privacy/secure_aggregation/member.py", "basis {metric.basis} ", "")
     ],
 }
 """For each hole: the file, the correct text and its replacement, once or several times."""
-QUICK_HISTORIES = (10, 24, 86, 118, 157, 264, 616, 965, 10_002, 10_027)
+QUICK_HISTORIES = (10, 24, 86, 118, 157, 264, 616, 965, 10_002, 10_019, 10_027)
 """The histories of `make test`: for each hole, the first that reveals it. If one is no longer
 found, search with ``--all``."""
 _FIRST_LEAK = """
@@ -234,7 +237,7 @@ POLICY_HOLES = {
     "a few people may differ from the rest of a column": PolicyHole(
         "sums without masks",
         "the records change.*values",
-        [("sums/min_count.py", "if common.others >=", "if common.others + common.holders >=")],
+        [("sums/min_count.py", "[is_rare & ~is_fill]", "[~np.isnan(column)]")],
     ),
     "a sum is repeated after another total": PolicyHole(
         "sums",

@@ -79,21 +79,21 @@ class SumObservations(Observations):
 
     @cached_property
     def _opened(self):
-        """The name, the members and the total of each choice of values whose masks cancel."""
+        """The members and the total of each choice of values whose masks cancel."""
         opened = []
-        for name, masked in self._masked.items():
+        for masked in self._masked.values():
             for size in range(1, len(self.sites) + 1):
                 for chosen in combinations(masked, size):
                     members, terms = zip(*chosen, strict=True)
                     if len(set(members)) == size:
                         with suppress(ValueError):
                             total = np.array(add_packed(terms, _COLUMNS), float)
-                            opened.append((name, frozenset(members), total))
+                            opened.append((frozenset(members), total))
         return opened
 
     @property
     def sums(self):
-        return [total for *_, total in self._opened]
+        return [total for _, total in self._opened]
 
     def _is_update(self, guess):
         """Return whether a vector is within 1 % of one site's values."""
@@ -103,10 +103,10 @@ class SumObservations(Observations):
     def find_leak(self):
         if self._has_clear_values:
             return "a site's values have left in the clear"
-        if any(len(members) < 3 for _, members, _ in self._opened):
+        if any(len(members) < 3 for members, _ in self._opened):
             return "a total has fewer than three members"
-        if len({opened[:2] for opened in self._opened}) > len({name for name, *_ in self._opened}):
-            return "two totals of one sum have different members"
+        if len({members for members, _ in self._opened}) > 1:
+            return "two totals have different members"
         return super().find_leak()
 
 
@@ -152,7 +152,7 @@ class SummingCoordinator(FuzzingCoordinator):
 
         members = self._without_one(offers)
         terms = Welcome.model_validate(self._welcome)
-        context = context_of_total(terms.run_id, terms.signed_terms, name)
+        context = context_of_total(terms.run_id, terms.signed_terms)
         try:
             chosen = [offers[index] for index in members]
             cohort = SumCohort(context=context, threshold=len(members), members=chosen)

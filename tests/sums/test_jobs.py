@@ -14,6 +14,7 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.privacy.secure_aggregation.member import Member
 from fedcore.privacy.secure_aggregation.metrics import hide_integer
 from fedcore.protocol.sums import add_packed, pack_values, parse_totals
+from fedcore.sums import feature
 from fedcore.sums.feature import SumsAcrossSites
 from fedcore.tasks.errors import TaskRefusedError
 from support.tiers import slow_except
@@ -269,3 +270,26 @@ def test_masks_that_do_not_cancel_give_no_total():
     masked = hide_integer(pack_values([1.5, 2]), [bytes(32)], [])
     with pytest.raises(ValueError, match="do not cancel"):
         add_packed([base64.b64decode(masked), pack_values([1, 1])], 2)
+
+
+@BOTH
+def test_a_site_that_is_revoked_between_two_sums_fails_the_job(run, monkeypatch, masks):
+    revoked = set()
+    monkeypatch.setattr(feature, "suspended_slots", lambda _spec: revoked)
+
+    def prepare(context):
+        fedcore.sum_across_sites("mean", 1)
+        revoked.add(4)
+        if context.index not in revoked:
+            fedcore.sum_across_sites("variance", 1)
+
+    # A site that is really revoked would stop, and not go on without the second sum.
+    monkeypatch.setattr(SumsAcrossSites, "_compare_with_others", lambda *_: None)
+    record = run(prepare, 5, **masks, **{"quorum.percent": 80})
+    assert "'mean' and 'variance' would differ by worker-4" in record.message
+    assert list(record.summary["sums"]) == ["mean"]
+
+
+def test_a_masked_array_is_refused(run):
+    values = np.ma.masked_equal([1, 999], 999)
+    assert "filled(0)" in run(lambda _: fedcore.sum_across_sites("x", values)).message

@@ -135,10 +135,10 @@ class SecureAggregationClient(Protection):
 
     # -- a sum across sites ------------------------------------------------------------------------
 
-    def offer_total(self, name: str, addend: Addend) -> SumAnswer:
+    def offer_total(self, addend: Addend) -> SumAnswer:
         """Keep the values of a sum across sites, and return the offer of keys to mask them."""
         self._metrics = {TOTAL: addend}
-        context = context_of_total(self._run, self._terms, name)
+        context = context_of_total(self._run, self._terms)
         with _exit_on_violation():
             offer = self._member.offer(context, os.urandom(_ENTROPY_BYTES))
         return SumAnswer(offer=offer, metric_weights={TOTAL: 1})

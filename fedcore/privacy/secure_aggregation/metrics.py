@@ -124,13 +124,14 @@ def hide_integer(number: bytes, added: Iterable[bytes], subtracted: Iterable[byt
     return base64.b64encode(wrap(total, length)).decode()
 
 
-def context_of_total(run: str, terms: str, name: str) -> SumContext:
+def context_of_total(run: str, terms: str) -> SumContext:
     """Return what the keys of a sum across sites are bound to.
 
-    Its name stands in for the model, so the `SumHistory` allows one set of members for each name.
-    It belongs to round 1, so a member that has unmasked an update offers no keys for it.
+    A constant stands in for the model, so the `SumHistory` allows one set of members for all such
+    sums: an imputer's and a scaler's could otherwise be subtracted. They belong to round 1, so a
+    member that has unmasked an update offers no keys for them.
     """
-    base = hashlib.sha256(f"sum across sites: {name}".encode()).hexdigest()
+    base = hashlib.sha256(b"sums across sites").hexdigest()
     return SumContext(run=run, round=1, base=base, terms=terms)
 
 

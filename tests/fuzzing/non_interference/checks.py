@@ -311,8 +311,8 @@ def _check_sums(history, sent):
             yield "a part of a sum across sites has left without masks"
         if len(loading.holders) < (history.sites if history.needs_all else 3):
             yield "a sum across sites has too few members"
-        if first.setdefault(("members", name), loading.holders) != loading.holders:
-            yield "a sum across sites is repeated with other members"
+        if first.setdefault("members", loading.holders) != loading.holders:
+            yield "two sums across sites have different members"
 
 
 def _check_layouts(worlds):

@@ -134,7 +134,7 @@ class World:
         if loading.wants_values and not request["attempt"]:
             return {"attempt": 1, "wants_contribution": True}
         if "offer" in request.get("sum", ()):
-            context = context_of_total(self._run, self._welcome.signed_terms, name)
+            context = context_of_total(self._run, self._welcome.signed_terms)
             partners = range(1, self._history.sites)
             offers = [_Partner(index).offer(context, bytes([index]) * 32) for index in partners]
             offers.insert(0, request["sum"]["offer"])
