@@ -108,6 +108,8 @@ def _termination_message(end: JobEnd, summary: RunSummary, run_dir: Path) -> dic
         if summary.best is not None:
             message["best_round"] = summary.best.round
             message["best_value"] = summary.best.metrics[main_metric]
+    if summary.metrics_missing:
+        message["metrics_missing"] = True
     undelivered = [*summary.sites_undelivered, *summary.sites_without_results]
     if undelivered:
         message["undelivered"] = undelivered[:UNDELIVERED_SITES]

@@ -1,4 +1,4 @@
-"""The lost workers for which the open round waits. `fedcore.engine.patience` says for how long."""
+"""The lost workers for which a stage waits. `fedcore.engine.patience` says for how long."""
 
 from __future__ import annotations
 
@@ -30,6 +30,20 @@ def awaited_absentees(state: SharedState, now: float) -> dict[int, float]:
     """Return until when the open round waits for each worker that is not back yet."""
     deadlines = patience_for_round(state, now)
     return {index: end for index, end in deadlines.items() if state.members.live_at(index) is None}
+
+
+def awaited_outside_training(state: SharedState, index: int) -> float:
+    """Return until when an evaluation or ``finish`` waits for a worker that is not live."""
+    patience = state.patience
+    if index in state.given_up or index in patience.withdrawn:
+        return -math.inf
+    end = patience.end_outside_training(state.spec, index)
+    worker = state.members.at(index)
+    if worker is None or not worker.preparing:
+        return end
+    # A new process has further time to load its data, and a wait in a queue uses up none of it.
+    loaded_by = state.queues.limit_of(index, end, patience.loading_seconds(state.spec, index))
+    return max(end, min(worker.silence_deadline, loaded_by))
 
 
 def _is_needed(state: SharedState, current: Round, index: int) -> bool:

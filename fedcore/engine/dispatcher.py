@@ -73,7 +73,7 @@ class Dispatcher:
         self.sessions = Sessions(state, self.features)
         self.startup = Startup(state, now)
         self.initialization = Initialization(state, checkpoint)
-        self.evaluators = Evaluators(state, self.sessions, now)
+        self.evaluators = Evaluators(state)
         self.training = TrainingRounds(state, protocol, self.features, self.evaluators, checkpoint)
         self.final = FinalOrders(state, self.sessions, protocol, self.features)
         self._submissions = Submissions(

@@ -361,6 +361,11 @@ class Engine:
         if validations or tests or has_new_server_metrics:
             features = self.dispatcher.features
             state.record(summarize_evaluation(state, features, version, validations, tests))
+        elif state.metrics_version == version:
+            return  # the round at which training stopped early has evaluated this model
+        # A job that only evaluates names the missing workers in its message.
+        if not self.spec.only_evaluates:
+            final.record_failed_evaluations()
 
     def _record_site_evaluation(self, index: int, evaluation: ClientMetrics) -> None:
         """Record the metrics that one worker has reported for the final model."""
@@ -481,6 +486,7 @@ class Engine:
             attempts=self.members.attempts,
             names=self.members.names,
             displaced=self.members.displaced,
+            kinds={index: sorted(kinds) for index, kinds in self.dispatcher.sessions.kinds.items()},
             metrics=self.state.metrics,
             metrics_version=self.state.metrics_version,
             counted=self.state.counted,
@@ -525,7 +531,9 @@ class Engine:
             names=saved.names,
             displaced=saved.displaced,
         )
-        self.dispatcher.sessions.lost_at = dict.fromkeys(saved.attempts, now)
+        self.dispatcher.sessions.kinds = {
+            index: frozenset(kinds) for index, kinds in saved.kinds.items()
+        }
         state.patience.restore(saved.patience, saved.attempts, now)
         state.expect_rejoin(now)
         if lost_seconds > 0:

@@ -9,8 +9,9 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING
 
+from fedcore.engine.absentees import awaited_outside_training
 from fedcore.engine.evaluation import evaluation_of
-from fedcore.engine.final_orders import INVALID_METRICS, NO_LONGER_NEEDED, RETURN_SECONDS
+from fedcore.engine.final_orders import INVALID_METRICS, NO_LONGER_NEEDED
 from fedcore.engine.report_kinds import DeclinedOrder
 from fedcore.engine.state import EndRequest, Stage
 from fedcore.metrics.pooling import find_problem
@@ -21,17 +22,14 @@ from fedcore.spec.main_metric import TEST_PREFIX
 if TYPE_CHECKING:
     from fedcore.engine.inputs_and_effects import SubmitUpdate
     from fedcore.engine.membership import Worker
-    from fedcore.engine.sessions import Sessions
     from fedcore.engine.state import SharedState
 
 
 class Evaluators:
     """Has the evaluators test the open round's base, and decides how long the round waits."""
 
-    def __init__(self, state: SharedState, sessions: Sessions, now: float) -> None:
+    def __init__(self, state: SharedState) -> None:
         self._state = state
-        self._sessions = sessions
-        self._started_at = now
 
     @property
     def _pending(self) -> set[int]:
@@ -74,6 +72,7 @@ class Evaluators:
             return NO_LONGER_NEEDED
 
         self._pending.discard(worker.index)
+        state.patience.renew(worker.index)
         if find_problem(content):
             return INVALID_METRICS
         evaluation = evaluation_of(state.spec, worker, content)
@@ -93,14 +92,7 @@ class Evaluators:
         state = self._state
         if state.members.live_at(index) is not None or index in state.validation_slots:
             return math.inf
-        if index in state.given_up:
-            return -math.inf
-        # An absent one gets as long as a restart takes, and then the time to load its data.
-        restarted_by = self._sessions.lost_at.get(index, self._started_at) + RETURN_SECONDS
-        worker = state.members.at(index)
-        if worker is not None and worker.preparing:
-            return max(worker.silence_deadline, restarted_by)
-        return restarted_by
+        return awaited_outside_training(state, index)
 
     def check_limits(self) -> EndRequest | None:
         """Return an end request if the main metric needs evaluators, and all are given up."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from fedcore.engine.absentees import awaited_outside_training
 from fedcore.engine.evaluation import evaluation_of
 from fedcore.engine.feature import features_for
 from fedcore.engine.quorum import QuorumState
@@ -12,8 +13,7 @@ from fedcore.engine.report_kinds import DeclinedOrder, DeferredResult
 from fedcore.engine.slots import suspended_slots
 from fedcore.engine.state import FINAL_STAGES, Stage
 from fedcore.metrics.pooling import find_problem
-from fedcore.protocol.causes import DepartureCause
-from fedcore.protocol.events import FinishFailed
+from fedcore.protocol.events import EvaluationFailed, FinishFailed
 from fedcore.protocol.messages import Order, OrderKind, SubmitReply, WorkOrder
 from fedcore.protocol.reasons import Rejection, Result
 
@@ -29,12 +29,18 @@ if TYPE_CHECKING:
     from fedcore.metrics.pooling import ClientMetrics
     from fedcore.protocol.messages import SumAnswer
 
-RETURN_SECONDS = 60.0
-"""How long the FINISHING stage and a round's evaluation wait for a lost worker: enough to restart
-its process or pod."""
+_MAX_EXCHANGES = 3
+"""How often the deferred metrics are summed at most, if members keep being restarted."""
 
 NO_LONGER_NEEDED = SubmitReply(result=str(Result.STALE), reason="this answer is no longer needed")
 INVALID_METRICS = SubmitReply(result=str(Result.REJECTED), reason=str(Rejection.METRICS))
+
+
+class _DeferredMetrics(NamedTuple):
+    """What a worker has sent instead of its metrics, and the process that holds them."""
+
+    offer: SumAnswer
+    instance: str
 
 
 class FinalOrders:
@@ -55,15 +61,18 @@ class FinalOrders:
         self._kind = OrderKind.EVALUATE
         self._unanswered: set[int] = set()
         self._order_sent_to: set[int] = set()
-        self._deferred_offers: dict[int, SumAnswer] = {}
-        """What the workers that defer their metrics have sent instead, by index."""
+        self._deferred: dict[int, _DeferredMetrics] = {}
+        """The workers that keep their metrics back for the exchange, by index."""
+        self._dropouts: set[int] = set()
+        """The members of the exchange that were lost before they had answered it."""
+        self._exchanges = 0
         self.evaluations: dict[int, ClientMetrics] = {}
         """Metrics that workers have reported in the clear, by index."""
         self.combined: dict[int, ClientMetrics] = {}
         """Metrics from the round protocol's exchange, by index. They are aggregates, and say
         nothing about a single worker."""
-        self._unfinished: dict[int, str] = {}
-        """Why a worker's ``finish`` order failed, by index."""
+        self._failures: dict[int, str] = {}
+        """Why a worker has not carried out the order, by index."""
 
     def begin(self, kind: OrderKind, indexes: Iterable[int], now: float) -> None:
         """Order these workers to evaluate the current global model, or to finish with it."""
@@ -77,10 +86,14 @@ class FinalOrders:
         self._kind = kind
         self._unanswered = set(indexes)
         self._order_sent_to = set()
-        self._deferred_offers = {}
+        self._deferred = {}
+        self._dropouts = set()
+        self._exchanges = 0
         self.evaluations = {}
         self.combined = {}
-        self._unfinished = {}
+        self._failures = {}
+        for index in state.members.live_indexes():
+            state.patience.renew(index)
         for feature in self._features:
             feature.on_final(kind)
 
@@ -115,7 +128,7 @@ class FinalOrders:
     def send_order(self, worker: Worker, now: float) -> Order | None:
         """Return the order for a worker that asks for one, or None if it has nothing to do."""
         state = self._state
-        if worker.index not in self._pending_workers:
+        if worker.index not in self._pending_workers or worker.index in self._dropouts:
             return None
         # With secure aggregation, the workers have evaluated, and are now summing their metrics.
         if state.exchange is not None:
@@ -172,10 +185,11 @@ class FinalOrders:
                 feature.on_accept(worker, OrderKind.FINISH, content)
 
         if isinstance(submission.kind, DeclinedOrder):
-            if self._kind is OrderKind.FINISH:
-                self._unfinished[worker.index] = submission.kind.decline.text
+            self._failures[worker.index] = submission.kind.decline.text
             return SubmitReply(result=str(Result.ACCEPTED), reason="declined")
         if find_problem(content):
+            if self._kind is OrderKind.EVALUATE:
+                self._failures[worker.index] = "invalid metrics"
             return INVALID_METRICS
         if self._kind is OrderKind.EVALUATE:
             self._take_evaluation(worker, submission)
@@ -184,7 +198,7 @@ class FinalOrders:
     def _take_evaluation(self, worker: Worker, submission: SubmitUpdate) -> None:
         # An evaluator is never a member of an exchange.
         if isinstance(submission.kind, DeferredResult) and worker.trains:
-            self._deferred_offers[worker.index] = submission.kind.offer
+            self._deferred[worker.index] = _DeferredMetrics(submission.kind.offer, worker.instance)
             return
         evaluation = evaluation_of(self._state.spec, worker, submission.content)
         if evaluation is not None:
@@ -195,39 +209,23 @@ class FinalOrders:
         state = self._state
         live_worker = state.members.live_at(index)
         if live_worker is not None:
-            return math.inf if self._kind in live_worker.kinds else -math.inf
+            has_order = self._kind in live_worker.kinds and index not in self._dropouts
+            return math.inf if has_order else -math.inf
         if self._kind is OrderKind.EVALUATE and index in state.validation_slots:
             return math.inf
-        if index in state.given_up:
-            return -math.inf
-        # After a restart of the coordinator, every worker gets time to register again.
-        return max(state.rejoin.until, self._return_deadline(index))
+        patience_ends_at = awaited_outside_training(state, index)
+        if self._may_answer(index):
+            return patience_ends_at
+        # A restarted coordinator knows only what its checkpoint says, so all may register first.
+        return min(state.rejoin.until, patience_ends_at)
 
-    def _return_deadline(self, index: int) -> float:
-        """Return until when it is worth waiting for an absent worker; ``-inf`` if it is not."""
-        # If no worker has registered with a `finish` method, there is nothing to wait for.
-        if self._kind is OrderKind.FINISH and not self._sessions.can_finish:
-            return -math.inf
-
-        worker = self._state.members.at(index)
-        # A worker that is still loading its data is awaited as long as it sends signs of life.
-        loaded_by = -math.inf
-        if worker is not None and worker.preparing:
-            loaded_by = worker.silence_deadline  # when it counts as lost, unless it is heard from
-
-        # Also allow time for a restart in two cases: every worker should get the final model, and a
-        # stalled worker is known to be restarting.
-        departure = self._sessions.departures.get(index)
-        has_stalled = departure is not None and departure.cause == DepartureCause.STALLED
-        if self._kind is OrderKind.FINISH or has_stalled:
-            restarted_by = self._sessions.lost_at.get(index, -math.inf) + RETURN_SECONDS
-            return max(loaded_by, restarted_by)
-
-        # The evaluation waits only for an evaluator or a restarted worker that is loading its data:
-        # a restart must not remove a worker's validation data from the final metrics.
-        if worker is not None and (worker.attempt > 1 or not worker.trains):
-            return loaded_by
-        return -math.inf
+    def _may_answer(self, index: int) -> bool:
+        """Return whether a worker could carry out the order, as far as is known of it."""
+        if self._kind in self._sessions.kinds.get(index, ()):
+            return True
+        if self._kind is OrderKind.FINISH:
+            return self._sessions.can_finish
+        return self._state.is_evaluator(index)
 
     def return_deadlines(self) -> list[float]:
         """Return the times at which the stage stops waiting for each absent worker."""
@@ -242,43 +240,102 @@ class FinalOrders:
         With ``hurry``, do not wait for any worker.
         """
         state = self._state
+        self._forget_lost_metrics()
         has_time = not hurry and not state.is_overdue(now)
         if has_time and any(now < self._awaited_until(index) for index in self._awaited_workers):
             return False
+        if has_time and self._can_repeat_exchange():
+            self._evaluate_again(now)
+            return False
+        self._give_up_on_the_rest(now)
         if self._kind is OrderKind.FINISH:
-            self._record_unfinished(now)
+            self._record_unfinished()
             return True
 
         # Workers that have deferred their metrics have sent offers instead. The protocol sums those
         # metrics in an exchange, for which the stage restarts with a new deadline.
-        if self._deferred_offers:
-            state.exchange = self._protocol.combine_evaluations(self._deferred_offers)
-            self._deferred_offers = {}
-            if state.exchange is not None:
-                state.enter(Stage.EVALUATING, now)
-                return False
-        if state.exchange is not None:
-            self.combined = state.exchange.evaluations()
+        if state.exchange is None:
+            return not self._begin_exchange(now)
+        self.combined = state.exchange.evaluations()
+        for index, deferred in self._deferred.items():
+            if deferred.offer.metric_weights and index not in self.combined:
+                self._failures.setdefault(index, "too few workers for a masked sum")
         return True
 
-    def _record_unfinished(self, now: float) -> None:
-        """Record each worker whose ``finish`` order has failed or got no answer."""
+    def _forget_lost_metrics(self) -> None:
+        """Note the workers whose deferred metrics may have been lost with their process."""
         state = self._state
-        members = state.members
-        # A missing answer is a failure only if the task has a `finish` method.
-        if self._sessions.can_finish:
-            stage_began_at = state.entered_at or now
-            waited = now - stage_began_at
-            ever_registered = members.names.keys()
-            for index in ever_registered & self._awaited_workers:
-                worker = members.live_at(index)
-                if worker is None:
-                    self._unfinished[index] = "the worker was lost"
-                elif OrderKind.FINISH in worker.kinds:
-                    self._unfinished[index] = f"no answer within {waited:.0f} s"
-        for index, reason in sorted(self._unfinished.items()):
-            state.record(
-                FinishFailed(
-                    worker=members.names[index], attempt=members.attempts[index], reason=reason
-                )
+        for index, deferred in list(self._deferred.items()):
+            worker = state.members.live_at(index)
+            if worker is not None and worker.instance == deferred.instance:
+                continue
+            if state.exchange is None:
+                del self._deferred[index]
+                self._unanswered.add(index)
+            elif index in state.exchange.members:
+                self._dropouts.add(index)
+
+    def _begin_exchange(self, now: float) -> bool:
+        """Begin to sum the deferred metrics, and return whether there are any."""
+        state = self._state
+        if not self._deferred:
+            return False
+        offers = {index: deferred.offer for index, deferred in self._deferred.items()}
+        state.exchange = self._protocol.combine_evaluations(offers)
+        if state.exchange is None:
+            return False
+        self._exchanges += 1
+        state.enter(Stage.EVALUATING, now)
+        return True
+
+    def _can_repeat_exchange(self) -> bool:
+        """Return whether the exchange has lacked members, and all of them are back."""
+        # Workers refuse a second sum with other members, because the difference would reveal one.
+        are_all_back = self._dropouts <= self._state.members.live_indexes()
+        return bool(self._dropouts) and are_all_back and self._exchanges < _MAX_EXCHANGES
+
+    def _evaluate_again(self, now: float) -> None:
+        """Abandon the exchange, and ask the same workers for new offers."""
+        self._unanswered = set(self._deferred)
+        self._deferred = {}
+        self._dropouts = set()
+        self._state.exchange = None
+        self._state.enter(Stage.EVALUATING, now)
+
+    def _give_up_on_the_rest(self, now: float) -> None:
+        """Note why each worker that could have answered has not."""
+        state = self._state
+        stage_began_at = state.entered_at or now
+        for index in self._awaited_workers:
+            has_ever_registered = index in state.members.names
+            if not has_ever_registered or not self._may_answer(index):
+                continue
+            worker = state.members.at(index)
+            if worker is not None and worker.preparing:
+                self._failures[index] = "the worker was still loading its data"
+            elif worker is None or not worker.live or index in self._dropouts:
+                self._failures[index] = "the worker was lost"
+            elif self._kind in worker.kinds:
+                self._failures[index] = f"no answer within {now - stage_began_at:.0f} s"
+
+    def _record_unfinished(self) -> None:
+        """Record each worker whose ``finish`` order has failed or got no answer."""
+        members = self._state.members
+        for index, reason in sorted(self._failures.items()):
+            failure = FinishFailed(
+                worker=members.names[index], attempt=members.attempts[index], reason=reason
             )
+            self._state.record(failure)
+
+    def record_failed_evaluations(self) -> None:
+        """Record each worker whose data is missing from the final metrics, and why."""
+        state = self._state
+        failures = dict(self._failures)
+        # If only earlier models have metrics, the workers that have sent none are at fault.
+        has_only_older_metrics = bool(state.metrics) and state.metrics_version != state.version
+        if has_only_older_metrics and not failures:
+            answered = self._order_sent_to - self._unanswered
+            failures = dict.fromkeys(answered, "no metrics were sent")
+        for index, reason in failures.items():
+            name = state.members.names[index]
+            state.record(EvaluationFailed(version=state.current_round, worker=name, reason=reason))

@@ -1,4 +1,4 @@
-"""How long a round that has its quorum waits for a worker that was lost.
+"""How long a job waits for a worker that was lost, although it could go on without it.
 
 The *patience* is the usual length of a round, counted from the loss. A worker that is back by then
 is waited for like any other. Further losses do not begin the patience again, until the worker has
@@ -9,6 +9,10 @@ achieved something that lasts:
 - Its process has survived the loss, and has trained on.
 
 So a worker that is gone, or that keeps crashing, is waited for only once.
+
+An evaluation and the task's ``finish`` wait by the same rule, within other bounds. No later round
+makes up for a worker that misses them, so they allow at least the time of a restart. They take no
+training with them, so they allow at most one time limit. See `Patience.end_outside_training`.
 """
 
 from __future__ import annotations
@@ -17,6 +21,7 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
+from fedcore.engine.membership import silence_seconds
 from fedcore.engine.round_length import RoundLength
 from fedcore.engine.saved_state import SavedPatience
 from fedcore.engine.slots import suspended_slots
@@ -29,6 +34,8 @@ if TYPE_CHECKING:
 
 MAJORITY_SECONDS = 120.0
 """The least patience while the lost workers hold most of the samples."""
+RESTART_SECONDS = 60.0
+"""The least patience outside the training: enough to restart a process or a pod."""
 MAX_SECONDS = 86_400.0
 """A limit, because the estimate rests on what workers claim."""
 
@@ -52,9 +59,10 @@ class _Loss:
 
 
 class Patience:
-    """Follows the losses of the workers that train. All mappings are by the worker's index."""
+    """Follows the losses of the workers. All mappings are by the worker's index."""
 
-    def __init__(self) -> None:
+    def __init__(self, started_at: float) -> None:
+        self._started_at = started_at
         self.round_length = RoundLength()
         self.withdrawn: set[int] = set()
         """The slots of the sites that have declined or paused the job."""
@@ -62,6 +70,9 @@ class Patience:
         self._samples: dict[int, int] = {}
         self._progress: dict[int, Mark] = {}
         self._checkpoints: dict[int, Mark] = {}
+        self._loading_since: dict[int, float] = {}
+        self._load_seconds: dict[int, float] = {}
+        """How long each worker has last taken to load its data."""
 
     # -- what happens to the workers ---------------------------------------------------------------
 
@@ -70,6 +81,7 @@ class Patience:
         loss = self._losses.setdefault(index, _Loss(now))
         loss.is_absent = True
         loss.loading_until = -math.inf
+        self._loading_since.pop(index, None)
         self.round_length.is_disturbed = True
 
     def note_new_process(self, index: int, now: float) -> None:
@@ -81,6 +93,7 @@ class Patience:
         self, spec: Spec, worker: Worker, now: float, *, is_queued: bool = False
     ) -> None:
         """Note a sign of life from a new process that is still loading its data."""
+        self._loading_since.setdefault(worker.index, now)
         if not self.is_in_time(spec, worker.index, now):
             return
         loss = self._losses[worker.index]
@@ -91,7 +104,12 @@ class Patience:
 
     def note_live(self, worker: Worker) -> None:
         """Note that a worker can take orders."""
-        self._samples[worker.index] = worker.samples
+        if worker.trains:
+            self._samples[worker.index] = worker.samples
+        self._load_seconds.setdefault(worker.index, 0.0)
+        if worker.index in self._loading_since:
+            loading_since = self._loading_since.pop(worker.index)
+            self._load_seconds[worker.index] = worker.last_heard - loading_since
         if worker.index in self._losses:
             self._losses[worker.index].is_absent = False
             self.round_length.is_disturbed = True
@@ -113,6 +131,10 @@ class Patience:
         """Note that a worker's update was accepted."""
         self._losses.pop(index, None)
         self.round_length.note_update(index, trained_seconds)
+
+    def renew(self, index: int) -> None:
+        """Let a live worker's next loss begin the patience again."""
+        self._losses.pop(index, None)
 
     def has_checkpoint(self, index: int, round_number: int) -> bool:
         """Return whether a worker has saved a part of its training in this round."""
@@ -159,19 +181,46 @@ class Patience:
                 deadlines[index] = end
         return deadlines
 
+    def end_outside_training(self, spec: Spec, index: int) -> float:
+        """Return when the patience ends for an absent worker that is to evaluate or to finish."""
+        # After a restart of the coordinator, every worker gets the time to register again.
+        absent_since = self._started_at
+        if index in self._losses:
+            absent_since = max(absent_since, self._losses[index].at)
+        elif index in self._loading_since:  # it has just registered for the first time
+            absent_since = self._loading_since[index]
+
+        quorum = spec.quorum
+        seconds = self.seconds(spec) if quorum.grace_seconds is None else quorum.grace_seconds
+        least = max(RESTART_SECONDS, silence_seconds(spec.workers.replicas))
+        return absent_since + max(min(seconds, quorum.timeout_seconds), least)
+
+    def loading_seconds(self, spec: Spec, index: int) -> float:
+        """Return how much longer than that a worker is waited for while it loads its data."""
+        longest = spec.quorum.timeout_seconds
+        if index in self._load_seconds:
+            return min(max(2 * self._load_seconds[index], RESTART_SECONDS), longest)
+        # The job's start has waited for the workers that train, but not for the evaluators.
+        is_evaluator = index >= spec.workers.trainers
+        return longest if is_evaluator else RESTART_SECONDS
+
     # -- restarts of the coordinator ---------------------------------------------------------------
 
     def save(self) -> SavedPatience:
         """Return what a restarted coordinator needs. Call it when a round has closed."""
         absent = [index for index, loss in self._losses.items() if loss.is_absent]
         return SavedPatience(
-            round_seconds=self.round_length.recent_seconds, samples=self._samples, absent=absent
+            round_seconds=self.round_length.recent_seconds,
+            samples=self._samples,
+            load_seconds=self._load_seconds,
+            absent=absent,
         )
 
     def restore(self, saved: SavedPatience, indexes: Iterable[int], now: float) -> None:
         """Count the workers with these indexes as just lost, unless they had been waited for."""
         self.round_length = RoundLength(saved.round_seconds)
         self._samples = dict(saved.samples)
+        self._load_seconds = dict(saved.load_seconds)
         for index in indexes:
             self.note_lost(index, -math.inf if index in saved.absent else now)
 

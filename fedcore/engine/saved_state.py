@@ -6,6 +6,8 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict
 
+from fedcore.protocol.messages import OrderKind  # noqa: TC001 - pydantic reads the annotations
+
 
 class SavedPatience(BaseModel):
     """See `fedcore.engine.patience`."""
@@ -13,6 +15,8 @@ class SavedPatience(BaseModel):
     round_seconds: list[float] = []
     samples: dict[int, int] = {}
     """The registered samples of each worker, by index."""
+    load_seconds: dict[int, float] = {}
+    """How long each worker has last taken to load its data, by index."""
     absent: list[int] = []
     """The workers without which the round has closed. They are not waited for again."""
 
@@ -35,6 +39,8 @@ class EngineState(BaseModel):
     attempts: dict[int, int] = {}
     names: dict[int, str] = {}
     displaced: dict[int, dict[str, int]] = {}
+    kinds: dict[int, list[OrderKind]] = {}
+    """The orders that each worker could carry out when it was last live, by index."""
     metrics: dict[str, float] = {}
     metrics_version: int | None = None
     counted: dict[int, int] = {}

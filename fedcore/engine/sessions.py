@@ -49,16 +49,17 @@ class Sessions:
         """A heap of the times at which sessions would be lost. A sign of life does not update it;
         `next_timeout` does."""
         self.polls = Polls()
-        self.lost_at: dict[int, float] = {}
-        """When each worker last left or was lost, by index. A restart of the coordinator counts as
-        losing all workers."""
         self.departures: dict[int, Departure] = {}
         """Why each worker left, by index. An entry is removed when the worker returns."""
         self.site_reports: dict[str, msg.ReportSite] = {}
         """What each site has last said, by name."""
-        self.can_finish = False
-        """Whether the task implements ``finish``. False until a worker with that method has
-        registered."""
+        self.kinds: dict[int, frozenset[OrderKind]] = {}
+        """The orders that each worker could carry out when it was last live, by index."""
+
+    @property
+    def can_finish(self) -> bool:
+        """Whether the task implements ``finish``, as far as any worker has shown."""
+        return any(OrderKind.FINISH in kinds for kinds in self.kinds.values())
 
     def register(self, request: msg.RegisterWorker, now: float) -> Welcome | msg.Fault:
         """Admit or refuse a worker, and return the reply."""
@@ -141,15 +142,12 @@ class Sessions:
         """Let a worker take part, and forget the failures of its predecessors."""
         self._state.given_up.pop(worker.index, None)
         self.departures.pop(worker.index, None)
-        if OrderKind.FINISH in worker.kinds:
-            self.can_finish = True
+        self.kinds[worker.index] = worker.kinds
         self._note_live(worker, worker.registration_kind)
 
     def _replace_process(self, worker: Worker, now: float, *, has_stalled: bool) -> None:
         """Note that a new process has taken the place of a worker's previous one."""
         state = self._state
-        if not worker.trains:
-            return
         state.patience.note_new_process(worker.index, now)
         current = state.round
         if current is None or worker.index not in current.participants:
@@ -187,8 +185,7 @@ class Sessions:
     def _note_live(self, worker: Worker, kind: str) -> None:
         """Watch a worker for silence, and record that it is there."""
         heapq.heappush(self._timeouts, (worker.silence_deadline, worker.session))
-        if worker.trains:
-            self._state.patience.note_live(worker)
+        self._state.patience.note_live(worker)
         self._state.record(
             WorkerRegistered(
                 worker=worker.name,
@@ -228,14 +225,9 @@ class Sessions:
 
     def _note_left(self, worker: Worker, departure: Departure, now: float) -> None:
         self._state.rejoin.expected.discard(worker.index)
-        self._note_lost(worker, now)
+        self._state.patience.note_lost(worker.index, now)
         self.departures[worker.index] = departure
         self._state.record(WorkerLeft(worker=worker.name, reason=departure.to_wire()))
-
-    def _note_lost(self, worker: Worker, now: float) -> None:
-        self.lost_at[worker.index] = now
-        if worker.trains:
-            self._state.patience.note_lost(worker.index, now)
 
     def note_site(self, report: msg.ReportSite, now: float) -> None:
         """Record what a site says, if that has changed."""
@@ -314,7 +306,7 @@ class Sessions:
             assert isinstance(worker, Worker)
             state.members.lose(worker)
             self._release_polls(session)
-            self._note_lost(worker, now)
+            state.patience.note_lost(worker.index, now)
             if state.open_round is not None:
                 state.open_round.lost += 1
             state.record(

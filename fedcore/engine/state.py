@@ -153,7 +153,7 @@ class SharedState:
         self.failures = Failures()
         self.trips = RoundTripTimer()
         self.quorum = QuorumState()
-        self.patience = Patience()
+        self.patience = Patience(now)
         self.queues = Queues()
         self.rejoin = Rejoin(until=now, latest=now)
         self.timer_started_at: float | None = None

@@ -65,6 +65,7 @@ _SHARED = (
     "evaluators",
     "updates",
     "workers_left_out",
+    "metrics_missing",
     "metrics_intervals",
     "metrics_pooled",
     "metrics_noisy",

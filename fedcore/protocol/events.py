@@ -783,6 +783,17 @@ class EpsilonClaimed(Event):
     """For all steps of this worker so far, at a delta of 1e-5."""
 
 
+class EvaluationFailed(Event):
+    """The final model's metrics lack the data of a worker that could have evaluated it. The job
+    still succeeds.
+    """
+
+    event: Literal["evaluation_failed"] = "evaluation_failed"
+    version: int
+    worker: str
+    reason: str
+
+
 class FinishFailed(Event):
     """A worker could not finish with the final model: its task's ``finish`` failed, or took too
     long. The job still succeeds.
@@ -900,6 +911,7 @@ LogEvent: TypeAlias = (
     | EpochCutShort
     | CheckpointsRare
     | EpsilonClaimed
+    | EvaluationFailed
     | FinishFailed
     | WorkerWarned
     | ErrorRepeated

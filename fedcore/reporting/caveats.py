@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names, printable
 from fedcore.protocol.reasons import FullWork, ModelWarning, Uncompressed
-from fedcore.runs.account import describe_absences
+from fedcore.runs.account import describe_absences, describe_final_evaluation
 from fedcore.spec.main_metric import TEST_PREFIX
 
 if TYPE_CHECKING:
@@ -100,6 +100,7 @@ def describe_caveats(summary: RunSummary, omitted_metrics: Collection[str] = ())
     """
     return [
         *_about_degradation(summary),
+        *describe_final_evaluation(summary),
         *describe_absences(summary),
         *_about_workers(summary),
         *_about_sites(summary),
@@ -279,12 +280,6 @@ def _about_inexact_metrics(summary: RunSummary) -> Iterator[str]:
     """Warn of metrics that binning has made imprecise, or that cover only part of the data."""
     if not summary.metrics:
         return
-    if summary.metrics_workers is not None:
-        evaluated, most = summary.metrics_workers
-        yield (
-            f"only {evaluated} of {most} workers have evaluated the final model, which may do "
-            "worse on the others' data"
-        )
     for name, error in summary.metrics_resolution.items():
         if error > _POOR_RESOLUTION:
             yield (

@@ -9,6 +9,7 @@ from fedcore.protocol.events import (
     ClientStateLost,
     CodeChanged,
     CoordinatorResumed,
+    EvaluationFailed,
     Event,
     FileDamaged,
     FinishFailed,
@@ -109,6 +110,16 @@ def _about_a_worker(event: Event) -> tuple[str, str] | None:
             return "update_rejected", _with_detail(text, event.reason)
         case UpdateDeclined():
             return "update_declined", f"{event.worker} declined its task: {event.reason}"
+        case _:
+            return _about_the_final_model(event)
+
+
+def _about_the_final_model(event: Event) -> tuple[str, str] | None:
+    """Return the kind and the text of a worker's failure after the last round, or else None."""
+    match event:
+        case EvaluationFailed():
+            text = f"{event.worker} is missing from the final evaluation: {event.reason}"
+            return "evaluation_failed", text
         case FinishFailed():
             text = f"{event.worker} could not finish with the final model: {event.reason}"
             return "finish_failed", text

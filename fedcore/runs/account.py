@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from fedcore._util.text import count, first_names
+from fedcore._util.text import count, first_names, printable
 from fedcore.spec.status import MISSING_CHARS, DegradationStatus, SummaryStatus
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
     from fedcore.runs.summary import RunSummary
     from fedcore.spec.status import Resumption
@@ -17,6 +17,7 @@ _MIN_MISSED_ROUNDS = 2
 _MIN_MISSED_SHARE = 0.2
 """A worker that has missed at least this many of its rounds, and this share of them, is named."""
 _MAX_NAMES = 5
+_MAX_REASONS = 2
 
 
 def describe_absences(summary: RunSummary) -> Iterator[str]:
@@ -48,9 +49,42 @@ def describe_absences(summary: RunSummary) -> Iterator[str]:
         )
 
 
+def describe_final_evaluation(summary: RunSummary) -> Iterator[str]:
+    """Yield a sentence if the final model was not evaluated, or not by all workers."""
+    missing = _list_by_reason(summary.workers_not_evaluating)
+    if summary.metrics_missing:
+        sentence = "the final model was not evaluated"
+        if summary.best is not None:
+            sentence += ", so the best model is chosen without it"
+    elif summary.metrics and summary.metrics_workers is not None:
+        evaluated, most = summary.metrics_workers
+        sentence = (
+            f"only {evaluated} of {most} workers have evaluated the final model, which may do "
+            "worse on the others' data"
+        )
+    elif missing:
+        sentence = "not all workers have evaluated the final model"
+    else:
+        return
+    yield f"{sentence}; the evaluation lacked {missing}" if missing else sentence
+
+
+def _list_by_reason(reasons: Mapping[str, str]) -> str:
+    """Return a list such as ``worker-0, worker-2 (the worker was lost)``."""
+    workers_by_reason: dict[str, list[str]] = {}
+    for worker, reason in reasons.items():
+        workers_by_reason.setdefault(reason, []).append(worker)
+    labels = [
+        f"{first_names(workers, _MAX_NAMES)} ({printable(reason)})"
+        for reason, workers in workers_by_reason.items()
+    ]
+    return first_names(labels, _MAX_REASONS)
+
+
 def for_status(summary: RunSummary, resumption: Resumption | None = None) -> SummaryStatus:
     """Return the part of a summary that the operator copies into the status of a job."""
-    absences = tuple(sentence[:MISSING_CHARS] for sentence in describe_absences(summary))
+    sentences = [*describe_final_evaluation(summary), *describe_absences(summary)]
+    absences = tuple(sentence[:MISSING_CHARS] for sentence in sentences)
     return SummaryStatus(
         rounds=summary.rounds_completed,
         absences=absences,

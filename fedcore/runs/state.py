@@ -20,6 +20,7 @@ from fedcore.protocol.events import (
     CoordinatorResumed,
     EpochCutShort,
     EpsilonClaimed,
+    EvaluationFailed,
     Event,
     FileDamaged,
     FinishFailed,
@@ -146,6 +147,8 @@ class RunState:
     """The workers that train, in the order of their registration."""
     contributors: set[str] = field(default_factory=set)
     """Workers whose updates are in the model."""
+    failed_evaluations: dict[str, EvaluationFailed] = field(default_factory=dict)
+    """The workers that are missing from a final evaluation, by name."""
     unfinished: dict[str, str] = field(default_factory=dict)
     """Workers that could not finish, with the reason."""
     replaced_buffers: set[str] = field(default_factory=set)
@@ -309,6 +312,7 @@ class RunState:
                 # Model selection considers only the latest evaluation of each version.
                 self.selectable[event.version] = event
                 self.evaluated = event
+                self.failed_evaluations = {}  # those of this evaluation follow it
             case _:
                 # Each of these ignores the events of the others.
                 self._feed_lifecycle(event)
@@ -342,6 +346,8 @@ class RunState:
                 self._register_worker(event)
             case EpsilonClaimed():
                 self.claimed_epsilons[self.display_name(event.worker)] = event.epsilon
+            case EvaluationFailed():
+                self.failed_evaluations[event.worker] = event
             case FinishFailed():
                 self.unfinished[event.worker] = event.reason
             case WorkerWarned():

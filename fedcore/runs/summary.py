@@ -136,6 +136,8 @@ class RunSummary(_SummaryModel):
 
     metrics: dict[str, float] | None = None
     """Of the final model; None if it was not evaluated."""
+    metrics_missing: bool = False
+    """Whether the final model was not evaluated, although workers could have done so."""
     metrics_not_reported: list[str] = []
     metrics_failed: dict[str, list[int]] = {}
     """The rounds in which a metric was NaN or infinite at some worker."""
@@ -182,6 +184,8 @@ class RunSummary(_SummaryModel):
     worker_versions: dict[str, list[str]] = {}
     """The workers that have run each version of their software."""
     workers_left_out: list[str] = []
+    workers_not_evaluating: dict[str, str] = {}
+    """The workers that are missing from the final evaluation, and why."""
     workers_unfinished: dict[str, str] = {}
     warnings: dict[ModelWarning, list[str]] = {}
     """The workers that have sent each warning about their script."""
@@ -270,6 +274,7 @@ def summarize(
         _add_gaps_in_metrics(summary, state)
         _add_model_selection(summary, state, state.evaluated)
         _add_target(summary, state, state.evaluated)
+    _add_failed_evaluations(summary, state)
     _add_workers(summary, state)
     _add_participation(summary, state)
     _add_sites(summary, state)
@@ -337,6 +342,21 @@ def _add_metrics(summary: RunSummary, state: RunState, last: VersionEvaluated) -
         }
     if last.resolution:
         summary.metrics_resolution = dict(last.resolution)
+
+
+def _add_failed_evaluations(summary: RunSummary, state: RunState) -> None:
+    """Add who is missing from the evaluation of the final model, and whether that left any."""
+    final_version = max(state.with_quorum, default=0)
+    reasons = {
+        state.display_name(worker): event.reason
+        for worker, event in state.failed_evaluations.items()
+        if event.version == final_version
+    }
+    if not reasons:
+        return
+    summary.workers_not_evaluating = reasons
+    if state.evaluated is None or state.evaluated.version != final_version:
+        summary.metrics_missing = True
 
 
 def _add_metric_sources(summary: RunSummary, last: VersionEvaluated) -> None:

@@ -202,8 +202,9 @@ class SummaryStatus(StatusModel):
 
     rounds: Annotated[int, Field(ge=0, le=10**9)] = 0
     """Number of completed rounds."""
-    absences: tuple[Annotated[str, Field(max_length=MISSING_CHARS)], ...] = Field((), max_length=3)
-    """Sentences about the workers whose data is missing from the model, or underrepresented."""
+    absences: tuple[Annotated[str, Field(max_length=MISSING_CHARS)], ...] = Field((), max_length=4)
+    """Sentences about the workers whose data is missing from the model or its final evaluation, or
+    underrepresented."""
     degradation: DegradationStatus | None = None
     """Set if the model has ended far worse than it began."""
     resumption: Resumption | None = None

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.patience import MAJORITY_SECONDS
 from fedcore.engine.saved_state import EngineState
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.fingerprints import named_hash
@@ -438,6 +439,7 @@ def test_run_finished_is_the_last_word(bottle):
     job.begin()
     for index in (0, 1):
         job.submit(index, 1)
+    for index in (0, 1):
         job.measure(index, 1, accuracy=0.9)
     job.call(lambda ticket: msg.LeaveJob("s0.1", ticket, Departure.from_wire("stopped")))
     job.wait(60)
@@ -449,7 +451,7 @@ def test_silent_workers_at_the_end_do_not_hold_the_job(bottle):
     job.begin()
     for index in (0, 1):
         job.submit(index, 1)
-    job.wait(40)
+    job.wait(15 + MAJORITY_SECONDS)
     assert job.engine.end.reason is EndReason.COMPLETED
     assert isinstance(job.effects[-1], msg.Shutdown)
     assert job.engine.metrics == {}

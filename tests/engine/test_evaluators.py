@@ -4,7 +4,7 @@ import pytest
 from pydantic import ValidationError
 
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.engine.final_orders import RETURN_SECONDS
+from fedcore.engine.patience import RESTART_SECONDS
 from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import EndReason
 
@@ -49,7 +49,7 @@ def test_a_slow_evaluator_is_awaited_until_the_deadline(job):
 
 
 def test_a_lost_evaluator_delays_only_one_round(job):
-    wait(job, RETURN_SECONDS + 20, alive=range(2))
+    wait(job, RESTART_SECONDS + 20, alive=range(2))
     for index in (0, 1):
         job.submit(index, 2)
     assert job.engine.version == 2
@@ -142,17 +142,17 @@ def with_validation_site(bottle, *, suspended=False, **parts):
 def test_a_job_waits_for_its_validation_site_at_the_start_in_a_round_and_at_the_end(bottle):
     job = with_validation_site(bottle)
     job.register(0)
-    wait(job, 3 * RETURN_SECONDS, alive=[0])
+    wait(job, 3 * RESTART_SECONDS, alive=[0])
     assert (job.engine.phase, [one.workers for one in job.engine.missing]) == (
         "Starting",
         ["external"],
     )
     job.begin()
     job.submit(0, 1)
-    wait(job, 3 * RETURN_SECONDS, alive=[0])
+    wait(job, 3 * RESTART_SECONDS, alive=[0])
     assert job.measure(1, 0, accuracy=0.5).result == "accepted"
     job.measure(0, 1, accuracy=0.9)
-    wait(job, 3 * RETURN_SECONDS, alive=[0])
+    wait(job, 3 * RESTART_SECONDS, alive=[0])
     job.measure(1, 1, accuracy=0.75)
     assert job.events("evaluated")[-1]["metrics"]["test_accuracy"] == 0.75
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.engine.final_orders import RETURN_SECONDS
+from fedcore.engine.patience import RESTART_SECONDS
 from fedcore.engine.saved_state import EngineState
 from fedcore.engine.state import Stage
 from fedcore.protocol.causes import Departure
@@ -93,7 +93,7 @@ def test_a_worker_that_is_restarted_meanwhile_finishes_in_its_next_attempt(measu
 def test_a_worker_that_does_not_come_back_is_named(measured):
     measured.finish(0, 1)
     measured.call(lambda ticket: msg.LeaveJob("s1.1", ticket, Departure.from_wire("left")))
-    stay(measured, RETURN_SECONDS - 5, 0)
+    stay(measured, RESTART_SECONDS - 5, 0)
     assert measured.engine.end is None
     stay(measured, 5, 0)
     assert measured.engine.end.reason is EndReason.COMPLETED
@@ -107,9 +107,10 @@ def test_a_worker_that_was_lost_before_the_others_finish_comes_back_in_time(bott
     job.begin(kinds=FINISHING)
     for index in (0, 1):
         job.submit(index, 1)
+    job.measure(1, 1)
     job.call(lambda ticket: msg.LeaveJob("s1.1", ticket, Departure.from_wire("left")))
     job.measure(0, 1)
-    assert job.task(0).kind is OrderKind.FINISH, "nobody waits for its evaluation"
+    assert job.task(0).kind is OrderKind.FINISH
     job.finish(0, 1)
     job.register(1, attempt=2, samples=0, kinds=frozenset({OrderKind.TRAIN}))
     for _ in range(20):  # it loads its data for longer than it may be away
@@ -147,6 +148,7 @@ def test_nobody_waits_if_no_task_has_the_method(bottle):
     job.begin()
     for index in (0, 1):
         job.submit(index, 1)
+    job.measure(1, 1)
     job.call(lambda ticket: msg.LeaveJob("s1.1", ticket, Departure.from_wire("left")))
     job.measure(0, 1)
     assert job.engine.end.reason is EndReason.COMPLETED
@@ -210,16 +212,16 @@ def test_a_restart_of_the_coordinator_does_not_shorten_the_wait_for_a_lost_worke
         size_bytes=1000,
         attempts={"0": 1, "1": 1},
         names={"0": "worker-0", "1": "worker-1"},
+        kinds={"0": FINISHING, "1": FINISHING},
     )
     job = bottle(2, rounds=3, saved=saved)
     job.register(0, kinds=FINISHING)
     job.task(0)
     job.measure(0, 3)
-    stay(job, 20, 0)
-    assert job.task(0).kind is OrderKind.FINISH
-    job.finish(0, 3)
-    stay(job, RETURN_SECONDS - 25, 0)
+    stay(job, RESTART_SECONDS - 5, 0)
     job.register(1, kinds=FINISHING)
+    assert job.task(1).kind is OrderKind.EVALUATE
+    job.measure(1, 3)
     assert job.task(1).kind is OrderKind.FINISH
 
 

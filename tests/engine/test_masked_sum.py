@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from fedcore.engine import inputs_and_effects as msg
+from fedcore.engine.patience import MAJORITY_SECONDS
 from fedcore.engine.saved_state import EngineState
 from fedcore.engine.state import Stage
 from fedcore.privacy.secure_aggregation.errors import InvalidSharesError
@@ -587,18 +588,66 @@ def test_only_the_means_of_loss_and_metrics_are_opened(bottle, evaluating, means
     ] == pytest.approx(means)
 
 
-def test_a_job_succeeds_without_its_last_metrics_if_a_member_of_their_sum_is_lost(bottle):
+@pytest.fixture
+def trained(bottle):
+    """Return a job of five workers whose final evaluation has begun."""
     job = Masked(bottle, rounds=1)
-    finish(job, range(5))
+    while job.bottle.engine.version == 0:
+        assert any(job.work(index) for index in range(5))
+    return job
+
+
+def final_metrics(job):
+    events = job.bottle.events("evaluated")
+    return [(event["workers"], event["metrics"]) for event in events if event.get("final")]
+
+
+def test_a_job_succeeds_without_its_last_metrics_if_a_member_of_their_sum_is_lost(trained):
+    job = trained
     while job.protocol.sum is None:
         assert any(job.work(index) for index in range(5))
     leave(job, [4])
     for index in range(4):
         job.work(index)
-    assert (job.bottle.engine.end.reason, job.bottle.engine.state.metrics_version) == (
-        EndReason.COMPLETED,
-        0,
-    )
+    job.bottle.wait(MAJORITY_SECONDS + 15)
+    assert (job.bottle.engine.end.reason, final_metrics(job)) == (EndReason.COMPLETED, [])
+    failures = job.bottle.events("evaluation_failed")
+    assert [(event["worker"], event["reason"]) for event in failures] == [
+        ("worker-4", "the worker was lost"),
+        *((f"worker-{index}", "too few workers for a masked sum") for index in range(4)),
+    ]
+
+
+@pytest.mark.parametrize("is_noticed", [True, False], ids=["it leaves", "it is killed"])
+@pytest.mark.parametrize(
+    "offers", [[0, 1], [0, 4], range(5)], ids=["before its offer", "after it", "in the sum"]
+)
+def test_the_last_metrics_include_a_member_that_is_restarted(trained, offers, is_noticed):
+    job = trained
+    for index in offers:
+        assert job.work(index) is OrderKind.EVALUATE
+    if is_noticed:
+        leave(job, [4])
+    job.bottle.register(4, attempt=2, samples=0, eval_samples=0, session="loading")
+    while any(job.work(index) for index in range(4)):
+        pass
+
+    job.bottle.register(4, attempt=2, kinds=KINDS)
+    assert job.work(4, attempt=2) is OrderKind.EVALUATE, "its metrics died with its process"
+    while job.bottle.engine.end is None:
+        assert job.work(4, attempt=2) or any(job.work(index) for index in range(4))
+    assert final_metrics(job) == [(5, {"index": pytest.approx(40 / 15)})]
+    assert not job.bottle.events("evaluation_failed")
+
+
+def test_a_member_that_is_restarted_in_every_last_sum_does_not_hold_the_job(trained):
+    job = trained
+    for attempt in (1, 2, 3):
+        assert job.work(4, attempt) is OrderKind.EVALUATE
+        while any(job.work(index) for index in range(4)):
+            pass
+        job.bottle.register(4, attempt + 1, kinds=KINDS)
+    assert (job.bottle.engine.end.reason, final_metrics(job)) == (EndReason.COMPLETED, [])
 
 
 def test_a_member_that_leaves_each_sum_is_not_asked_a_third_time(job):

@@ -84,7 +84,7 @@ def test_a_budget_that_went_into_a_broken_task_is_no_success(job, crashes, reaso
             )
             job.register(index, private=True)
         decline(job, index, 2)
-    job.wait(60)
+    job.wait(150)  # the final evaluation waits for the silent workers
     assert job.engine.end.reason == reason
 
 

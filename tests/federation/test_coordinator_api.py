@@ -264,7 +264,7 @@ def test_a_site_that_was_away_downloads_the_final_model_and_finishes(
     monkeypatch.setattr(
         "fedcore.federation.site.identity.read_site_key", lambda _: coordinator_key("clinic")
     )
-    monkeypatch.setattr("fedcore.engine.final_orders.RETURN_SECONDS", 0)
+    monkeypatch.setattr("fedcore.engine.patience.Patience.end_outside_training", lambda *_: 0.0)
     monkeypatch.setattr("fedcore.federation.final_model.PART_BYTES", 32)
     monkeypatch.syspath_prepend(folder)
     monkeypatch.delitem(sys.modules, "late_task", raising=False)

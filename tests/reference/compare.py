@@ -121,6 +121,11 @@ def check(scenario):
     check_participation(scenario, job, record, timing, expected)
     assert_same_tensors(record.model, expected.models[-1], "the final model")
     assert "workers_lost_state" not in record.summary
+    # Masks may withhold a worker's metrics, but only one that the job has refused may be missed.
+    refused = set(range(job.clients)) - expected.clients.keys()
+    for name, why in record.summary.get("workers_not_evaluating", {}).items():
+        is_withheld = why == "too few workers for a masked sum"
+        assert is_withheld or _index_of(name) in refused, f"the evaluation lacks {name}: {why}"
     assert record.summary.get("best", {}).get("round") == best
     assert_same_tensors(
         record.best or {}, {} if best is None else expected.models[best], "the best model"
@@ -224,17 +229,18 @@ def read_timing(job, record, closed):
     trainings = record.trainings
     on_time = {number: set() for number in closed}
     answered = defaultdict(set)
-    lost, evaluated = set(), False
+    unknown, evaluated = set(), False
     # The epochs of an update that has counted are those in the log.
     epochs = {key: trained for key, (_, trained) in trainings.items()}
     for event in record.events:
         worker = _index_of(event.get("worker", "worker-0"))
         evaluated |= event["event"] == "evaluated" and "final" in event
-        # Until they register again.
+        # Every killed worker returns within the patience. But a restarted coordinator can wait only
+        # for those that it knows.
         if event["event"] == "coordinator_resumed" and not (evaluated or job.simulated):
-            lost |= set(range(job.clients))
-        if event["event"] in {"worker_lost", "worker_registered"} and not evaluated:
-            (lost.add if event["event"] == "worker_lost" else lost.discard)(worker)
+            unknown = set(range(job.clients)).difference(*on_time.values())
+        if event["event"] == "worker_registered" and not evaluated:
+            unknown.discard(worker)
         number = event.get("round")
         is_accepted = event["event"] == "update" and event["result"] == "accepted"
         if is_accepted and number in closed and event["resume"] == closed[number]["resume"]:
@@ -248,7 +254,7 @@ def read_timing(job, record, closed):
             )
             if not job.simulated:
                 epochs[worker, number] = event["epochs"]
-    return model.Timing(on_time, epochs, answered, lost, record.cohorts)
+    return model.Timing(on_time, epochs, answered, unknown, record.cohorts)
 
 
 def check_participation(scenario, job, record, timing, expected):
@@ -327,8 +333,12 @@ def check_metrics(scenario, job, record, closed, expected):
         for event in record.events
         if event["event"] == "evaluated"
     }
-    # The sum of a metric cannot be unmasked if one of its holders drops out.
+    # In a round, the sum of a metric cannot be unmasked if one of its holders drops out. The final
+    # evaluation is repeated instead, unless the round at which training stopped has replaced it.
     if job.secure and scenario.faults:
+        final, right = metrics.get(len(closed), {}), expected.metrics.get(len(closed), {})
+        if record.summary["reason"] == "Completed":
+            assert final == pytest.approx(right, rel=1e-9), f"final metrics: {final}, not {right}"
         return
     for number, event in closed.items():
         trained = event.get("train_metrics", {}) | (

@@ -219,7 +219,7 @@ class WorkerProcess:
         self.record = cluster.coordinator.record
         self._cluster = cluster
         self._options = options
-        self._send = cluster.request
+        self._send = partial(cluster.request, options.index)
         self.killed = False
         self._dies_when_it_answers = False
         self._resume, self._paused = threading.Lock(), threading.Lock()
@@ -499,6 +499,8 @@ class Cluster:
         self._scenario, self._folder = scenario, folder
         self.requests = 0
         self.loading_seconds = scenario.faults.loading_seconds
+        self._final_requests = defaultdict(itertools.count)
+        self._seconds_away = {}
         self._token_key = ""
         options = {"job": folder / "job.json", "run_dir": folder / "run", "host": "127.0.0.1"}
         self._attempts = defaultdict(lambda: itertools.count(1))
@@ -605,7 +607,8 @@ class Cluster:
             if not process.killed or asyncio.current_task().cancelling():
                 return
             # A site has no attempts, so its last process must count as lost.
-            await asyncio.sleep(16 if options.site else 0.7)
+            least_seconds = 16 if options.site else 0.7
+            await asyncio.sleep(max(self._seconds_away.pop(index, 0), least_seconds))
             self.coordinator.record.worker_restarts += 1
 
     def _worker_options(self, index, attempt):
@@ -641,7 +644,7 @@ class Cluster:
             entrypoint = spec.get("task.script.path") or spec["task.entrypoint"]
         return WorkerOptions(entrypoint=entrypoint, **options)
 
-    async def request(self, handle, *, registers=False, if_lost=None):
+    async def request(self, index, handle, *, registers=False, if_lost=None):
         """Deliver a request and its reply, unless a fault prevents it.
 
         ``if_lost`` then delivers the beginning of an upload.
@@ -655,6 +658,8 @@ class Cluster:
         handle = if_lost if number in faults.lost_requests else handle
         if server.api is None or handle is None:
             raise TransientError("connection refused")
+        if not registers and server.api._runtime.engine.stage is Stage.EVALUATING:
+            self._kill_in_final_evaluation(index)
         # At once, or before, during or after a checkpoint that this request may cause.
         if number in faults.coordinator_crashes:
             asyncio.get_running_loop().call_later(
@@ -675,6 +680,13 @@ class Cluster:
         if number in faults.lost_replies or handle is if_lost:
             raise TransientError("connection reset")
         return reply
+
+    def _kill_in_final_evaluation(self, index):
+        """Count a worker's request, and kill the worker if its time has come."""
+        survived_requests, seconds = self._scenario.faults.final_kills.get(index, (None, 0))
+        if next(self._final_requests[index]) == survived_requests:
+            self._seconds_away[index] = seconds
+            raise Killed
 
 
 def _can_fail(engine):

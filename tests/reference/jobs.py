@@ -229,6 +229,9 @@ class Faults:
     crashes_after_training: set[tuple[int, int]] = field(default_factory=set)
     """By client and round: its worker dies when it first sends the result, which a site has stored
     by then."""
+    final_kills: dict[int, tuple[int, float]] = field(default_factory=dict)
+    """By worker: how many requests it makes in the final evaluation before it is killed, and for
+    how many seconds it stays away."""
     coordinator_crashes: set[int] = field(default_factory=set)
     slow: dict[tuple[int, int], float] = field(default_factory=dict)
     """Additional seconds of training, by client and round."""
@@ -248,7 +251,7 @@ class Faults:
 
     @property
     def killed_workers(self):
-        return len(self.worker_crashes) + len(self.crashes_after_training)
+        return len(self.worker_crashes) + len(self.crashes_after_training) + len(self.final_kills)
 
 
 @dataclass
@@ -396,6 +399,15 @@ def _draw_restart_in_long_round(generator, job):
     return Faults(coordinator_crashes={generator.randrange(20 * job.rounds)}, slow=slow)
 
 
+def _draw_final_kills(generator, workers):
+    """Kill workers before they evaluate the final model, afterwards, or within a masked sum."""
+    victims = generator.sample(range(workers), min(generator.choice([0, 0, 1, 2]), workers))
+    # After 15 s, the coordinator misses a worker before its next process registers.
+    return {
+        index: (generator.randrange(4), generator.choice([0.7, 16.0, 40.0])) for index in victims
+    }
+
+
 def draw(seed, fixed=None):
     generator = random.Random(f"scenario:{seed}")
     spec = expand(draw_options(seed, fixed))
@@ -464,4 +476,5 @@ def draw(seed, fixed=None):
         elif spec.get("evaluation.metric") == "loss" and "workers.sites" not in spec:
             # Sites would have to approve it.
             faults.stops_early = is_accepted(draw_options(seed) | STOP_EARLY)
+    faults.final_kills = _draw_final_kills(generator, spec["workers.replicas"])
     return Scenario(seed, spec | {"task.parameters": parameters}, faults, is_random=True)

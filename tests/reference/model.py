@@ -115,8 +115,8 @@ class Timing:
     answered: dict[int, set[int]]
     """By round: the simulated clients whose process answered in time, whether or not they were
     sampled."""
-    lost: set[int]
-    """The clients that were unreachable during the final evaluation."""
+    unknown: set[int]
+    """The clients of which the coordinator did not know during the final evaluation."""
     cohorts: dict[int, list[list[int]]]
     """By round: the members of each secure sum, including those whose updates did not arrive."""
     stopping: set[int] | None = None
@@ -991,7 +991,9 @@ def run(job, create_task, timing, start_file, secrets):
         evaluate(len(timing.on_time), timing.stopping)
         return result
     present = [
-        index for index, client in clients.items() if client.evaluates and index not in timing.lost
+        index
+        for index, client in clients.items()
+        if client.evaluates and index not in timing.unknown
     ]
     has_budget = timing.on_time or not job.private  # none is set aside for the initial model
     evaluate(len(timing.on_time), present if has_budget else [], is_final=True)

@@ -75,6 +75,17 @@ MUTATIONS = {
         "        self._turned_away += self._updates_by_round.get(event.round, Counter())\n"
         "        self._updates_by_round[event.round] = Counter()\n",
     ),
+    "the final evaluation does not wait for a worker that was killed": (
+        "engine/final_orders.py",
+        "        if self._may_answer(index):\n",
+        "        worker = state.members.at(index)\n"
+        "        if self._kind is OrderKind.FINISH or (worker and worker.preparing):\n",
+    ),
+    "the last masked sum counts on metrics that have died with their process": (
+        "engine/final_orders.py",
+        "        self._forget_lost_metrics()\n",
+        "",
+    ),
 }
 """For each bug: the file, the correct text, and its replacement."""
 STORED_JOBS = "regressions.REVEALING"

@@ -518,5 +518,15 @@ REVEALING = [
         expand({"workers.replicas": 2, "quorum.percent": 50, "rounds": 1}) | _DOMINANT,
         Faults(coordinator_crashes={12}, slow={(1, 1): 40.0}),
     ),
+    Scenario(
+        2,
+        expand({"workers.replicas": 2, "rounds": 1}) | _DOMINANT,
+        Faults(final_kills={1: (0, 40.0)}),
+    ),
+    Scenario(
+        22,
+        expand({"security.secureAggregation.mode": "required", "rounds": 1}) | _DOMINANT,
+        Faults(final_kills={0: (1, 0.7)}),
+    ),
 ]
 """Together, these jobs reveal every bug in mutations.py. ``make test`` runs them."""

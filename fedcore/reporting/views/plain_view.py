@@ -40,6 +40,7 @@ _IMPORTANT = {
     "run_finished",
     "run_interrupted",
     "round_progressed",
+    "evaluation_failed",
     "finish_failed",
     "worker_warned",
     "error_repeated",

@@ -101,6 +101,8 @@ def _finish(status: Status, job: Job, result: CoordinatorResult, now: datetime) 
     # The job has succeeded.
     if metrics:
         final |= metric_fields(metrics) | {"metrics_version": result.rounds}
+    elif result.metrics_missing:  # the progress still has the metrics of an earlier model
+        final |= {"metric_display": "not evaluated", "accuracy": ""}
     if best is not None:
         final["best"] = best
     summary = filter(None, [count(result.rounds, "round"), final.get("metric_display")])

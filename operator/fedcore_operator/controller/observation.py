@@ -233,6 +233,8 @@ class CoordinatorResult:
     message: str = ""
     rounds: int = 0
     metrics: tuple[tuple[str, float], ...] = ()
+    metrics_missing: bool = False
+    """Whether the final model was not evaluated, although workers could have done so."""
     artifact: str = ""
     sha256: str = ""
     main_metric: str | None = None
@@ -429,6 +431,7 @@ def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
             for name, value in metrics.items()
             if isinstance(value, int | float)
         ),
+        metrics_missing=report.get("metrics_missing") is True,
         artifact=_text(report, "artifact"),
         sha256=_text(report, "sha256")[:64],
         main_metric=_text(report, "main_metric") or None,

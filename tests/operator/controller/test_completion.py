@@ -90,6 +90,14 @@ def test_a_completed_job():
     assert condition(status, "Complete").message == "20 rounds, accuracy 0.9623"
 
 
+def test_a_job_shows_no_earlier_metric_if_its_final_model_was_not_evaluated():
+    report = {"final": True, "reason": "Completed", "rounds": 2, "metrics_missing": True}
+    pod = make_pod(exit=make_exit(0, result=_parse_result(report)))
+    status = after(pod, running_status(progress={"metricDisplay": "loss 2"}))
+    assert status.progress.metric_display == "not evaluated"
+    assert condition(status, "Complete").message == "2 rounds, not evaluated"
+
+
 def test_the_main_metric_and_the_best_round_of_a_job_that_stopped_early():
     selection = {"main_metric": "f1", "best_round": 3, "best_value": 0.75}
     status = after(

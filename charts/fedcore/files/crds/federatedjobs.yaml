@@ -2035,9 +2035,9 @@ spec:
                     minimum: 0
                     maximum: 1000000000
                   absences:
-                    description: Sentences about the workers whose data is missing from the model, or underrepresented.
+                    description: Sentences about the workers whose data is missing from the model or its final evaluation, or underrepresented.
                     type: array
-                    maxItems: 3
+                    maxItems: 4
                     items:
                       type: string
                       maxLength: 512
