@@ -141,7 +141,7 @@ class Client:
     def __init__(self, runner: TaskRunner, upload: UploadSettings, state_dir: Path) -> None:
         self._runner = runner
         self._upload = upload
-        self._store = StateStore(state_dir)
+        self._store = StateStore(state_dir, runner.run_id)
         self._state = runner.state
         self._initial = {
             _TASK_PREFIX + name: np.array(value) for name, value in self._state.items()
@@ -159,6 +159,16 @@ class Client:
     def task(self) -> Task:
         """The user's task."""
         return self._runner.task
+
+    @property
+    def run_id(self) -> str:
+        """The run that the client's state belongs to."""
+        return self._store.run_id
+
+    def begin_run(self, run_id: str) -> None:
+        """Drop the client's state, because the coordinator has begun a new run."""
+        self._store.discard_after(0)
+        self._store.run_id = run_id
 
     def initialize(self, order: Order) -> Contribution:
         """Create the initial weights."""

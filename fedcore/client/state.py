@@ -3,12 +3,17 @@
 After training, the client writes a pending snapshot, and then sends its update. Only the
 coordinator knows whether that update made it into a global model, and says so in its next order
 (`fedcore.protocol.messages.Order.counted`). The snapshot is then committed or deleted.
+
+Each snapshot has a checksum, and names its run and its round.
 """
 
 from __future__ import annotations
 
+import json
 import os
 from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
 
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.client.array_file import read_arrays, write_arrays
@@ -20,6 +25,8 @@ if TYPE_CHECKING:
 
 _PENDING_SUFFIX = "pending"
 _COMMITTED_SUFFIX = "safetensors"
+_ORIGIN = "origin"
+"""Name of the array with the run's ID and the round, as JSON. All others have a slash."""
 _MAX_COMMITTED = 2
 """Number of committed snapshots to keep. A restarted coordinator may go back one step, to an older
 checkpoint."""
@@ -40,9 +47,12 @@ class StateStore:
     ----------
     state_dir : Path
         The client's state directory. Nothing is created in it until a snapshot is written.
+    run_id : str, optional
+        The run whose snapshots are written and read. Deleting them needs none.
     """
 
-    def __init__(self, state_dir: Path) -> None:
+    def __init__(self, state_dir: Path, run_id: str = "") -> None:
+        self.run_id = run_id
         self._folder = state_dir / ".fedcore" / "state"
 
     def write(self, round_number: int, arrays: Weights) -> None:
@@ -50,7 +60,21 @@ class StateStore:
 
         The arrays may have any shape, and any dtype that can be averaged.
         """
-        write_arrays(self._path(round_number, pending=True), arrays)
+        origin = np.frombuffer(json.dumps([self.run_id, round_number]).encode(), np.uint8)
+        write_arrays(self._path(round_number, pending=True), arrays | {_ORIGIN: origin})
+
+    def find_other_run(self) -> str | None:
+        """Return the ID of another run if all snapshots are intact and belong to it, else None."""
+        run_ids = set()
+        for snapshot in self._list():
+            arrays = read_arrays(self._path(snapshot.round, pending=snapshot.is_pending))
+            if arrays is None:
+                return None
+            run_id, _ = _pop_origin(arrays)
+            if run_id == self.run_id:
+                return None
+            run_ids.add(run_id)
+        return run_ids.pop() if len(run_ids) == 1 else None
 
     def discard_after(self, counted: int, *, has_state: bool = False) -> list[ClientSnapshot]:
         """Delete the snapshots of rounds after ``counted``, and return the others, oldest first.
@@ -119,14 +143,20 @@ class StateStore:
         Raises
         ------
         WeightsFormatError
-            The file is damaged.
+            The file is damaged, or belongs to another run or round.
         """
-        arrays = read_arrays(self._path(round_number, pending=pending))
+        path = self._path(round_number, pending=pending)
+        arrays = read_arrays(path)
         if arrays is None:
-            raise WeightsFormatError(
-                f"the client state of round {round_number} is damaged; restore the state directory"
-            )
-        return arrays
+            problem = "is damaged"
+        elif _pop_origin(arrays) != (self.run_id, round_number):
+            problem = "belongs to another run or round"
+        else:
+            return arrays
+        raise WeightsFormatError(
+            f"the client state of round {round_number} {problem}; restore {path}, or delete its "
+            "folder to continue from the initial client state"
+        )
 
     def commit(self, round_number: int) -> None:
         """Mark a pending snapshot as counted, and delete those that are no longer needed."""
@@ -140,3 +170,11 @@ class StateStore:
     def _path(self, round_number: int, *, pending: bool) -> Path:
         suffix = _PENDING_SUFFIX if pending else _COMMITTED_SUFFIX
         return self._folder / f"{round_number:06d}.{suffix}"
+
+
+def _pop_origin(arrays: Weights) -> tuple[str, int]:
+    """Remove the run's ID and the round from a snapshot's arrays, and return them."""
+    if _ORIGIN not in arrays:
+        return "", 0
+    run_id, round_number = json.loads(arrays.pop(_ORIGIN).tobytes())
+    return run_id, round_number

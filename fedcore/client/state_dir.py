@@ -14,7 +14,7 @@ from fedcore._util.files.lock import lock_file
 from fedcore._util.process.log import log_event
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ASKED_TO_STOP, ExitReason, ExitStatus
-from fedcore.protocol.auth.tokens import new_key, read_or_create_key
+from fedcore.protocol.auth.tokens import new_key, read_or_create_seed
 from fedcore.tasks.context import temporary_state_dir
 from fedcore.tasks.seeds import SeedSecret
 
@@ -72,6 +72,12 @@ def open_state_dir(options: WorkerOptions, stopping: Event) -> Path:
     return path
 
 
+def seed_file(options: WorkerOptions) -> Path | None:
+    """Return the file with the secret of this worker's seeds; None without ``--state-dir``."""
+    # All clients of a simulation share this secret; their seeds differ by their indexes.
+    return None if options.state_dir is None else options.state_dir.absolute() / ".seed"
+
+
 def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
     """Return the source of this worker's secret seeds.
 
@@ -85,12 +91,11 @@ def seed_secret(options: WorkerOptions, *, private: bool = False) -> SeedSecret:
 
     @cache
     def read() -> str:
-        if options.state_dir is None:
+        path = seed_file(options)
+        if path is None:
             return _secret_of_process()
-        # All clients of a simulation share this secret; their seeds differ by their indexes.
-        path = options.state_dir.absolute() / ".seed"
         try:
-            return read_or_create_key(path)
+            return read_or_create_seed(path)
         except ValueError as error:
             raise WorkerExitError.invalid(f"--state-dir: cannot use {error}") from error
 

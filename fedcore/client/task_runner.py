@@ -130,6 +130,7 @@ class TaskRunner:
         """Create the user's task, check that it fits the job, and determine its `abilities`."""
         self._slowdown_factor = options.slow
         self._model_file = options.model_file
+        self.run_id = welcome.run_id
         self._parameters = welcome.parameters
         self._has_strategy = welcome.methods is not None
         self._trains = welcome.evaluator is None

@@ -312,7 +312,7 @@ class Runtime:
                 assert upload is not None
                 self.aggregator.add(upload, worker, weight, index)
             case msg.PersistSum(state):
-                self._run_in_background(self._persist_sum({**state, "code": self._code}))
+                self._run_in_background(self._persist_sum(self._with_run_identity(state)))
             case msg.ResumeSum(updates):
                 self.aggregator.resume_sum(updates)
             case msg.ForgetUpdates():
@@ -440,12 +440,13 @@ class Runtime:
         self.handle(msg.CommitFailed(str(error)))
 
     def _with_run_identity(self, checkpoint: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the engine's state with what identifies the run, the process and the code."""
+        """Return the engine's state with what identifies the run, its log, process and code."""
         return {
             **checkpoint,
             "run_id": self.engine.run_id,
             "resume": self.event_log.resume,
             "code": self._code,
+            "events": self.event_log.fingerprint,
         }
 
     def _on_committed(self, result: CheckpointResult) -> None:

@@ -26,10 +26,11 @@ from fedcore.coordinator.storage.spool import Spool
 from fedcore.coordinator.strategy import StrategyAggregator, StrategyProcess
 from fedcore.engine.inputs_and_effects import JobEnd
 from fedcore.engine.saved_state import EngineState
-from fedcore.protocol.auth.tokens import read_or_create_key
+from fedcore.protocol.auth.tokens import read_or_create_seed
 from fedcore.protocol.events import (
     CodeChanged,
     CoordinatorResumed,
+    EventsDamaged,
     RolledBack,
     RunStarted,
     SpecChanged,
@@ -38,7 +39,7 @@ from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, RESULTS, SPOOL, STATE
 from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
 from fedcore.runs.event_log import EventLog
-from fedcore.runs.event_reader import count_continuations, read_end, read_events
+from fedcore.runs.event_reader import count_continuations, read_end, read_events, read_run_id
 from fedcore.runs.state import RunState
 from fedcore.runs.trackers import RunInfo
 from fedcore.spec.loading import dump_job
@@ -154,6 +155,7 @@ class RunOpener:
         """Open a run that has succeeded, without changing its end, to serve its results."""
         versions = self._storage.checkpoints(self._job.spec.coordinator.checkpoint.keep)
         final = versions.newest()
+        _require_same_run(self._run_dir, final)
         end = read_end(self._run_dir)
         event_log = EventLog(self._run_dir, self._options.events_fd)
 
@@ -188,32 +190,46 @@ class RunOpener:
         """Open the run for training, from its newest checkpoint if it has one."""
         spec = self._job.spec
 
-        # 1. Read the checkpoint or the start file first: if that fails, nothing has changed yet.
+        # Read the checkpoint or the start file first: if that fails, nothing has changed yet.
         versions = self._storage.checkpoints(spec.coordinator.checkpoint.keep)
         resumed = versions.newest()
+        _require_same_run(self._run_dir, resumed)
         initial = self._open_start_file() if resumed is None else None
 
-        # 2. Open the event log, and find out what has happened so far.
         reopen_run(self._run_dir, self._continuations)  # removes an earlier end from the log
         event_log = EventLog(self._run_dir, self._options.events_fd)
+        try:
+            return self._restore(event_log, versions, resumed, initial, trackers)
+        except (StartupError, UnwritableError):
+            event_log.close()
+            raise
+
+    def _restore(
+        self,
+        event_log: EventLog,
+        versions: CheckpointStore,
+        resumed: StoredVersion | None,
+        initial: Upload | None,
+        trackers: Trackers,
+    ) -> OpenedRun:
+        """Do the rest of `open`, with the open event log."""
+        spec = self._job.spec
+
+        # 1. Find out what has happened so far.
         write_atomically(self._run_dir / JOB, dump_job(self._job))
         past = RunState.of(event_log.past())
         run_id = _find_run_id(past, resumed)
         self._start_trackers(trackers, event_log, run_id)
 
-        # 3. Compare the log with the stored files, to see what can still be used.
+        # 2. Compare the log with the stored files, to see what can still be used.
         now = asyncio.get_running_loop().time()
         sums = None if spec.masking is None else self._storage.held_sums()
-        try:
-            recovery = recover(past, versions.damage, resumed, sums, self._input.code)
-            if recovery.starts_over:
-                resumed = None
-                initial = self._open_start_file()
-        except StartupError:
-            event_log.close()
-            raise
+        recovery = recover(past, versions.damage, resumed, sums, self._input.code)
+        if recovery.starts_over:
+            resumed = None
+            initial = self._open_start_file()
 
-        # 4. Restore the engine.
+        # 3. Restore the engine.
         saved = self._saved_state(resumed)
         version = 0 if resumed is None else resumed.version
         curator = open_curator(self._job, self._run_dir / LEDGER, run_id, version)
@@ -234,11 +250,13 @@ class RunOpener:
         )
         counters = self._attach_counters(event_log)
 
-        # 5. Log the start and any damage, and make that durable before a worker is served.
+        # 4. Log the start and any damage, and make that durable before a worker is served.
         if past.started is None:
             self._log_start(event_log, engine)
         else:
             self._log_resume(event_log, engine, past, resumed)
+        if resumed is not None and not event_log.begins_with(*resumed.state["events"]):
+            event_log.append(EventsDamaged())
         _log_damage(event_log, recovery, versions)
         self._storage.commit_start()
 
@@ -312,7 +330,7 @@ class RunOpener:
         if strategy is None:
             return Aggregator
         try:
-            seed_secret = read_or_create_key(self._run_dir / STATE / ".strategy-seed")
+            seed_secret = read_or_create_seed(self._run_dir / STATE / ".strategy-seed")
         except ValueError as error:
             raise UnwritableError(f"cannot use {error}") from None
         options = self._options
@@ -358,6 +376,20 @@ class RunOpener:
         )
         runtime.generation = self._input.generation
         return runtime
+
+
+def _require_same_run(run_dir: Path, checkpoint: StoredVersion | None) -> None:
+    """Raise `StartupError` if the event log and a checkpoint name different runs."""
+    logged_run_id = read_run_id(run_dir)
+    if checkpoint is None or not logged_run_id:
+        return
+    run_id = checkpoint.state["run_id"]
+    if run_id != logged_run_id:
+        raise StartupError(
+            f"{checkpoint.path} belongs to the run {run_id}, but {run_dir / EVENTS} to the run "
+            f"{logged_run_id}. Restore whichever is wrong from a backup, or use another run "
+            "directory to start from round 1"
+        )
 
 
 def _find_run_id(past: RunState, resumed: StoredVersion | None) -> str:

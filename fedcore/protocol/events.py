@@ -199,6 +199,14 @@ class FileDamaged(Event):
     problem: str
 
 
+class EventsDamaged(Event):
+    """The earlier lines of this log do not match the checksum in the checkpoint from which the run
+    is resumed. The model is not affected.
+    """
+
+    event: Literal["events_damaged"] = "events_damaged"
+
+
 class ClockJumped(Event):
     """The system clock was set, or the machine was suspended, since the previous event. That does
     not count as running time.
@@ -879,6 +887,7 @@ LogEvent: TypeAlias = (
     | CodeChanged
     | RolledBack
     | FileDamaged
+    | EventsDamaged
     | ClockJumped
     | SpecChanged
     | Listening

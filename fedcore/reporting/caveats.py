@@ -314,6 +314,11 @@ def _about_incidents(summary: RunSummary) -> Iterator[str]:
     for rollback in summary.rollbacks:
         rounds = count(rollback.round, "round")
         yield f"the run went back to the model after {rounds}: {rollback.problem}"
+    if summary.events_damaged:
+        yield (
+            "events.jsonl was damaged; the model is not affected, but the counts and the metrics "
+            "of earlier rounds may be wrong"
+        )
     if summary.best_damaged:
         yield f"best.safetensors is missing, because {summary.best_damaged}"
     if summary.workers_outweighed:

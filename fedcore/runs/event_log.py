@@ -8,6 +8,8 @@ from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+from xxhash import xxh3_64
+
 from fedcore._util.files.sync import sync_file
 from fedcore._util.process.log import log_event
 from fedcore.protocol.events import (
@@ -71,6 +73,8 @@ class EventLog:
         self._file = self._path.open("ab", buffering=0)
         _remove_incomplete_line(self._path)
         self._past_bytes = self._path.stat().st_size
+        self._size_bytes = self._past_bytes
+        self._digest = _hash_start(self._path, self._past_bytes)
         self.last: Event | None = None
         """The last event of earlier coordinators."""
         self.resume = 0
@@ -93,6 +97,15 @@ class EventLog:
         They are read from disk, so that memory stays flat.
         """
         return read_events(self._path, *kinds, size_bytes=self._past_bytes)
+
+    @property
+    def fingerprint(self) -> tuple[int, str]:
+        """The size of the log in bytes, and its checksum. Each checkpoint stores them."""
+        return self._size_bytes, self._digest.hexdigest()
+
+    def begins_with(self, size_bytes: int, checksum: str) -> bool:
+        """Return whether the log still has all that it had at an earlier `fingerprint`."""
+        return _hash_start(self._path, size_bytes).hexdigest() == checksum
 
     def append(
         self,
@@ -123,6 +136,8 @@ class EventLog:
         event = event.model_copy(update={"time": time, "seq": self._seq, "resume": resume})
         line = event.to_line()
         self._write(line)
+        self._size_bytes += len(line)
+        self._digest.update(line)
         self._seq += 1
 
         is_routine = isinstance(event, TaskSent) or (
@@ -229,6 +244,15 @@ def _log_to_stderr(event: Event) -> None:
     """Log an event without its nested fields, such as metrics, which would make the line long."""
     fields = {key: value for key, value in event.fields().items() if not isinstance(value, dict)}
     log_event(event.event, **fields)
+
+
+def _hash_start(path: Path, size_bytes: int) -> xxh3_64:
+    """Return the hash of so many bytes at the start of a file."""
+    digest = xxh3_64()
+    with path.open("rb") as file:
+        while piece := file.read(min(_SEARCH_BYTES, size_bytes - file.tell())):
+            digest.update(piece)
+    return digest
 
 
 def _remove_incomplete_line(path: Path) -> None:

@@ -22,6 +22,7 @@ from fedcore.protocol.events import (
     EpsilonClaimed,
     EvaluationFailed,
     Event,
+    EventsDamaged,
     FileDamaged,
     FinishFailed,
     ModelDelivered,
@@ -147,6 +148,7 @@ class RunState:
     """The workers that train, in the order of their registration."""
     contributors: set[str] = field(default_factory=set)
     """Workers whose updates are in the model."""
+    has_damaged_events: bool = False
     failed_evaluations: dict[str, EvaluationFailed] = field(default_factory=dict)
     """The workers that are missing from a final evaluation, by name."""
     unfinished: dict[str, str] = field(default_factory=dict)
@@ -377,6 +379,8 @@ class RunState:
                 self.epochs_cut_short.setdefault(event.worker, set()).add(event.round)
             case CheckpointsRare():
                 self.rare_savers.add(event.worker)
+            case EventsDamaged():
+                self.has_damaged_events = True
             case FileDamaged():
                 self.damaged[event.version] = event.problem
             case PrecisionLost():

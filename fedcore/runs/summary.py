@@ -203,6 +203,7 @@ class RunSummary(_SummaryModel):
     tensors_imprecise: list[str] = []
     workers_outweighed: list[str] = []
     best_damaged: str = ""
+    events_damaged: bool = False
     workers_with_state: int = 0
     workers_lost_state: dict[str, int] = {}
     epochs_cut_short: dict[str, list[int]] = {}
@@ -615,6 +616,8 @@ def _add_flaws(summary: RunSummary, state: RunState) -> None:
         summary.workers_outweighed = sorted(map(state.display_name, state.outweighed))
     if state.evaluated is not None and state.evaluated.best_version in state.damaged:
         summary.best_damaged = state.damaged[state.evaluated.best_version]
+    if state.has_damaged_events:
+        summary.events_damaged = True
     if state.rollbacks:
         summary.rollbacks = [
             Rollback(round=event.version or 0, problem=event.problem) for event in state.rollbacks

@@ -308,8 +308,22 @@ class SimulatedClients:
         aggregated by then and would hide the gap.
         """
         counted = last_counted(order)
-        if self._trained_round is not None and self._trained_round <= counted:
-            return
+        if self._trained_round is None or self._trained_round > counted:
+            self._discard_after(counted)
+
+    @property
+    def run_id(self) -> str:
+        """The run that the clients' states belong to."""
+        return self._welcome.run_id
+
+    def begin_run(self, run_id: str) -> None:
+        """Drop the states of all clients, because the coordinator has begun a new run."""
+        self._discard_after(0)
+        self._welcome = self._welcome.model_copy(update={"run_id": run_id})
+        for client in self._clients.values():
+            client.begin_run(run_id)
+
+    def _discard_after(self, counted: int) -> None:
         # Other processes keep their clients in the same folder.
         indexes = set(self._indexes)
         for folder in self._folder.glob("client-*"):

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.lifecycle import Client, UploadSettings
+from fedcore.client.other_runs import switch_to_run
 from fedcore.client.protection import Protection
-from fedcore.client.state_dir import open_state_dir
+from fedcore.client.state_dir import open_state_dir, seed_file, seed_secret
 from fedcore.privacy.secure_aggregation.client import SecureAggregationClient, demand_masks
 from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol import conflicts
@@ -133,7 +134,11 @@ def assemble(
     # process, and store the new ones.
     state_dir = open_state_dir(options, stopping)
     if options.state_dir is not None:
-        keep_contract(state_dir, welcome, has_demands=options.has_demands)
+        seed_secret(options, private=welcome.privacy is not None)  # creates its file, if needed
+        keep_contract(state_dir, welcome, seed_file(options), has_demands=options.has_demands)
+    # A site has a folder for each job, and must keep no data that it does not know of.
+    if options.policy is None:
+        switch_to_run(state_dir, welcome.run_id)
 
     # 2. Choose how updates are protected, and prepare the gate for requests.
     if welcome.masking is None:
@@ -159,7 +164,7 @@ def assemble(
         abilities = client.abilities
         code = [options.entrypoint, gate.identify_code()]
         data = [options.data_dir, abilities.samples, abilities.eval_samples, abilities.fingerprint]
-        return [welcome.run_id, welcome.terms, upload.clip_norm, code, data]
+        return [client.run_id, welcome.terms, upload.clip_norm, code, data]
 
     saved_work = WorkOnDisk(state_dir, identify, keeps_updates=options.policy is None)
 

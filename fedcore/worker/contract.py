@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.checksums import dump_checked, load_checked
+from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.sync import write_atomically
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import OTHER_RUN, ExitReason, ExitStatus, PublicCause
@@ -44,37 +47,49 @@ def _has_fewer_private_rounds(first: Welcome, later: Welcome) -> bool:
     return later.privacy.rounds < first.privacy.rounds
 
 
-def keep_contract(state_dir: Path, welcome: Welcome, *, has_demands: bool) -> None:
+def keep_contract(
+    state_dir: Path, welcome: Welcome, seed_file: Path | None = None, *, has_demands: bool
+) -> None:
     """Check a welcome against the one that an earlier process has stored, and then store it.
 
     A new run may have different terms, unless the worker ``has_demands`` and has used secure
     aggregation. The coordinator chooses the run's ID, so such a worker cannot trust a claim that
     the run is new.
 
+    Within a run, ``seed_file`` must not change either: the task would split its data anew.
+
     Raises
     ------
     WorkerExitError
-        The terms differ, or the file cannot be used.
+        The terms or the seed differ, or the file cannot be used.
     """
     path = state_dir / ".fedcore" / "contract.json"
     try:
+        seed = hash_file(seed_file) if seed_file is not None and seed_file.exists() else None
         if path.exists():
-            first = Welcome.model_validate_json(path.read_bytes())
+            stored = load_checked(path.read_bytes())
+            first = Welcome.model_validate_json(stored["welcome"])
             is_same_run = first.run_id == welcome.run_id
             binds_later_runs = has_demands and first.masking is not None
             if is_same_run or binds_later_runs:
-                _refuse_breach(first, welcome)
+                _refuse_breach(first, welcome, path)
+            if is_same_run and stored["seed"] not in {None, seed}:
+                raise WorkerExitError.invalid(
+                    f"--state-dir: {seed_file} is not the one with which this run has begun; "
+                    "restore it, or use a new --state-dir"
+                )
         path.parent.mkdir(mode=0o700, exist_ok=True)
         without_secret = welcome.model_copy(update={"session": ""})
-        write_atomically(path, without_secret.model_dump_json(), mode=0o600)
+        contract = {"welcome": without_secret.model_dump_json(), "seed": seed}
+        write_atomically(path, dump_checked(contract), mode=0o600)
     except (OSError, ValueError) as error:
         problem = error.strerror if isinstance(error, OSError) else "it is damaged"
         raise WorkerExitError.invalid(f"--state-dir: cannot use {path}: {problem}") from error
 
 
-def _refuse_breach(first: Welcome, later: Welcome) -> None:
+def _refuse_breach(first: Welcome, later: Welcome, path: Path) -> None:
     """Raise `WorkerExitError` if the terms differ in anything but the run's ID."""
     first = first.model_copy(update={"run_id": later.run_id})
     breach = find_breach(first, later, advice="; to join a different job, use a new --state-dir")
     if breach is not None:
-        raise WorkerExitError(breach)
+        raise WorkerExitError(replace(breach, detail=f"the first terms are in {path}"))

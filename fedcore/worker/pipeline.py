@@ -130,6 +130,7 @@ class OrderPipeline:
             return
         if order.kind is OrderKind.STOP:
             raise WorkerExitError(after_stop(order.reason))
+        self._follow_run()
 
         # A step of secure aggregation needs neither a model nor the task.
         if order.kind is OrderKind.SUM:
@@ -205,6 +206,16 @@ class OrderPipeline:
             raise WorkerExitError.invalid(
                 f"this worker only evaluates, but the coordinator orders {order.kind}"
             )
+
+    def _follow_run(self) -> None:
+        """Begin anew if the coordinator has, as it does after losing its checkpoints."""
+        run_id = self._session.welcome.run_id
+        self._timer.follow_run(run_id)
+        if run_id == self._client.run_id:
+            return
+        log_event("run_replaced", at="warning", run_id=run_id, previous=self._client.run_id)
+        self._client.begin_run(run_id)
+        self._last_update = self._last_finish = None
 
     def _recall(self, order: Order) -> Contribution | None:
         """Return the answer that this process still has for the same order, if any."""

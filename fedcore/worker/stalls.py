@@ -14,6 +14,9 @@ from contextlib import contextmanager, suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple
 
+from xxhash import xxh3_64_hexdigest
+
+from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore._util.files.sync import write_atomically
 
 if TYPE_CHECKING:
@@ -102,6 +105,7 @@ class _Shared(ctypes.Structure):
         ("busy_limit", ctypes.c_double),
         ("action", ctypes.c_char * 80),
         ("records", ctypes.c_char * 4000),  # as JSON
+        ("run", ctypes.c_char * 17),  # a hash of the ID of the run that the records are about
     )
 
 
@@ -138,12 +142,21 @@ class StallTimer:
     def _load(self, path: Path) -> None:
         # If the file is missing or damaged, the next training counts as the first.
         with suppress(OSError, ValueError, TypeError, AttributeError, LookupError):
+            stored = load_checked(path.read_bytes())
             records = {}
-            for action, (longest, kills) in json.loads(path.read_bytes()).items():
+            for action, (longest, kills) in stored["records"].items():
                 seconds = None if longest is None else float(longest)
                 records[action] = StallRecord(seconds, int(kills))
             self._shared.records = json.dumps(records).encode()
+            self._shared.run = stored["run"].encode()
             self._saved = self._shared.records
+
+    def follow_run(self, run_id: str) -> None:
+        """Forget the records if they are about another run, whose calls may be far shorter."""
+        run = xxh3_64_hexdigest(run_id.encode()).encode()
+        if run != self._shared.run:
+            self._shared.run = run
+            self._shared.records = self._saved = b""
 
     @property
     def _records(self) -> Mapping[str, StallRecord]:
@@ -202,7 +215,8 @@ class StallTimer:
         records = self._shared.records
         if self._path is not None and records != self._saved:
             with suppress(OSError):  # the next call tries again
-                write_atomically(self._path, records, mode=0o600, durable=False)
+                stored = {"run": self._shared.run.decode(), "records": self._records}
+                write_atomically(self._path, dump_checked(stored), mode=0o600, durable=False)
                 self._saved = records
 
     # -- in the watchdog ---------------------------------------------------------------------------

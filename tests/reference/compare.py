@@ -121,6 +121,7 @@ def check(scenario):
     check_participation(scenario, job, record, timing, expected)
     assert_same_tensors(record.model, expected.models[-1], "the final model")
     assert "workers_lost_state" not in record.summary
+    assert "events_damaged" not in record.summary
     # Masks may withhold a worker's metrics, but only one that the job has refused may be missed.
     refused = set(range(job.clients)) - expected.clients.keys()
     for name, why in record.summary.get("workers_not_evaluating", {}).items():

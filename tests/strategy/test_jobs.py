@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from fedcore.aggregation.tensors.request import RequestFile
+from fedcore.protocol.auth.tokens import read_or_create_seed
 from fedcore.protocol.strategy import StepOrder
 from fedcore.strategy.step import take_step
 from tests.reference.harness import run_job
@@ -101,7 +102,7 @@ def test_the_strategy_of_a_job_with_sites_draws_secret_numbers(tmp_path):
     )
     shutil.copytree(tmp_path / "sites/run/state", tmp_path / "same secret/run/state")
     assert model("same secret", SITES) == first
-    secret = (tmp_path / "sites/run/state/.strategy-seed").read_bytes().strip()
+    secret = read_or_create_seed(tmp_path / "sites/run/state/.strategy-seed").encode()
     assert [
         path.name
         for path in (tmp_path / "sites").rglob("*")

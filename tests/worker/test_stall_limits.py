@@ -66,6 +66,16 @@ def test_the_longest_training_and_the_doubling_survive_a_restart(tmp_path):
     )
 
 
+@pytest.mark.parametrize(("run_id", "is_killed"), [("short", True), ("long", False)])
+def test_the_short_trainings_of_one_run_set_no_limit_for_another(tmp_path, run_id, is_killed):
+    timer = StallTimer(tmp_path / "stalls")
+    timer.follow_run("short")
+    train(timer, 1)
+    timer = StallTimer(tmp_path / "stalls")
+    timer.follow_run(run_id)
+    assert bool(train(timer, 1000)) is is_killed
+
+
 def test_records_survive_a_kill_without_a_disk(tmp_path):
     timer = StallTimer(tmp_path / "gone/stalls")
     assert [train(timer, seconds)[-5:] for seconds in (10, 1000, 1000)] == ["", "100 s", "200 s"]

@@ -13,6 +13,7 @@ import pytest
 
 from fedcore._util.files.lock import lock_file
 from fedcore.client.exit_status import ExitReason
+from fedcore.client.state import StateStore
 
 
 def test_a_worker_waits_until_the_last_process_has_released_its_folder(server, start, tmp_path):
@@ -61,3 +62,18 @@ def test_without_the_option_the_folder_is_removed_with_the_process():
     )
     folder, mode = done.stdout.split()
     assert (mode, Path(folder).exists()) == ("0o700", False)
+
+
+def test_a_worker_follows_a_coordinator_that_begins_a_new_run(server, start, tmp_path):
+    worker = start(server.url, "Remembering", state_dir=tmp_path)
+    server.add_tasks(server.train(1), server.train(2, counted=1))
+    server.wait_for(lambda: len(server.params_of("PUT")) == 2)
+
+    # The new run has trained a round without this worker.
+    server.transport["run_id"] = "new"
+    server.forget_sessions()
+    server.add_tasks(server.train(2, counted=1))
+    server.stop_worker()
+    assert worker.end().exit_code == 0
+    state = StateStore(tmp_path / "worker-0", "new").read(2, pending=True)
+    assert state["task/trainings"] == 1

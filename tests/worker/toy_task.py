@@ -161,3 +161,12 @@ class Huge(Toy):
 
     def initial_weights(self, seed):
         return {"w": np.zeros(24_000_000, np.float32)}
+
+
+class Remembering(Toy):
+    """Counts its trainings in the client state."""
+
+    def train(self, weights, work):
+        state = self.context.state
+        state["trainings"] = np.array(state.get("trainings", 0) + 1)
+        return super().train(weights, work)

@@ -52,26 +52,37 @@ class HeldSums:
             sync_file(file.fileno())
         write_atomically(self._state, dump_checked({**state, "words": digest.hexdigest()}))
 
-    def read(self, round_number: int, rollbacks: int = 0) -> HeldSum | None:
+    def read(self, run_id: str, round_number: int, rollbacks: int = 0) -> HeldSum | None:
         """Return the stored sum of this round, or None if there is no usable one.
 
         Raises
         ------
         ValueError
-            A file is damaged.
+            A file is damaged, or belongs to another run.
         """
         if not self._state.exists():
             return None
         try:
             fields = load_checked(self._state.read_bytes())
-            if fields["format"] != SUM_FORMAT or fields["round"]["number"] != round_number:
-                return None
-            # The sum predates the last rollback, so it belongs to another global model.
-            if fields.get("rollbacks", 0) != rollbacks:
-                return None
-            # The state's entry "words" is the checksum of the file with the sum.
-            if fields["words"] == checksum_file(self.words):
-                return HeldSum.model_validate_json(json.dumps(fields))
-        except (FileNotFoundError, ValueError, KeyError, TypeError):
-            pass  # reported like a wrong checksum
-        raise ValueError(f"the masked sum in {self._state.parent} is damaged")
+        except ValueError:
+            raise _damaged(self._state) from None
+        if fields["format"] != SUM_FORMAT or fields["round"]["number"] != round_number:
+            return None
+        # The sum predates the last rollback, so it belongs to another global model.
+        if fields["rollbacks"] != rollbacks:
+            return None
+        if fields["run_id"] != run_id:
+            raise ValueError(f"the masked sum in {self._state} belongs to another run")
+        # The state's entry "words" is the checksum of the file with the sum.
+        if not self.words.exists() or fields["words"] != checksum_file(self.words):
+            raise ValueError(
+                f"the masked sum is damaged: {self.words} does not match {self._state}"
+            )
+        try:
+            return HeldSum.model_validate_json(json.dumps(fields))
+        except ValueError:
+            raise _damaged(self._state) from None
+
+
+def _damaged(path: Path) -> ValueError:
+    return ValueError(f"the masked sum in {path} is damaged")

@@ -74,9 +74,9 @@ def recover(
     #    round. Any such loss rolls the run back.
     losses = _lost_checkpoints(past, damage, version)
     masked_sum = None
-    if not losses and version is not None and sums is not None:
+    if not losses and resumed is not None and sums is not None:
         try:
-            masked_sum = _read_usable_sum(sums, version + 1, past, code)
+            masked_sum = _read_usable_sum(sums, resumed, past, code)
         except ValueError as error:
             losses.append(str(error))
 
@@ -132,10 +132,11 @@ def _lost_checkpoints(past: RunState, damage: Sequence[Damage], version: int | N
 
 
 def _read_usable_sum(
-    sums: HeldSums, round_number: int, past: RunState, code: str | None
+    sums: HeldSums, resumed: StoredVersion, past: RunState, code: str | None
 ) -> HeldSum | None:
-    """Return the stored sum of a round, if any. Raise ValueError if it must not be used."""
-    held = sums.read(round_number, len(past.rollbacks))
+    """Return the stored sum of the next round, if any. Raise ValueError if it must not be used."""
+    round_number = resumed.version + 1
+    held = sums.read(resumed.state["run_id"], round_number, len(past.rollbacks))
     if held is None:
         return None
     # When the run stopped early, the workers were told that this round had not counted, and have

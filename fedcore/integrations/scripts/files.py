@@ -23,7 +23,7 @@ import numpy as np
 from xxhash import xxh3_128
 
 from fedcore._util.files.scratch import FileBuffer, find_map, reserve_space
-from fedcore._util.files.sync import sync_directory, write_and_close, write_atomically
+from fedcore._util.files.sync import sync_directory, write_and_close
 from fedcore.aggregation.tensors.dtypes import DTYPES
 from fedcore.aggregation.tensors.errors import WeightsMismatchError
 from fedcore.aggregation.tensors.safetensors_header import PREFIX_BYTES, Layout, header_size
@@ -145,10 +145,6 @@ class ScriptFiles:
         path = part.replace(self.folder / f"{checksum.hexdigest()}{_SUFFIX}")
         sync_directory(self.folder)
         return path.name
-
-    def write_durably(self, path: Path, arrays: Weights) -> None:
-        """Store arrays of any shape and supported dtype under a name that the caller chooses."""
-        write_atomically(path, _pieces(arrays))
 
     def map_state(self, name: str) -> Weights:
         """Return the arrays of a file of `write_state`, with their shapes and dtypes.

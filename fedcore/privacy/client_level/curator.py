@@ -92,6 +92,10 @@ class Curator:
 
         with open_ledger(ledger) as opened:
             charges = opened.charges
+        if any(charge.run != run_id for charge in charges):
+            raise AccountingError(
+                f"the privacy ledger {ledger} belongs to another run; restore the file"
+            )
         # Each completed round was charged first, so a shorter ledger has lost some of the spending.
         if len(charges) < version:
             raise AccountingError(

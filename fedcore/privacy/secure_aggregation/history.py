@@ -12,7 +12,10 @@ import hashlib
 import re
 from typing import TYPE_CHECKING
 
+from xxhash import xxh3_64_hexdigest
+
 from fedcore._util.files.sync import append_durably
+from fedcore.client.errors import WorkerExitError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
@@ -22,9 +25,8 @@ UPDATES = ""
 """The name of a sum of updates in the history. A sum of metrics has the name of its metric."""
 _FRACTION = "fraction"
 _END = ";"
-_LINE = re.compile(f"^([0-9a-f]{{32}}) (.+){_END}$", re.MULTILINE)
-"""Matches only complete lines. One that a crash cut short can be ignored, because the worker never
-acted on it."""
+_LINE = re.compile(r"([0-9a-f]{32}) (.+) ([0-9a-f]{16})")
+"""The key, the value, and the checksum of both."""
 
 
 class SumHistory:
@@ -80,11 +82,25 @@ class SumHistory:
         with self._path.open("rb") as file:
             file.seek(self._read_bytes)
             content = file.read()
-        # Another process may still be writing the last line, so leave that for the next time.
-        complete = content[: content.rfind(_END.encode()) + 1]
-        self._read_bytes += len(complete)
-        for key, value in _LINE.findall(complete.decode("ascii", "replace")):
-            self._entries.setdefault(key, value)
+        for line in content.decode("ascii", "replace").split("\n"):
+            self._read_line(line)
+        # Another process may still be writing the last line, so read that again the next time.
+        self._read_bytes += content.rfind(_END.encode()) + 1
+
+    def _read_line(self, line: str) -> None:
+        """Take the entry of a line. Raise `WorkerExitError` if it is damaged."""
+        match = _LINE.match(line)
+        if match is not None:
+            key, value, checksum = match.groups()
+            if checksum == _checksum(key, value):
+                self._entries.setdefault(key, value)
+                return
+        # A line that a crash has cut short can be ignored, because the worker never acted on it.
+        if line.endswith(_END):
+            raise WorkerExitError.invalid(
+                f"{self._path} is damaged; restore it from a backup, because without it, this "
+                "worker could join a second sum that reveals its values"
+            )
 
     def _append(self, entries: Mapping[str, str]) -> None:
         """Record the entries whose keys have no value yet."""
@@ -94,11 +110,18 @@ class SumHistory:
         elif new_entries:
             # They count only once they are read back, because another process may have come first.
             # The leading newline separates them from a line that a crash has cut short.
-            lines = [f"\n{key} {value}{_END}" for key, value in new_entries.items()]
+            lines = [
+                f"\n{key} {value} {_checksum(key, value)}{_END}"
+                for key, value in new_entries.items()
+            ]
             append_durably(self._path, "".join(lines))
 
     def _key(self, base: str, what: str) -> str:
         return hashlib.sha256(f"{self._scope}\n{base}\n{what}".encode()).hexdigest()[:32]
+
+
+def _checksum(key: str, value: str) -> str:
+    return xxh3_64_hexdigest(f"{key} {value}".encode())
 
 
 def _size(path: Path) -> int:

@@ -18,6 +18,7 @@ import secrets
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore._util.files.sync import sync_directory, sync_file
 from fedcore._util.text import count
 
@@ -84,12 +85,36 @@ def read_or_create_key(path: Path) -> str:
     ValueError
         The file cannot be used; the message names it and the problem.
     """
+    _create_folder_of(path)
+    create_key(path)
+    return read_key(path)
+
+
+def read_or_create_seed(path: Path) -> str:
+    """Return the secret of random numbers in a file, which is created if necessary.
+
+    Unlike a key, a wrong seed would go unnoticed, so the file has a checksum.
+
+    Raises
+    ------
+    ValueError
+        The file cannot be used; the message names it and the problem.
+    """
+    _create_folder_of(path)
+    create_secret(path, dump_checked({"seed": new_key()}))
+    try:
+        return str(load_checked(path.read_bytes())["seed"])
+    except OSError as error:
+        raise ValueError(f"{path}: {error.strerror}") from None
+    except ValueError:
+        raise ValueError(f"{path}: it is damaged; restore it from a backup") from None
+
+
+def _create_folder_of(path: Path) -> None:
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise ValueError(f"{path}: {error.strerror}") from None
-    create_key(path)
-    return read_key(path)
 
 
 def create_secret(path: Path, secret: bytes) -> bool:

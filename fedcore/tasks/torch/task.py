@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import math
 import os
+import zipfile
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -61,6 +62,7 @@ from fedcore.tasks.torch.state import (
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+    from pathlib import Path
 
     from numpy.typing import NDArray
 
@@ -519,6 +521,7 @@ class TorchTask:
         exported = context.state_dir / _PERSONAL_FILE
         names = self._sharing.personal
         if exported.exists():
+            _check_archive(exported)
             tensors = torch.load(exported, map_location="cpu", weights_only=True)
             module.load_state_dict(tensors, strict=False)
         elif names and context.evaluate_only:
@@ -672,3 +675,14 @@ def _parse_thread_count(text: str) -> int:
     raise TaskSetupError(
         f"invalid FEDCORE_TORCH_THREADS {text!r}; use a whole number of at least 1"
     )
+
+
+def _check_archive(path: Path) -> None:
+    """Raise `TaskSetupError` unless a file of ``torch.save`` matches its checksums.
+
+    ``torch.load`` ignores them.
+    """
+    with suppress(zipfile.BadZipFile), zipfile.ZipFile(path) as archive:
+        if archive.testzip() is None:
+            return
+    raise TaskSetupError(f"{_PERSONAL_FILE} is damaged; restore or delete it", str(path))

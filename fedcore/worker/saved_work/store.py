@@ -116,20 +116,20 @@ class WorkOnDisk(SavedWork):
             # Within an epoch of a stream, the fraction that is done stays the same.
             has_stepped = activity.done > activity.resumed.done or checkpoint.was_offered
             if checkpoint.was_restored and not has_stepped:
-                self._suspect_checkpoint(str(activity.resumed))
+                self._suspect_checkpoint(f"{self._key(order)} {activity.resumed}".encode())
             raise
         self.has_rare_checkpoints = checkpoint.is_rare
 
-    def _suspect_checkpoint(self, progress: str) -> None:
+    def _suspect_checkpoint(self, identity: bytes) -> None:
         """Delete a checkpoint from which the task has failed twice, without taking a step."""
         failed_before = (
-            self._suspicion_file.exists() and self._suspicion_file.read_text() == progress
+            self._suspicion_file.exists() and self._suspicion_file.read_bytes() == identity
         )
         if failed_before:
             log_event("checkpoint_lost", at="warning", why="the task fails whenever it resumes")
             self._delete_checkpoint()
         else:
-            self._suspicion_file.write_text(progress)
+            self._suspicion_file.write_bytes(identity)
 
     def keep(self, order: Order, answer: Contribution) -> None:
         """Store a finished update if it has taken long, and delete its checkpoint."""

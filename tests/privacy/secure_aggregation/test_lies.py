@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
 
 from fedcore import metrics
+from fedcore.client.errors import WorkerExitError
 from fedcore.privacy.secure_aggregation.errors import (
     InvalidSharesError,
     ProtocolViolationError,
@@ -310,7 +312,7 @@ def test_a_member_that_tells_others_different_exponents(members):
 def test_the_history_outlives_the_process_and_a_line_that_was_cut_short(tmp_path):
     path = tmp_path / "sums.log"
     SumHistory(path).add("ab", {"": [2, 0, 1]})
-    path.write_text(path.read_text() + path.read_text().replace("0 1 2;", "7"))
+    path.write_text(path.read_text() + path.read_text().partition(" 0 1 2")[0] + " 7")
     SumHistory(path).add("cd", {"loss": [1, 2, 3]})
     history = SumHistory(path)
     assert (history.members("ab"), history.members("cd"), history.members("cd", "loss")) == (
@@ -319,6 +321,19 @@ def test_the_history_outlives_the_process_and_a_line_that_was_cut_short(tmp_path
         (1, 2, 3),
     )
     assert SumHistory(path, "another run").members("ab") == ()
+
+
+def test_no_flipped_bit_makes_the_history_forget_or_change_a_sum(tmp_path):
+    path = tmp_path / "sums.log"
+    SumHistory(path).add("ab", {"": [0, 1, 2], "loss": [0, 1]})
+    intact = path.read_bytes()
+    for position in range(len(intact)):
+        content = bytearray(intact)
+        content[position] ^= 1
+        path.write_bytes(content)
+        history = SumHistory(path)
+        with suppress(WorkerExitError):
+            assert (history.members("ab"), history.members("ab", "loss")) == ((0, 1, 2), (0, 1))
 
 
 def test_the_jobs_of_a_site_share_their_history(tmp_path):

@@ -4,6 +4,8 @@ from functools import partial
 import numpy as np
 import pytest
 
+from fedcore.tasks.errors import TaskSetupError
+
 torch = pytest.importorskip("torch")
 from torch import nn  # noqa: E402  # after the check that there is one
 from torch.nn import functional  # noqa: E402
@@ -364,6 +366,19 @@ def test_personal_layers_are_exported_when_their_update_has_counted(tmp_path):
     first.accepted(1)
     next_job = with_context(tmp_path, lambda: make_classifier(share="adapter.*"))
     assert next_job.evaluate(trained) == first.evaluate(trained)
+
+
+def test_damaged_personal_layers_are_refused(tmp_path):
+    first = with_context(tmp_path, lambda: make_classifier(share="adapter.*"))
+    trained = first.train(first.initial_weights(3), work()).weights
+    first.accepted(1)
+    path = tmp_path / "personal.pt"
+    content = bytearray(path.read_bytes())
+    layer = next(iter(torch.load(path).values()))
+    content[content.index(layer.numpy().tobytes())] ^= 1
+    path.write_bytes(content)
+    with pytest.raises(TaskSetupError, match=r"personal\.pt is damaged"):
+        with_context(tmp_path, lambda: make_classifier(share="adapter.*")).evaluate(trained)
 
 
 def test_tasks_share_no_module(tmp_path):

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 from xxhash import xxh3_128_hexdigest
 
-from fedcore.integrations.scripts.files import map_arrays
+from fedcore.client.array_file import read_arrays, write_arrays
 from fedcore.integrations.scripts.pickling import state_file
+from fedcore.tasks.errors import TaskSetupError
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Sequence
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from fedcore.tasks.task import Weights
 
 _RANK = "rank-"
+_FILE_NAME = "file-name"
+"""Key of an amendment: the name under which it was written."""
 _PAUSED = "paused"
 """Key of the client state: whether the script had paused in the middle of an epoch."""
 _PREVIOUS_FILES = "previous-files"
@@ -55,19 +58,31 @@ class ScriptStates:
 
     def amend(self, states: Sequence[bytes]) -> None:
         """Store the states at the end of the epoch in which the saved ones had paused."""
-        self._files.write_durably(self._amendment(), _to_arrays(states))
+        amendment = self._amendment()
+        own_name = np.frombuffer(amendment.name.encode(), np.uint8)
+        write_arrays(amendment, _to_arrays(states) | {_FILE_NAME: own_name})
 
     def saved(self) -> list[bytes]:
         """Return the states that were saved with the last update that has counted."""
         return _from_arrays(self._client_state)
 
     def latest(self) -> list[bytes]:
-        """Return the states to go on from: the saved ones, or their amendment."""
+        """Return the states to go on from: the saved ones, or their amendment.
+
+        Raises
+        ------
+        TaskSetupError
+            The amendment is damaged, or was written for other states.
+        """
         amendment = self._amendment()
         if not amendment.exists():
             return self.saved()
-        with amendment.open("rb") as file:
-            return _from_arrays(map_arrays(file))
+        arrays = read_arrays(amendment)
+        if arrays is None or arrays[_FILE_NAME].tobytes() != amendment.name.encode():
+            raise TaskSetupError(
+                "the script's client state is damaged; restore the state directory", str(amendment)
+            )
+        return _from_arrays(arrays)
 
     def is_mid_epoch(self) -> bool:
         """Return whether the latest states lack the rest of their epoch."""
