@@ -42,6 +42,13 @@ class _SourceFile(NamedTuple):
     path: Path
 
 
+class HashedFile(NamedTuple):
+    """A file of code, and its checksum."""
+
+    path: Path
+    digest: str
+
+
 def hash_code(entrypoint: str, search_dir: Path | None = None) -> dict[str, str]:
     """Return a checksum for each file of the code that an entrypoint runs, by its relative path.
 
@@ -62,6 +69,11 @@ def hash_code(entrypoint: str, search_dir: Path | None = None) -> dict[str, str]
     ValueError
         A file cannot be read.
     """
+    return {name: file.digest for name, file in read_code(entrypoint, search_dir).items()}
+
+
+def read_code(entrypoint: str, search_dir: Path | None = None) -> dict[str, HashedFile]:
+    """Return the files of `hash_code` with their paths. The parameters and errors are the same."""
     project = find_user_project(entrypoint, search_dir)
     if project is None:
         return {}
@@ -71,7 +83,7 @@ def hash_code(entrypoint: str, search_dir: Path | None = None) -> dict[str, str]
         raise ValueError(f"cannot read {error.filename}: {error.strerror}") from None
 
 
-def _hash_project(project: Project, entrypoint: str) -> dict[str, str]:
+def _hash_project(project: Project, entrypoint: str) -> dict[str, HashedFile]:
     """Return the checksums of the entrypoint's files, and of the files that they import."""
     modules = _ProjectModules(project)
     module = _module_path(entrypoint)
@@ -92,7 +104,7 @@ def _hash_project(project: Project, entrypoint: str) -> dict[str, str]:
         pending = list(modules.files_of([module]))
 
     # Hash each file, and go on with those that it imports.
-    digests: dict[str, str] = {}
+    digests: dict[str, HashedFile] = {}
     while pending:
         root, file = pending.pop()
         name = file.relative_to(root).as_posix()
@@ -100,7 +112,7 @@ def _hash_project(project: Project, entrypoint: str) -> dict[str, str]:
             continue
         cache_key = strict_fingerprint(file)  # so that a changed file is read again
         digest, imports = _digest_and_imports(file, cache_key, follows_imports=follows_imports)
-        digests[name] = digest
+        digests[name] = HashedFile(file, digest)
         pending += modules.files_of(imports)
     return digests
 

@@ -6,6 +6,8 @@ the site has approved (`fedcore.worker.extensions.SiteParts`).
 
 from __future__ import annotations
 
+import time
+import uuid
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.process.log import log_event
@@ -13,7 +15,7 @@ from fedcore.client.exit_status import ExitReason
 from fedcore.client.protection import Protection
 from fedcore.metrics.pooling import without_histograms
 from fedcore.protocol.causes import Departure, DepartureCause
-from fedcore.tasks.code_digest import hash_code
+from fedcore.tasks.code_digest import HashedFile, read_code
 from fedcore.tasks.sums import SumThreshold
 from fedcore.worker import allowlist
 
@@ -49,6 +51,9 @@ class Gate:
 
     def __init__(self, options: WorkerOptions) -> None:
         self._options = options
+        self._code: dict[str, HashedFile] = {}
+        """Reading it takes a while, so that is left until there is work to save or to restore."""
+        self._started_ns = time.time_ns()  # before the task's code is imported
         self._protection = Protection()
 
     def read_policy(self) -> None:
@@ -90,11 +95,21 @@ class Gate:
         return request.model_copy(update={"sum": allowlist.only(request.sum, allowlist.SUM_ANSWER)})
 
     def identify_code(self) -> object:
-        """Return a JSON value that changes if the task's code does."""
+        """Return a JSON value that another process has only if it runs the same code."""
         try:
-            return hash_code(self._options.entrypoint, self._options.job_dir)
+            self._code = self._code or read_code(self._options.entrypoint, self._options.job_dir)
+            # Unlike the time of modification, this one cannot be copied from an older file.
+            changes_ns = [file.path.stat().st_ctime_ns for file in self._code.values()]
+            is_edited = max(changes_ns, default=0) > self._started_ns
         except ValueError:
             return None  # the task's own import reports a file that cannot be read
+        except OSError:
+            is_edited = True  # a file has been deleted
+        if not is_edited:
+            return {name: file.digest for name, file in self._code.items()}
+        # This process may run the old code, or after a late import, a mix of both versions.
+        log_event("code_edited", at="warning", effect="a restart will repeat the round")
+        return uuid.uuid4().hex
 
     def limit_abilities(self, abilities: Abilities) -> Abilities:
         """Return what the worker registers with."""

@@ -361,14 +361,14 @@ def start(tmp_path):
 
     def start(url, task="Toy", **given):
         values = {
+            "entrypoint": f"toy_task:{task}",
+            "job_dir": HERE,
             "index": 0,
             "unreachable_seconds": 20.0,
             "ready_file": tmp_path / "ready",
             **given,
         }
-        options = WorkerOptions(
-            coordinator=url, entrypoint=f"toy_task:{task}", job_dir=HERE, **values
-        )
+        options = WorkerOptions(coordinator=url, **values)
         signals = SignalHandler(options.stop_seconds, options.drain_seconds)
         worker = WorkerLoop(
             options,

@@ -2,6 +2,7 @@
 
 import errno
 import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -199,3 +200,40 @@ def test_a_state_that_is_no_array_costs_only_the_checkpoint(tmp_path, capsys):
     with new_process(tmp_path).checkpointing(ORDER, activity):
         assert not activity.checkpoints.offer(lambda: {"generator": {"state": 1}})
     assert "generator" in capsys.readouterr().err
+
+
+_EDITED_TASK = """
+import pathlib, time, toy_task
+
+STEP = 1
+IMPORTED_NS = time.time_ns()
+
+class Task(toy_task.Toy):
+    def train(self, weights, work):
+        file = pathlib.Path(__file__)
+        file.write_text(file.read_text().replace(f"STEP = {STEP}", f"STEP = {STEP}0", 1))
+        while file.stat().st_ctime_ns <= IMPORTED_NS:  # a file system's clock is coarse
+            file.touch()
+        trained = super().train(weights, work)
+        weights["w"] += STEP
+        return trained
+"""
+
+
+def test_work_is_not_credited_to_code_that_was_edited_before_it_was_saved(
+    server, start, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(store, "MIN_TRAINING_SECONDS", 0)
+    monkeypatch.setattr("fedcore.client.state_dir.lock_file", lambda *_: 0)  # it is one process
+    monkeypatch.syspath_prepend(Path(__file__).parent)
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "edited_task.py").write_text(_EDITED_TASK)
+    for _ in range(2):
+        server.add_tasks(server.train(1))
+        server.stop_worker()
+        options = {"entrypoint": "edited_task:Task", "job_dir": project, "state_dir": tmp_path}
+        assert start(server.url, **options).end().exit_code == 0
+        del sys.modules["edited_task"]
+    first, second = (params[2] for params in server.params_of("PUT"))
+    assert first != second

@@ -96,7 +96,7 @@ class TrainingCheckpoint:
             return False
         self._served_requests = requests
 
-        key = self._key()  # its first call is slow, but is no part of the cost of saving
+        key = self._key()  # it reads the code, which is no part of the cost of saving
         started_at = time.monotonic()
         earlier_seconds = self._activity.resumed.seconds
         progress = SavedProgress(self._activity.done, earlier_seconds + started_at - self._began_at)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import partial
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.log import log_event
@@ -56,8 +56,8 @@ class WorkOnDisk(SavedWork):
     ----------
     state_dir : Path
     identify : callable () -> JSON value
-        Returns what a training depends on apart from its order: run, terms, code and data. Reading
-        the code takes a while, so this is called only once there is work to save or to restore.
+        Returns what a training depends on apart from its order: run, terms, code and data. It is
+        called whenever there is work to save or to restore, because the code may have been edited.
     keeps_updates : bool
         False at a site, whose gate stores each answer under stricter rules.
     """
@@ -70,7 +70,7 @@ class WorkOnDisk(SavedWork):
         self._suspicion_file = folder / "checkpoint.failed"
         """It exists if a training has failed right after it was resumed."""
         self._update_file = folder / "update"
-        self._identify = cache(identify)
+        self._identify = identify
         self._keeps_updates = keeps_updates
 
     def _key(self, order: Order) -> str:
