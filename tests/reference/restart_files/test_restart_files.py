@@ -281,9 +281,9 @@ def test_a_run_gets_its_client_state_back_after_another_has_used_the_folder(cut,
 
 
 @pytest.mark.slow
-def test_a_simulated_client_refuses_the_states_of_another_run(cut):
+@pytest.mark.parametrize("pattern", ["state-*/client-*/.fedcore/state/*", "run/privacy.ledger"])
+def test_a_private_simulation_refuses_the_files_of_another_run(cut, pattern):
     job = cut("private simulation")
-    states = job.find("state-*/client-*/.fedcore/state/*")
-    played = job.resume({name: from_another_run(job, name) for name in states})
+    played = job.resume({name: from_another_run(job, name) for name in job.find(pattern)})
     assert played.models is None
     assert "belongs to another run" in " ".join(played.stops)
