@@ -177,6 +177,8 @@ class ModelWarning(StrEnum):
     """It was resumed within an epoch, and its data did not come out the same again."""
     PARTIAL_SUMS = "logged numbers for an epoch that was resumed after a restart"
     """What it adds up in its own variables lacks the batches before the restart."""
+    OTHER_SETTINGS = "began with other settings after a restart, which were not applied"
+    """Its code and arguments were the same, so they may come from a checkpoint of its own."""
     STREAM_WEIGHT = "is weighted by the rows of a round"
     """Its number of samples is unknown, as with a stream."""
     NO_UPLOAD = "had push_to_hub turned off"

@@ -71,6 +71,10 @@ _SCRIPT_ADVICE = {
         "if it adds them up itself, they lack the batches before the restart; call fedcore.log "
         "after each batch, and pass samples=N to fedcore.epochs"
     ),
+    ModelWarning.OTHER_SETTINGS: (
+        "that is right if it loads a checkpoint of its own; to apply a learning rate or another "
+        "setting from an edited configuration file, also change the script or its arguments"
+    ),
     ModelWarning.STREAM_WEIGHT: (
         "that ignores how much data each site has; pass samples=N to FedCore, or set "
         "aggregation.weighting to equal"

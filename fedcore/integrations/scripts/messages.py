@@ -51,6 +51,8 @@ class ScriptJob:
     """Whether the script runs only to save the final model."""
     sum_threshold: tuple[int, int | None] = (0, 0)
     """The fields of `fedcore.tasks.sums.SumThreshold`."""
+    code: str = ""
+    """A checksum of the script's code and arguments."""
 
     @property
     def length(self) -> float | None:

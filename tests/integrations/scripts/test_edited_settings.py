@@ -2,6 +2,7 @@
 
 import pytest
 
+from fedcore.protocol.reasons import ModelWarning
 from fedcore.tasks.errors import TaskRefusedError
 from tests.integrations.scripts.test_batches import Worker
 from tests.reference.scripts.threads import script_threads
@@ -72,17 +73,29 @@ _EDITS = {
 """The setup, its value before and after the edit, what to observe, and that in rounds 3 and 4."""
 
 
-def _resume(folder, before, after, observed):
-    """Train two rounds, edit the setup, and return what two more observe, each in a new process."""
+def _run(folder, before, after, observed, *, is_edit):
+    """Train two rounds, change the setup, and train two more, each in a new process.
+
+    If that is no edit, the setup stands for what the script reads from a checkpoint of its own.
+    """
+    script = _SCRIPT.format(observed=observed)
     (folder / "settings").write_text(before)
-    with script_threads(_SCRIPT.format(observed=observed), folder):
+    with script_threads(script, folder):
         worker = Worker(folder)
         worker.train(steps=None)
         worker.train(steps=None)
         (folder / "settings").write_text(after)
-        for _ in range(2):
+        for is_edited in is_edit:
+            (folder / "train.py").write_text(script + "# edited" * is_edited)
             worker.restart()
             worker.train(steps=None)
+    return worker
+
+
+def _resume(folder, before, after, observed):
+    """Return what the two rounds after an edit observe."""
+    worker = _run(folder, before, after, observed, is_edit=[True, True])
+    assert not worker.task.fedcore_notes.warnings
     return worker.accepted[2:]
 
 
@@ -107,3 +120,28 @@ def test_an_edited_schedule_that_cannot_be_continued_is_refused(tmp_path):
     setup = _SGD + "[ExponentialLR(optimizer, 0.5), StepLR(optimizer, 1)]"
     with pytest.raises(TaskRefusedError, match="undo the change"):
         _resume(tmp_path, setup.format(1.0), setup.format(0.5), _RATE)
+
+
+@pytest.mark.parametrize("kind", ["rate", "rate after a plateau", "frozen layer"])
+def test_a_restart_without_an_edit_changes_no_setting(tmp_path, kind):
+    setup, values, observed, _ = _EDITS[kind]
+    before, after = map(setup.format, values)
+    workers = []
+    for name, loaded in {"same": before, "stale": after}.items():
+        (tmp_path / name).mkdir()
+        workers.append(_run(tmp_path / name, before, loaded, observed, is_edit=[False, False]))
+    same, stale = workers
+    assert stale.accepted == same.accepted
+    assert not same.task.fedcore_notes.warnings
+    assert stale.task.fedcore_notes.warnings == (ModelWarning.OTHER_SETTINGS,)
+
+
+def test_a_setting_from_another_file_applies_with_the_next_edit(tmp_path):
+    setups = map((_SGD + "[]").format, (0.5, 0.25))
+    assert _run(tmp_path, *setups, _RATE, is_edit=[False, True]).accepted[2:] == [0.5, 0.25]
+
+
+def test_the_counters_of_a_plateau_are_no_settings(tmp_path):
+    setup = _FIXED_SGD + _PLATEAU.format(0.5)
+    loaded = setup + "; schedulers[0].num_bad_epochs = 1"
+    assert _resume(tmp_path, setup, loaded, "schedulers[0].num_bad_epochs") == [0, 0]

@@ -189,6 +189,7 @@ def assert_edited_rate_applies(folder, way, *, decays):
             before = _to_vector(worker.model)
             with patch.object(ways, "RATE", factor * ways.RATE):
                 sys.modules.pop(f"edited_{decays}", None)  # a task imports the rate
+                (folder / str(factor) / "train.py").write_text(recipe.text() + "# edited")
                 worker.start()
                 worker.train(2)
             steps.append(_to_vector(worker.model) - before)

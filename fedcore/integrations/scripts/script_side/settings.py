@@ -2,58 +2,88 @@
 
 A ``state_dict`` mixes what training has changed with settings, such as the learning rate. So the
 client state also has the settings with which the script has reached its loop. If a later process
-gets there with others, the user has edited them.
+gets there with others, and its code or arguments have changed, the user has edited them. If these
+are the same, the script may just as well have loaded a checkpoint of its own.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from fedcore._util.process.log import log_event
+from fedcore.integrations.scripts.script_side import link
 from fedcore.integrations.scripts.script_side.loaders import is_torch
 from fedcore.integrations.scripts.script_side.schedules import reacts_to_metric, without_schedules
+from fedcore.protocol.reasons import ModelWarning
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
+    _Settings = dict[Any, Any]
+    _Origin = tuple[str, _Settings]
 
-def merge_setting(saved: Any, old_start: Any, new_start: Any) -> Any:
-    """Return the saved value if training has changed it, and otherwise that of today's code."""
-    return new_start if saved == old_start else saved
+_NO_SETTINGS = {"params", "best", "num_bad_epochs", "cooldown_counter", "last_epoch", "_last_lr"}
+"""The parameters of an optimizer, and the progress of a ``ReduceLROnPlateau``."""
 
 
-def merge_rate(saved: float, old_start: float, new_start: float) -> float:
-    """Return the learning rate to go on with. An edit keeps the decay that training has applied."""
+class InitialSettings:
+    """The settings with which a script has reached its loop, as plain values by name."""
+
+    def __init__(self, settings: _Settings) -> None:
+        job = link.process.job
+        self._code = "" if job is None else job.code
+        self._own = settings
+        self._applied = settings
+        """Its own, or those of an earlier process if `find_edits` has found the same code."""
+
+    def save(self) -> _Origin:
+        """Return what a later process compares its settings with."""
+        return self._code, self._applied
+
+    def find_edits(self, saved: _Origin, restored: Mapping[Any, Any]) -> _Settings:
+        """Return the settings that replace restored ones, given the result of `save` with them."""
+        old_code, old = saved
+        changed = {
+            name: new for name, new in self._own.items() if name not in old or new != old[name]
+        }
+        if old_code != self._code:
+            return {
+                name: _merge(name, restored.get(name), old.get(name), new)
+                for name, new in changed.items()
+            }
+        # An old checkpoint cannot be told from an edited configuration file, so the user decides.
+        self._applied = old
+        if any(new != restored.get(name) for name, new in changed.items()):
+            link.process.loop.report.warnings.add(ModelWarning.OTHER_SETTINGS)
+        return {}
+
+
+def _merge(name: Any, saved: Any, old_start: Any, new_start: Any) -> Any:
+    """Return the value to go on with. What training has changed stays, as does a rate's decay."""
     if saved == old_start:
         return new_start
+    is_rate = name == "lr" and None not in {saved, old_start, new_start}
     # A script that starts at the saved rate has read it from a checkpoint of its own.
-    if new_start in {old_start, saved} or not old_start:
+    if not is_rate or new_start == saved or not old_start:
         return saved
     return new_start * (saved / old_start)
 
 
-def find_settings(value: Any) -> InitialSettings | None:
+def find_settings(value: Any) -> GroupSettings | None:
     """Return the settings of an optimizer or of a scheduler without a plan, and otherwise None.
 
     A scheduler with a plan is stepped again from its start; see `script_side.schedules`.
     """
     if hasattr(value, "param_groups"):
         has_state = bool(getattr(value, "state", None))
-        return InitialSettings(lambda: value.param_groups, has_state=has_state)
+        return GroupSettings(lambda: value.param_groups, has_state=has_state)
     if reacts_to_metric(value):
         (scheduler,) = without_schedules([value])
-        return InitialSettings(lambda: [vars(scheduler)], has_state=False)
+        return GroupSettings(lambda: [vars(scheduler)], has_state=False)
     return None
 
 
-class _Start(NamedTuple):
-    """An object as it was when the script reached its loop."""
-
-    groups: list[dict[str, Any]]
-    has_state: bool
-
-
-class InitialSettings:
+class GroupSettings:
     """The settings of an object before the loop. Load them right after the object's own state.
 
     Parameters
@@ -68,44 +98,42 @@ class InitialSettings:
         self, read_groups: Callable[[], Sequence[dict[str, Any]]], *, has_state: bool
     ) -> None:
         self._read_groups = read_groups
-        self._start = _Start(list(map(_plain_settings, read_groups())), has_state)
+        self._has_state = has_state
+        self._initial = [InitialSettings(_plain_settings(group)) for group in read_groups()]
+        self._from_code: tuple[bool, list[_Origin]] | None = None
+        """The state of an earlier process, if this one has its settings from a checkpoint."""
 
-    def state_dict(self) -> tuple[Any, ...]:
-        """Return the settings with which this process has reached its loop."""
-        return tuple(self._start)
+    def state_dict(self) -> tuple[bool, list[_Origin]]:
+        """Return the settings with which the script has reached its loop."""
+        return self._from_code or (self._has_state, [initial.save() for initial in self._initial])
 
-    def load_state_dict(self, state: tuple[Any, ...]) -> None:
+    def load_state_dict(self, state: tuple[bool, list[_Origin]]) -> None:
         """Apply the edits since the process that has saved the state."""
-        old_start = _Start(*state)
+        had_state, origins = state
         # The settings come from the script's own checkpoint then, and not from its code.
-        if self._start.has_state and not old_start.has_state:
+        if self._has_state and not had_state:
+            self._from_code = state
             return
         # The groups that the loop has added come last, and have no initial settings.
-        groups = zip(self._read_groups(), old_start.groups, self._start.groups, strict=False)
-        for group, old_settings, new_settings in groups:
-            for name, new_value in new_settings.items():
-                if new_value != old_settings.get(name) or name not in group:
-                    _apply_edit(group, name, old_settings.get(name), new_value)
+        for group, initial, saved in zip(self._read_groups(), self._initial, origins, strict=False):
+            for name, value in initial.find_edits(saved, _plain_settings(group)).items():
+                _apply_edit(group, name, value)
 
 
-def _apply_edit(group: dict[str, Any], name: str, old_start: Any, new_start: Any) -> None:
-    """Change one restored setting, whose initial value has been edited."""
-    restored = group.get(name)
-    saved = _to_plain(restored)
-    is_rate = name == "lr" and None not in {saved, old_start, new_start}
-    merge = merge_rate if is_rate else merge_setting
-    value = merge(saved, old_start, new_start)
+def _apply_edit(group: dict[str, Any], name: str, value: Any) -> None:
+    """Change one restored setting."""
+    saved = _to_plain(group.get(name))
     if name in group and value == saved:
         return
     log_event("setting_edited", setting=name, saved=saved, now=value)
-    if is_torch(restored, "Tensor"):
+    if is_torch(group.get(name), "Tensor"):
         value = group[name].new_full(group[name].shape, value)
     group[name] = value
 
 
 def _plain_settings(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return copies of the entries that are numbers, texts or None, or sequences of these."""
-    entries = {name: _to_plain(value) for name, value in group.items() if name != "params"}
+    entries = {name: _to_plain(value) for name, value in group.items() if name not in _NO_SETTINGS}
     return {name: value for name, value in entries.items() if _is_plain(value)}
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from contextlib import contextmanager
 from functools import partial
-from itertools import starmap
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -18,7 +17,7 @@ from fedcore.integrations.scripts.opacus import is_from_opacus
 from fedcore.integrations.scripts.script_side import step_hooks
 from fedcore.integrations.scripts.script_side.model import ScriptModel
 from fedcore.integrations.scripts.script_side.optimizers import AddedGroups, PendingGradients
-from fedcore.integrations.scripts.script_side.settings import merge_setting
+from fedcore.integrations.scripts.script_side.settings import InitialSettings
 from fedcore.protocol.reasons import ModelWarning
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.torch.fedprox import ProximalTerm
@@ -52,7 +51,9 @@ class TorchModel(ScriptModel):
         _refuse_other_sharding(module)
         self._module = _unwrap(module)
         _refuse_lazy_layers(self._module)
-        self._initial_flags = self._flags()
+        self._initial_flags = {
+            name: InitialSettings(dict(enumerate(flags))) for name, flags in self._flags().items()
+        }
         self._sort_tensors(share, objects)
         self._watch_steps(objects)
 
@@ -282,7 +283,7 @@ class TorchModel(ScriptModel):
         """
         return {
             "flags": self._flags(),
-            "initial_flags": self._initial_flags,
+            "initial_flags": {name: flags.save() for name, flags in self._initial_flags.items()},
             "groups": [groups.state_dict() for groups in self._groups],
             "gradients": self._gradients.state_dict(),
             "personal": self._arrays(self._sharing.personal),
@@ -292,10 +293,10 @@ class TorchModel(ScriptModel):
         """Restore what `state_dict` has returned."""
         # A flag that training has left alone follows the code, which may have been edited.
         flags = {}
-        for name, new_start in self._initial_flags.items():
-            saved, old_start = state["flags"][name], state["initial_flags"][name]
-            versions = zip(saved, old_start, new_start, strict=True)
-            flags[name] = list(starmap(merge_setting, versions))
+        for name, initial in self._initial_flags.items():
+            restored = dict(enumerate(state["flags"][name]))
+            edits = initial.find_edits(state["initial_flags"][name], restored)
+            flags[name] = [edits.get(number, flag) for number, flag in restored.items()]
         for part, training in zip(self._module.modules(), flags["training"], strict=True):
             part.training = training
         for parameter, requires_grad in zip(

@@ -21,7 +21,7 @@ from keras.src.trainers.data_adapters import array_slicing, get_data_adapter
 from xxhash import xxh3_128_hexdigest
 
 from fedcore.integrations.scripts.script_side.loaders import is_loader, loader_samples
-from fedcore.integrations.scripts.script_side.settings import merge_rate
+from fedcore.integrations.scripts.script_side.settings import InitialSettings
 from fedcore.integrations.scripts.trainers.keras_data import JobAdapter
 from fedcore.integrations.scripts.trainers.training import (
     EARLY_STOPPING,
@@ -298,7 +298,7 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         self._options = options
         self._samples = None if adapter.is_stream else _count_samples(x)
         self._loaders = [x] if is_loader(x) else []
-        self._initial_rate = _adjustable_rate(model)
+        self._initial_rate = InitialSettings({"lr": _adjustable_rate(model)})
         self._unreported_logs: Any = None
         """Keras's latest logs, or None if the job has already got them."""
         self._batches_in_logs = 0
@@ -421,7 +421,7 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         return {
             "generator": None if generator is None else _to_array(generator.state),
             "variables": [_to_array(variable) for variable in self._local_variables()],
-            "initial_rate": self._initial_rate,
+            "initial_rate": self._initial_rate.save(),
             "order": self.adapter.order,
             "reported": self._reported,
             "batches_in_logs": self._batches_in_logs,
@@ -433,9 +433,9 @@ class _KerasEpochs(keras.callbacks.CallbackList):  # type: ignore[misc]  # Keras
         for variable, value in zip(self._local_variables(), state["variables"], strict=True):
             variable.assign(np.array(value))
         # The learning rate is one of these variables, but the script may have been edited.
-        rate = _adjustable_rate(self.model)
-        if rate is not None and self._initial_rate is not None:
-            rate = merge_rate(rate, state["initial_rate"], self._initial_rate)
+        restored = {"lr": _adjustable_rate(self.model)}
+        rate = self._initial_rate.find_edits(state["initial_rate"], restored).get("lr")
+        if rate is not None:
             _optimizer(self.model).learning_rate = rate
         if state["generator"] is None:
             global_state.set_global_attribute(_GLOBAL_GENERATOR, None)

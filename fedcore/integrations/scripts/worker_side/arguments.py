@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import math
 import random
 import shlex
@@ -10,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from fedcore.integrations.scripts.messages import ScriptJob
 from fedcore.integrations.scripts.torchrun import requested_processes
+from fedcore.tasks.code_digest import hash_code
 from fedcore.tasks.errors import TaskSetupError
 from fedcore.tasks.seeds import current_secret
 
@@ -50,6 +53,15 @@ def describe_job(path: str, context: Context, files: Path) -> ScriptJob:
     if secret is None:
         return job
     return replace(job, seed_secret=secret.read(), always_secret=secret.always)
+
+
+def identify_script(folder: Path, argv: list[str]) -> str:
+    """Return a checksum of a script, of the project's modules that it imports, and of ``argv``."""
+    try:
+        files = hash_code(argv[0], folder)
+    except ValueError:
+        files = {}  # the script's own import reports a file that cannot be read
+    return hashlib.sha256(json.dumps([files, argv], sort_keys=True).encode()).hexdigest()
 
 
 def _substitute(argument: str, context: Context) -> str:

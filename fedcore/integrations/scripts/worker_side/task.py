@@ -29,7 +29,7 @@ from fedcore.integrations.scripts.project_copy import (
     writable_folders,
 )
 from fedcore.integrations.scripts.script_side.model import check_shapes
-from fedcore.integrations.scripts.worker_side.arguments import describe_job
+from fedcore.integrations.scripts.worker_side.arguments import describe_job, identify_script
 from fedcore.integrations.scripts.worker_side.processes import ScriptProcesses, TrainingObservers
 from fedcore.integrations.scripts.worker_side.progress import ProgressJudge
 from fedcore.integrations.scripts.worker_side.round_checkpoints import RoundCheckpoints
@@ -120,7 +120,8 @@ class ScriptTask:
 
     def _start_script(self) -> ScriptProcesses:
         self._files.weights.unlink(missing_ok=True)  # sharded processes write into the same file
-        return ScriptProcesses(self._folder, self._job, self._context.sums)
+        job = replace(self._job, code=identify_script(self._folder, self._job.argv))
+        return ScriptProcesses(self._folder, job, self._context.sums)
 
     @property
     def claimed_epsilon(self) -> float:
