@@ -125,6 +125,8 @@ class ScriptProgress(NamedTuple):
     """Whether a new process could go on from here."""
     skipped: int = 0
     """How many reports it has not sent since the last one."""
+    can_abandon: bool = True
+    """Whether it could drop a round that has closed, and keep nothing of it."""
 
 
 class ScriptVerdict(NamedTuple):

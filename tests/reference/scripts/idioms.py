@@ -77,6 +77,7 @@ _ITERABLES = {
 }
 _BATCHES = {
     "loader": "loader",
+    "with a length": "fedcore.batches(loader)",
     "without a length": "fedcore.batches(batch for batch in loader)",
 }
 LOOP_IDIOMS = {

@@ -125,8 +125,9 @@ def test_a_straggler_is_superseded_while_it_trains():
     check(write(script.idioms | {"sync inside": False}), scenario)
 
 
-def test_a_late_stream_leaves_no_gradients_that_only_the_script_knows_of():
-    idioms = {"loop": "trees", "batches": "without a length", "accumulation": 3}
+@pytest.mark.parametrize("batches", ["with a length", "without a length"])
+def test_a_late_script_leaves_no_gradients_that_only_it_knows_of(batches):
+    idioms = {"loop": "trees", "batches": batches, "accumulation": 3}
     _, scenario = SUPERSEDED_WHILE_TRAINING
     check(write(_PLAIN | idioms), replace(scenario, faults=Faults(slow={(1, 1): 30.0})))
 

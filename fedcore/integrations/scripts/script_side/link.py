@@ -80,7 +80,10 @@ class TrainingLoop(Protocol):
         """Return whether the script can leave out the rest of the round and stay in step."""
 
     def may_report(self) -> bool:
-        """Return whether the script can wait here for the worker, which may save or stop it."""
+        """Return whether all of the script's processes get here, so that they can wait together."""
+
+    def can_abandon(self) -> bool:
+        """Return whether the round could be dropped here without a trace in the next one."""
 
     def must_report(self) -> bool:
         """Return whether a round that may stop early has no other chance for a whole epoch."""
@@ -167,7 +170,9 @@ class WorkerLink:
                 return
             skipped = self._unsent_reports
             self._unsent_reports = 0
-            progress = ScriptProgress(done, loop.can_stop_early(), loop.can_save(), skipped)
+            progress = ScriptProgress(
+                done, loop.can_stop_early(), loop.can_save(), skipped, loop.can_abandon()
+            )
             self._verdict = self._send_progress(progress, loop)
 
         return Work(

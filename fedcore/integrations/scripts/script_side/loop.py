@@ -385,14 +385,18 @@ class Loop:
         return self.round.counts_steps or self.follows_epochs
 
     def may_report(self) -> bool:
-        """Return whether the script can wait here for the worker, which may save or stop it."""
+        """Return whether all of the script's processes get here, so that they can wait together."""
         if self.round.counts_steps or not self.position.is_within_epoch:
             return True
-        # Its other processes may never get here.
-        if self.model.has_uneven_inputs():
-            return False
-        # With state that is out of sight, a part of an epoch can be neither saved nor taken back.
-        return self.round.stops_within_epochs or self.sees_state_between_batches()
+        return not self.model.has_uneven_inputs()
+
+    def can_abandon(self) -> bool:
+        """Return whether the round could be dropped here without a trace in the next one."""
+        # A script that counts steps is started again.
+        if self.round.counts_steps or not self.position.is_within_epoch:
+            return True
+        # Otherwise it may be amid accumulated gradients that only it knows of.
+        return self.sees_state_between_batches()
 
     def must_report(self) -> bool:
         """Return whether a round that may stop early has no other chance for a whole epoch."""

@@ -36,11 +36,10 @@ class ProgressJudge:
             return ScriptVerdict()  # they only offer a checkpoint
         done = min(fractions)
         self._work.report(done)
-        # A script that cannot leave out work is stopped only if its result is no longer wanted.
-        if all(report.can_stop for report in progress):
-            should_stop = self._work.should_stop()
-        else:
-            should_stop = self._work.superseded()
+        should_stop = all(report.can_stop for report in progress) and self._work.should_stop()
+        # Once its result is no longer wanted, a script reports each step until it can be stopped.
+        if self._work.superseded():
+            return ScriptVerdict(should_stop=all(report.can_abandon for report in progress))
 
         now = time.monotonic()
         reports_to_skip = 0
