@@ -69,7 +69,8 @@ _SCRIPT_ADVICE = {
     ),
     ModelWarning.PARTIAL_SUMS: (
         "if it adds them up itself, they lack the batches before the restart; call fedcore.log "
-        "after each batch, and pass samples=N to fedcore.epochs"
+        "after each batch, and pass samples=N to fedcore.epochs; in Lightning, let the scheduler "
+        "monitor a validation metric"
     ),
     ModelWarning.OTHER_SETTINGS: (
         "that is right if it loads a checkpoint of its own; to apply a learning rate or another "

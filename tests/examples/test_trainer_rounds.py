@@ -82,3 +82,30 @@ def test_an_order_that_a_restart_changes_is_warned_of(tmp_path, monkeypatch, way
     else:
         text = text.replace("\ntorch.manual_seed", f"{_OWN_ORDER}torch.manual_seed")
     assert warnings_after_restart(tmp_path / "job", way, text) == (ModelWarning.OTHER_ROWS,)
+
+
+_LOGS_BY_EPOCH = """\
+        self.log("mean", compute_loss(batch), on_step=False, on_epoch=True, batch_size=1)
+        self.log("latest", compute_loss(batch))
+        return compute_loss(batch)
+"""
+
+
+@pytest.mark.parametrize(
+    ("monitor", "expected"), [("mean", (ModelWarning.PARTIAL_SUMS,)), ("latest", ())]
+)
+def test_a_plateau_that_watches_a_partial_mean_is_warned_of(tmp_path, monitor, expected):
+    from tests.reference.local_round.interrupted import warnings_after_restart
+
+    plateau = f'torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer), "monitor": "{monitor}"'
+    text = Recipe("lightning").text().replace('make_scheduler(), "interval": "step"', plateau)
+    text = text.replace("        return compute_loss(batch)\n", _LOGS_BY_EPOCH)
+    assert warnings_after_restart(tmp_path / "job", "lightning", text) == expected
+
+
+def test_a_restart_changes_no_metric_of_keras(tmp_path, monkeypatch):
+    from tests.reference.local_round.interrupted import assert_same_bytes, draw_job
+
+    monkeypatch.setenv("KERAS_BACKEND", "jax")
+    text, spec, fraction = draw_job("keras", 0)
+    assert_same_bytes(tmp_path, text.replace('"mse"', '"mse", metrics=["mae"]'), spec, 0, fraction)

@@ -174,6 +174,7 @@ def assert_same_bytes(folder, text, spec, seed, fraction=None, **options):
     for report, expected in zip(disturbed.reports, whole.reports, strict=True):
         assert (report.fraction, report.warnings) == (expected.fraction, expected.warnings)
         np.testing.assert_allclose(report.train_loss or 0, expected.train_loss or 0, rtol=1e-5)
+        assert report.train_metrics == expected.train_metrics
 
 
 def assert_edited_rate_applies(folder, way, *, decays):

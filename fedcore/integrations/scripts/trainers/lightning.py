@@ -40,6 +40,7 @@ from fedcore.integrations.scripts.trainers.training import (
     weighted,
     worker_folder,
 )
+from fedcore.protocol.reasons import ModelWarning
 from fedcore.tasks import Evaluated
 
 if TYPE_CHECKING:
@@ -311,9 +312,21 @@ class _LightningEpochs:
             self._training.batches.end()
         elif not self._training.is_over:
             self._end_short_epoch()
+        if self._training.batches.is_resumed and self._schedules_by_epoch_mean():
+            self._training.report.warnings.add(ModelWarning.PARTIAL_SUMS)
         fit_loop.on_advance_end()
         fit_loop.on_iteration_done()
         refuse_stop(trainer.should_stop)
+
+    def _schedules_by_epoch_mean(self) -> bool:
+        """Return whether a scheduler monitors a value that Lightning adds up over the training."""
+        monitored = {config.monitor for config in self._trainer.lr_scheduler_configs}
+        return any(
+            logged.meta.on_epoch and monitored & {logged.meta.name, f"{logged.meta.name}_epoch"}
+            for logged in self._trainer.fit_loop.epoch_loop._results.values()
+            # The other hooks log once in an epoch.
+            if "epoch" not in logged.meta.fx
+        )
 
     def _hand_to_fetcher(self, batches: Iterator[Any]) -> None:
         """Make Lightning's fetcher yield these batches, and count on from the loop's position."""
