@@ -61,6 +61,8 @@ def test_a_start_after_the_grace_period_waits_for_the_next_round(bottle, workloa
     assert ticket not in job.answers
     _end_round(job, 2, elapsed=GRACE + 2)
     assert job.events("round_closed")[1]["duration_s"] == TRAINING
+    assert job.events("round_closed")[1]["stragglers"] == 1
+    assert sum(event["round"] == 2 for event in job.events("task_sent")) == len(OTHERS)
     assert job.answers[ticket].round == 3
 
 

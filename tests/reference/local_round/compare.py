@@ -118,9 +118,9 @@ def check(recipe, scenario, folder):
 
 
 def _check_late_sites_return(scenario, counted):
-    """Without crashes, a site that is late once misses only a few rounds."""
+    """Without crashes and sampling, a site that is late once misses only a few rounds."""
     faults, spec = scenario.faults, scenario.spec
-    if faults.worker_crashes or faults.coordinator_crashes:
+    if faults.worker_crashes or faults.coordinator_crashes or "quorum.workersPerRound" in spec:
         return
     for index in range(spec["workers.replicas"]):
         missed = [

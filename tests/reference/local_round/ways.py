@@ -9,7 +9,7 @@ from tests.reference.jobs import Faults, Scenario
 
 RATE = 0.05
 BATCH_SIZE = 3
-SIZES = (11, 14, 20)
+SIZES = (11, 14, 20, 13, 17, 12, 16, 19)
 
 
 def rows(index):
