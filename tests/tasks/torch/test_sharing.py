@@ -124,8 +124,10 @@ def test_a_script_finds_adapters_in_a_submodule_and_fails_if_it_trains_their_bas
 
 
 def test_the_state_of_a_script_has_its_personal_tensors_and_what_it_has_unfrozen():
-    first, restarted = network().requires_grad_(), network()
-    wrap_model(restarted, "0.*", []).load_state_dict(wrap_model(first, "0.*", []).state_dict())
+    first, restarted = network(), network()
+    wrapped = wrap_model(first, "0.*", [])
+    first.requires_grad_()  # in its loop
+    wrap_model(restarted, "0.*", []).load_state_dict(wrapped.state_dict())
     assert restarted[0][0].weight.requires_grad
     assert torch.equal(restarted[1].weight, first[1].weight)
 
