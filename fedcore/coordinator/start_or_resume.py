@@ -11,7 +11,6 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.files.fingerprint import hash_file
-from fedcore._util.files.sync import write_atomically
 from fedcore.coordinator.aggregator import Aggregator
 from fedcore.coordinator.assembly import build_engine
 from fedcore.coordinator.errors import StartupError, UnwritableError
@@ -36,13 +35,13 @@ from fedcore.protocol.events import (
     SpecChanged,
 )
 from fedcore.protocol.reasons import EndReason
-from fedcore.protocol.run_files import EVENTS, JOB, LEDGER, RESULTS, SPOOL, STATE
+from fedcore.protocol.run_files import EVENTS, LEDGER, RESULTS, SPOOL, STATE
 from fedcore.runs.continuation import RunMismatchError, check_same_job, check_same_run, reopen_run
 from fedcore.runs.event_log import EventLog
 from fedcore.runs.event_reader import count_continuations, read_end, read_events, read_run_id
 from fedcore.runs.state import RunState
+from fedcore.runs.stored_job import store_job
 from fedcore.runs.trackers import RunInfo
-from fedcore.spec.loading import dump_job
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -216,9 +215,9 @@ class RunOpener:
         spec = self._job.spec
 
         # 1. Find out what has happened so far.
-        write_atomically(self._run_dir / JOB, dump_job(self._job))
         past = RunState.of(event_log.past())
         run_id = _find_run_id(past, resumed)
+        store_job(self._run_dir, self._job, run_id)
         self._start_trackers(trackers, event_log, run_id)
 
         # 2. Compare the log with the stored files, to see what can still be used.

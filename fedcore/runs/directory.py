@@ -18,7 +18,7 @@ from fedcore.protocol.run_files import (
     LOGS,
 )
 from fedcore.runs.continuation import RunMismatchError, check_same_run, reopen_run
-from fedcore.runs.event_reader import read_events
+from fedcore.runs.event_reader import read_events, read_run_id
 from fedcore.runs.locks import (
     COORDINATOR_LOCK,
     RUNNER_LOCK,
@@ -27,7 +27,7 @@ from fedcore.runs.locks import (
     name_process,
 )
 from fedcore.runs.state import RunState
-from fedcore.spec.loading import dump_job
+from fedcore.runs.stored_job import store_job
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -97,7 +97,7 @@ def open_run_directory(
             reopen_run(path)
             _create_folders(path)
             attempts = _read_attempts(path)
-            write_atomically(path / JOB, dump_job(job))
+            store_job(path, job, read_run_id(path))
             name_process(path, RUNNER_LOCK)  # writes this process's ID into the lock file
             # All steps have succeeded, so cancel the cleanup and keep the lock.
             on_failure.pop_all()

@@ -16,7 +16,7 @@ from fedcore.jobs.errors import JobError, as_job_error
 from fedcore.jobs.local.download import download
 from fedcore.jobs.local.launch import read_launch, start_in_background
 from fedcore.jobs.local.runs import RUNS, current_summary, find_run
-from fedcore.protocol.run_files import EVENTS, HUB_REQUEST, JOB
+from fedcore.protocol.run_files import COMMAND_LINE, EVENTS, HUB_REQUEST, JOB
 from fedcore.reporting.caveats import describe_caveats, describe_speed
 from fedcore.reporting.shared_phrases import describe_progress
 from fedcore.reporting.views.durations import span
@@ -26,6 +26,7 @@ from fedcore.reporting.write_report import read_summary
 from fedcore.runs.event_reader import read_end
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.locks import find_process
+from fedcore.runs.stored_job import has_intact_job
 from fedcore.spec.loading import InvalidJobError, load_job
 from fedcore.tasks.job_disclosure_level import ANALYSES
 
@@ -128,12 +129,16 @@ class LocalJob(DirectoryJob):
     ) -> None:
         """Run the stored job again in its directory, with the data and the options that it had."""
         launch = read_launch(self._run_dir)
+        if launch is None and (self._run_dir / COMMAND_LINE).exists():
+            raise self._damage_error(COMMAND_LINE)
         if launch is None:
             raise JobError(
                 f"{self.name} was not started by `fedcore run`; continue it where it was started"
             )
         self._check_has_ended()
         self._wait_until_inactive("try again later")  # it may be writing its report
+        if not has_intact_job(self._run_dir):
+            raise self._damage_error(JOB)
 
         arguments = ["run", str(self._run_dir / JOB), f"--run-dir={self._run_dir}"]
         arguments += [*launch.options, *_set_options(assignments)]
@@ -148,6 +153,12 @@ class LocalJob(DirectoryJob):
             detach=self._detach,
             environment=launch.environment,
             directory=working_dir,
+        )
+
+    def _damage_error(self, name: str) -> JobError:
+        return JobError(
+            f"{self._run_dir / name} is damaged, edited or from another run; restore it, or run "
+            f"your job file again with --run-dir {self._run_dir}"
         )
 
     def _find_code_folder(self, project: Path | None, launch: Launch) -> Path | None:

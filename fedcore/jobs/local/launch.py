@@ -13,6 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
+from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore._util.files.sync import write_atomically
 from fedcore.jobs.errors import JobError
 from fedcore.protocol.run_files import COMMAND_LINE, EVENTS
@@ -61,13 +62,13 @@ def save_launch(run_dir: Path, project: Path | None, options: Sequence[str] = ()
         environment={name: os.environ.get(name, "") for name in _SAVED_VARIABLES},
     )
     with suppress(OSError):  # the run reports a full disk itself
-        write_atomically(run_dir / COMMAND_LINE, json.dumps(asdict(launch), indent=1))
+        write_atomically(run_dir / COMMAND_LINE, dump_checked(asdict(launch)))
 
 
 def read_launch(run_dir: Path) -> Launch | None:
-    """Return how a run was started, or None unless ``fedcore run`` has started it."""
+    """Return how a run was started, or None if there is no intact record of that."""
     try:
-        return Launch(**json.loads((run_dir / COMMAND_LINE).read_bytes()))
+        return Launch(**load_checked((run_dir / COMMAND_LINE).read_bytes()))
     except (OSError, ValueError, TypeError):
         return None
 

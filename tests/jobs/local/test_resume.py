@@ -10,8 +10,20 @@ from fedcore.jobs.local import backend
 from fedcore.jobs.local.launch import save_launch
 from fedcore.jobs.local.plan import RunOptions
 from fedcore.reporting.views.explanations import paragraphs
+from fedcore.runs import stored_job
+from fedcore.runs.stored_job import store_job
+from fedcore.spec import FederatedJob
 from fedcore.supervision.fault_injection import parse_kill
 from support.messenger import Transcript
+
+JOB = FederatedJob.model_validate(
+    {
+        "apiVersion": "fedcore.dev/v1alpha1",
+        "kind": "FederatedJob",
+        "metadata": {"name": "digits"},
+        "spec": {"rounds": 2, "task": {"entrypoint": "task:task"}, "workers": {"replicas": 2}},
+    }
+)
 
 
 @pytest.fixture
@@ -19,6 +31,7 @@ def run_dir(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("run").mkdir()
     Path("run/events.jsonl").touch()
+    store_job(Path("run"), JOB, "")
     return tmp_path / "run"
 
 
@@ -63,3 +76,28 @@ def test_a_copy_from_elsewhere_is_neither_resumed_nor_advised_to_be(run_dir):
         job.resume()
     save_launch(run_dir, None)
     assert "`fedcore resume run`" in paragraphs(job.explain())
+
+
+@pytest.mark.parametrize(
+    ("name", "damage"),
+    [
+        ("job.yaml", lambda text: text.replace("rounds: 2", "rounds: 3")),
+        ("job.yaml", lambda text: text[: text.rindex("\n", 0, -1)]),
+        ("command.json", lambda text: text.replace("site-2", "site-3")),
+        ("command.json", lambda text: text[:-5]),
+    ],
+)
+def test_a_damaged_file_is_named_and_nothing_is_started(run_dir, monkeypatch, name, damage):
+    monkeypatch.setenv("FEDCORE_DATA", "site-2.csv")
+    save_launch(run_dir, None)
+    (run_dir / name).write_text(damage((run_dir / name).read_text()))
+    with pytest.raises(JobError, match=f"{name} is damaged"):
+        backend.LocalJob(run_dir, Transcript()).resume()
+
+
+def test_the_job_of_another_run_is_not_resumed(run_dir, monkeypatch):
+    save_launch(run_dir, None)
+    store_job(run_dir, JOB, "another")
+    monkeypatch.setattr(stored_job, "read_run_id", lambda _: "own")
+    with pytest.raises(JobError, match=r"job\.yaml is damaged, edited or from another run"):
+        backend.LocalJob(run_dir, Transcript()).resume()
