@@ -4,7 +4,7 @@ After training, the client writes a pending snapshot, and then sends its update.
 coordinator knows whether that update made it into a global model, and says so in its next order
 (`fedcore.protocol.messages.Order.counted`). The snapshot is then committed or deleted.
 
-Each snapshot has a checksum, and names its run and its round.
+Each snapshot has a checksum, and names its run, its client and its round.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 _PENDING_SUFFIX = "pending"
 _COMMITTED_SUFFIX = "safetensors"
 _ORIGIN = "origin"
-"""Name of the array with the run's ID and the round, as JSON. All others have a slash."""
+"""Name of the array with the run's ID, the client and the round. All others have a slash."""
 _MAX_COMMITTED = 2
 """Number of committed snapshots to keep. A restarted coordinator may go back one step, to an older
 checkpoint."""
@@ -53,6 +53,7 @@ class StateStore:
 
     def __init__(self, state_dir: Path, run_id: str = "") -> None:
         self.run_id = run_id
+        self._client = state_dir.name
         self._folder = state_dir / ".fedcore" / "state"
 
     def write(self, round_number: int, arrays: Weights) -> None:
@@ -60,7 +61,8 @@ class StateStore:
 
         The arrays may have any shape, and any dtype that can be averaged.
         """
-        origin = np.frombuffer(json.dumps([self.run_id, round_number]).encode(), np.uint8)
+        text = json.dumps([self.run_id, self._client, round_number])
+        origin = np.frombuffer(text.encode(), np.uint8)
         write_arrays(self._path(round_number, pending=True), arrays | {_ORIGIN: origin})
 
     def find_other_run(self) -> str | None:
@@ -70,7 +72,7 @@ class StateStore:
             arrays = read_arrays(self._path(snapshot.round, pending=snapshot.is_pending))
             if arrays is None:
                 return None
-            run_id, _ = _pop_origin(arrays)
+            run_id, _, _ = _pop_origin(arrays)
             if run_id == self.run_id:
                 return None
             run_ids.add(run_id)
@@ -143,14 +145,14 @@ class StateStore:
         Raises
         ------
         WeightsFormatError
-            The file is damaged, or belongs to another run or round.
+            The file is damaged, or belongs to another run, client or round.
         """
         path = self._path(round_number, pending=pending)
         arrays = read_arrays(path)
         if arrays is None:
             problem = "is damaged"
-        elif _pop_origin(arrays) != (self.run_id, round_number):
-            problem = "belongs to another run or round"
+        elif _pop_origin(arrays) != (self.run_id, self._client, round_number):
+            problem = "belongs to another run, worker or round"
         else:
             return arrays
         raise WeightsFormatError(
@@ -172,9 +174,9 @@ class StateStore:
         return self._folder / f"{round_number:06d}.{suffix}"
 
 
-def _pop_origin(arrays: Weights) -> tuple[str, int]:
-    """Remove the run's ID and the round from a snapshot's arrays, and return them."""
+def _pop_origin(arrays: Weights) -> tuple[str, str, int]:
+    """Remove the run's ID, the client and the round from a snapshot's arrays, and return them."""
     if _ORIGIN not in arrays:
-        return "", 0
-    run_id, round_number = json.loads(arrays.pop(_ORIGIN).tobytes())
-    return run_id, round_number
+        return "", "", 0
+    run_id, client, round_number = json.loads(arrays.pop(_ORIGIN).tobytes())
+    return run_id, client, round_number

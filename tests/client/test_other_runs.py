@@ -38,5 +38,13 @@ def test_the_state_of_another_round_is_refused(tmp_path):
     train(tmp_path, "run", 1)
     folder = tmp_path / ".fedcore/state"
     (folder / "000001.safetensors").rename(folder / "000002.safetensors")
-    with pytest.raises(WeightsFormatError, match=r"another run or round; restore .*000002"):
+    with pytest.raises(WeightsFormatError, match=r"another run, worker or round; restore .*000002"):
         StateStore(tmp_path, "run").read(2)
+
+
+def test_the_state_of_another_worker_is_refused(tmp_path):
+    train(tmp_path / "worker-0", "run", 1)
+    (tmp_path / "worker-1").mkdir()
+    (tmp_path / "worker-0/.fedcore").rename(tmp_path / "worker-1/.fedcore")
+    with pytest.raises(WeightsFormatError, match=r"worker or round; restore .*000001"):
+        StateStore(tmp_path / "worker-1", "run").read(1)
