@@ -132,12 +132,22 @@ def warn_of_known_result(
     summary = read_summary(trained_run)
     version = summary.best.round if best and summary.best else summary.rounds_completed
     known = next(filter(result.equals, _list_results(trained_run, version)), None)
+    remedy = "check that your code reads the path that --data names"
     if known is not None:
         messenger.say(
             f"warning: the samples and metrics equal those of {known.owner} in the training run, "
-            "so this is probably no test on new data; check that your code reads the path that "
-            "--data names"
+            f"so this is probably not a test on new data; {remedy}"
         )
+        return
+
+    # Secure aggregation hides each worker's metrics, but not the number of its samples.
+    for update in read_events(trained_run / EVENTS, UpdateReceived):
+        if update.eval_samples == result.samples and not update.metrics:
+            messenger.say(
+                f"warning: the evaluation had as many samples as {update.worker} in the training "
+                f"run, so this may not be a test on new data; {remedy}"
+            )
+            return
 
 
 def _list_results(run_dir: Path, version: int) -> Iterator[_Result]:

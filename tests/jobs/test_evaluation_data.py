@@ -114,6 +114,19 @@ def test_a_result_that_the_same_model_had_in_training_is_named(
     assert [f"those of {owner} in" in warning for warning in warnings] == [True] * bool(owner)
 
 
+@pytest.mark.parametrize(("samples", "warns"), [(40, True), (41, False)])
+def test_after_masked_training_only_the_samples_can_be_compared(tmp_path, samples, warns):
+    update = make_event("update", worker="worker-0", base_version=1, eval_samples=40)
+    fields = {"version": 0, "samples": samples, "metrics": {"loss": 0.5}}
+    evaluation = make_event("site_evaluated", model="federated", site="worker-0", **fields)
+    for name, event in ("trained", update), ("tested", evaluation):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "events.jsonl").write_bytes(event.to_line())
+    warnings = Transcript()
+    warn_of_known_result(tmp_path / "trained", tmp_path / "tested", messenger=warnings, best=False)
+    assert ["as many samples as worker-0" in warning for warning in warnings] == [True] * warns
+
+
 _TASK = """
 import numpy as np
 from fedcore.tasks import Evaluated, Trained
