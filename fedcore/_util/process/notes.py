@@ -14,12 +14,17 @@ from typing import Literal
 
 NOTES_VARIABLE = "FEDCORE_NOTES_FILE"
 
-NoteKind = Literal["metric_dropped", "personal_untrained", "task_warning", "failed", "ended"]
+NoteKind = Literal[
+    "metric_dropped", "personal_untrained", "code_edited", "task_warning", "failed", "ended"
+]
 
 
-def leave_note(kind: NoteKind, text: str = "") -> None:
-    """Append a note, if anybody asks for notes. A note that cannot be written is lost."""
-    file = os.environ.get(NOTES_VARIABLE)
+def leave_note(kind: NoteKind, text: str = "", file: str = "") -> None:
+    """Append a note to a worker's file, by default that of this process if it has one.
+
+    A note that cannot be written is lost.
+    """
+    file = file or os.environ.get(NOTES_VARIABLE, "")
     if not file:
         return
     line = json.dumps({"kind": kind, "text": text}) + "\n"

@@ -209,3 +209,5 @@ class Description:
     """A lower bound on the rows of a step, over all processes."""
     known_faults: list[str]
     """Warnings from `fedcore.integrations.known_faults`."""
+    personal: list[str]
+    """The tensors that are trained, but never sent."""

@@ -16,7 +16,7 @@ from random import Random
 from typing import TYPE_CHECKING, Protocol, assert_never
 
 from fedcore._util.files.project import project_digest
-from fedcore._util.process.notes import NOTES_VARIABLE
+from fedcore._util.process.notes import NOTES_VARIABLE, leave_note
 from fedcore._util.process.ports import LOOPBACK
 from fedcore.jobs.local.credentials import RunCredentials
 from fedcore.protocol.events import (
@@ -310,6 +310,8 @@ class _Runner:
             variables["FEDCORE_STOP_SECONDS"] = str(_STOP_SECONDS)
             variables["FEDCORE_LOCAL_WORKER"] = "1"  # it shares the GPUs with the other workers
             variables[NOTES_VARIABLE] = str(logs.absolute() / f"{name}{NOTES_SUFFIX}")
+            if start.attempt > 1 and _identify_code(plan) != self._code:
+                leave_note("code_edited", file=variables[NOTES_VARIABLE])
             if name in self._slowdowns:
                 variables["FEDCORE_SLOW"] = str(self._slowdowns[name])
 

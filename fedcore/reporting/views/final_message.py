@@ -304,7 +304,7 @@ def _intervals(summary: RunSummary) -> list[str]:
 
 
 def _worker_warnings(logs: Path) -> list[str]:
-    """Warn of dropped metrics and untrained layers, and repeat the first warnings of tasks."""
+    """Warn of dropped metrics, untrained layers and edits, and repeat the warnings of tasks."""
     warnings = []
     dropped = find_notes(logs, "metric_dropped")
     if dropped:
@@ -321,6 +321,13 @@ def _worker_warnings(logs: Path) -> list[str]:
         warnings.append(
             f"{first_names(untrained, _FEW)} evaluated with untrained personal layers, so the "
             "test metrics are misleading"
+        )
+
+    restarted = [note.worker for note in find_notes(logs, "code_edited")]
+    if restarted:
+        warnings.append(
+            f"the code was edited during the run, and {first_names(restarted, _FEW)} restarted "
+            "with the new version, so the model mixes both; stop a run before you edit its code"
         )
 
     task_warnings = find_notes(logs, "task_warning")

@@ -542,6 +542,7 @@ class Loop:
             partial_work=can_stop_early,
             batch_size=self.rows_per_step(),
             known_faults=opacus.known_faults(),
+            personal=list(self.model.personal),
         )
 
     def count_samples(self) -> int | None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fedcore._util.process.log import log_event
+from fedcore._util.process.notes import leave_note
 from fedcore._util.text import count
 from fedcore.client.task_profile import ScriptNotes
 from fedcore.integrations.scripts.checks.fitted_buffers import ReplacedBuffers
@@ -117,11 +118,19 @@ class ScriptTask:
             context.log(f"warning: {warning}")
             self._warn([ModelWarning.KNOWN_FAULT])
         self._warn(self._description.snapshot.warnings)
+        # A worker that never trains would evaluate with random personal layers.
+        if context.evaluate_only and self._description.personal:
+            log_event("personal_untrained", at="warning", tensors=len(self._description.personal))
+            leave_note("personal_untrained")
 
     def _start_script(self) -> ScriptProcesses:
         self._files.weights.unlink(missing_ok=True)  # sharded processes write into the same file
-        job = replace(self._job, code=identify_script(self._folder, self._job.argv))
-        return ScriptProcesses(self._folder, job, self._context.sums)
+        code = identify_script(self._folder, self._job.argv)
+        if self._job.code not in {"", code}:
+            log_event("code_edited", at="warning")
+            leave_note("code_edited")
+        self._job = replace(self._job, code=code)
+        return ScriptProcesses(self._folder, self._job, self._context.sums)
 
     @property
     def claimed_epsilon(self) -> float:

@@ -1,0 +1,45 @@
+"""What a script's worker notes for the final message of ``fedcore run``."""
+
+import pytest
+
+from fedcore._util.process.notes import NOTES_VARIABLE
+from fedcore.integrations.scripts.worker_side.task import load_script
+from fedcore.runs.worker_notes import NOTES_SUFFIX, find_notes
+from fedcore.tasks import Context, Work
+from tests.reference.scripts.threads import script_threads
+
+pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
+
+_SCRIPT = """
+import torch, fedcore
+
+model = torch.nn.Sequential(torch.nn.Linear(1, 1), torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for epoch in fedcore.epochs(2, model, optimizer, samples=1, share={share!r}):
+    for batch in fedcore.batches([torch.ones(1, 1)] * 2):
+        model(batch).sum().backward()
+        optimizer.step()
+"""
+
+
+@pytest.fixture(autouse=True)
+def _notes(tmp_path, monkeypatch):
+    monkeypatch.setenv(NOTES_VARIABLE, str(tmp_path / f"worker-0{NOTES_SUFFIX}"))
+
+
+@pytest.mark.parametrize(("index", "share", "notes"), [(1, "0.*", 1), (1, None, 0), (0, "0.*", 0)])
+def test_an_evaluator_with_personal_layers(tmp_path, index, share, notes):
+    with script_threads(_SCRIPT.format(share=share), tmp_path):
+        load_script("train.py", tmp_path)(Context(index, 1, 0))
+    assert len(find_notes(tmp_path, "personal_untrained")) == notes
+
+
+@pytest.mark.parametrize(("edit", "notes"), [("", 0), ("RATE = 100", 1)])
+def test_a_script_that_is_started_again_after_an_edit(tmp_path, edit, notes):
+    text = _SCRIPT.format(share=None)
+    with script_threads(text, tmp_path):
+        task = load_script("train.py", tmp_path)(Context(0, 1, 0, planned_steps=4))
+        task.train(task.initial_weights(0), Work(1, 0, 1, steps=1))
+        (tmp_path / "train.py").write_text(text + edit)
+        task.fedcore_reload(1)
+    assert len(find_notes(tmp_path, "code_edited")) == notes
