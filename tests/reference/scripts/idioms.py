@@ -245,7 +245,11 @@ def draw_balanced(seed):
     scenario.spec |= {"workload.policy": "balanced", "workload.epochs": 3, "workers.replicas": 3}
     del scenario.spec["quorum.graceSeconds"]
     scenario.faults.slow = {(seed % 3, 1): 9.0}
-    return write(script.idioms | {"dtype": "float64"}), scenario
+    idioms = script.idioms | {"dtype": "float64"}
+    # Such a script stops within an epoch, which only tests/reference/local_round can follow.
+    if idioms["batches"] == "with a length":
+        idioms["batches"] = "loader"
+    return write(idioms), scenario
 
 
 def _draw_loop(seed, scheduler):
