@@ -50,7 +50,12 @@ def _has_registration(message, lines):
     line = _last(lines, "registered")
     # The token is a secret, and the totals come from the coordinator.
     unrecorded = {name: message.get(name) for name in ("token", "totals", "index")}
-    return line and Hello.model_validate(line | unrecorded).to_wire() == _without(message)
+    if line is None:
+        return False
+    recorded = Hello.model_validate(line | unrecorded).to_wire()
+    sent = _without(message)
+    has_same_tasks = set(recorded.pop("tasks")) == set(sent.pop("tasks"))  # in any order
+    return has_same_tasks and recorded == sent
 
 
 def _has_sum(message, lines):
