@@ -70,10 +70,10 @@ numpy: $(VENV)/.report ## Same without PyTorch: examples/numpy.yaml
 	$(BIN)/fedcore run examples/numpy.yaml
 
 demo: ## Watch the operator run a job on a throwaway cluster; needs kind, kubectl, Helm, and Docker or Podman (ON=podman)
-	@$(PYTHON) -m demo up $(if $(ON),--on $(ON))
+	@$(PYTHON) -m hack.demo up $(if $(ON),--on $(ON))
 
 demo-down: ## Remove the demo's cluster, images and files
-	@$(PYTHON) -m demo down
+	@$(PYTHON) -m hack.demo down
 
 test: $(VENV)/.dev bytecode ## Run the linter, the import rules and the fast lane (three to ten minutes)
 	@$(MAKE) $(TOGETHER) lint imports lane-fast
@@ -224,7 +224,7 @@ lock: $(BIN)/uv ## Update requirements.lock
 	$(BIN)/uv pip compile pyproject.toml $(TEMPLATES) tests/examples/requirements.txt --universal --all-extras --group dev --group images --group release --generate-hashes --no-header --no-emit-index-url --quiet --upgrade -o requirements.lock
 
 release: $(VENV)/.base ## Build packages, charts, the kubectl plugin and images into dist/ (docs/development/publishing.md); OPTIONS="--without images"
-	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python release/build.py $(OPTIONS)
+	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python hack/release/build.py $(OPTIONS)
 
 clean: ## Remove build outputs and caches
 	rm -rf build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
-from demo.clusters import Cluster, WebPage
-from demo.shell import CACHE, KUBECONFIG, STATE, DemoError, Shell
+from hack.demo.clusters import Cluster, WebPage
+from hack.demo.shell import CACHE, KUBECONFIG, STATE, DemoError, Shell
 from tests.cluster import images, packages
 from tests.cluster.availability import prepare_cluster
 from tests.cluster.build import target
@@ -79,7 +79,9 @@ class DemoTestCluster(Cluster):
             "kubectl set image --namespace monitoring deployment/prometheus "
             f"prometheus={images.PROMETHEUS.reference}"
         )
-        self.shell.run("kubectl apply -f demo/grafana.yaml --dry-run=server --warnings-as-errors")
+        self.shell.run(
+            "kubectl apply -f hack/demo/grafana.yaml --dry-run=server --warnings-as-errors"
+        )
         return WebPage("prometheus", 9090, "/api/v1/query?query=fedcore_current_round")
 
     @_as_demo_error()

@@ -12,8 +12,8 @@ import tempfile
 from datetime import datetime
 from pathlib import Path
 
-from demo.port_forward import forwarding
-from demo.shell import DemoError, Shell
+from hack.demo.port_forward import forwarding
+from hack.demo.shell import DemoError, Shell
 from support.ports import free_port
 from support.prometheus import serve
 from support.watched import target as scrape_target
@@ -72,7 +72,7 @@ def draw_local_run(folder, scratch):
     command = [
         Path(sys.executable).with_name("fedcore"),
         "run",
-        "demo/job.yaml",
+        "hack/demo/job.yaml",
         "--kill",
         "worker-1@20",
     ]

@@ -11,9 +11,9 @@ from operator import getitem
 import pytest
 import yaml
 
-from demo import __main__ as command
-from demo.clusters import KindCluster, is_older
-from demo.shell import KUBECONFIG, STATE, DemoError, Shell
+from hack.demo import __main__ as command
+from hack.demo.clusters import KindCluster, is_older
+from hack.demo.shell import KUBECONFIG, STATE, DemoError, Shell
 from tests.cluster.places import REPOSITORY
 from tests.docs.pages import pages
 
@@ -109,7 +109,7 @@ def test_a_failed_step_prints_the_pods_and_their_events(demo, monkeypatch):
 def test_the_readme_shows_the_job_of_the_demo():
     (readme,) = (page for page in pages() if page.path == "README.md")
     (job,) = (block.text for block in readme.blocks if block.language == "yaml")
-    assert yaml.safe_load(job) == yaml.safe_load((REPOSITORY / "demo/job.yaml").read_text())
+    assert yaml.safe_load(job) == yaml.safe_load((REPOSITORY / "hack/demo/job.yaml").read_text())
 
 
 def test_compares_versions_as_numbers():

@@ -12,9 +12,9 @@ from urllib.request import urlopen
 import psutil
 import pytest
 
-from demo.clusters import NAME
-from demo.port_forward import forwarding, is_answering
-from demo.shell import STATE
+from hack.demo.clusters import NAME
+from hack.demo.port_forward import forwarding, is_answering
+from hack.demo.shell import STATE
 from support.programs import leave_out
 from support.prometheus import Prometheus
 from support.waiting import eventually

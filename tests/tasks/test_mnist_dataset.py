@@ -10,7 +10,7 @@ import pytest
 from fedcore.tasks.errors import MnistDownloadError, MnistFilesError
 from fedcore.tasks.mnist import dataset
 from fedcore.tasks.mnist.dataset import SHIPPED_FILE, count_training_images, load_mnist
-from release.make_subset import choose_stratified, main
+from hack.release.make_subset import choose_stratified, main
 from support.limits import HANG_SECONDS
 
 NAMES = (

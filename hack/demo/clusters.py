@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from pathlib import Path
 
-from demo.shell import Shell
+from hack.demo.shell import Shell
 from images.build import BUILDERS, ROOT
 
 NAME = f"fedcore-demo-{hashlib.sha256(bytes(ROOT)).hexdigest()[:6]}"
@@ -63,7 +63,7 @@ class Cluster(ABC):
 
     @abstractmethod
     def start_viewer(self) -> WebPage:
-        """Start what shows the job's metrics, once demo/prometheus.yaml has been applied."""
+        """Start what shows the job's metrics, once hack/demo/prometheus.yaml has been applied."""
 
     @abstractmethod
     def delete(self) -> None:
@@ -107,7 +107,7 @@ class KindCluster(Cluster):
 
     def start_viewer(self) -> WebPage:
         """Start Grafana."""
-        self.shell.run("kubectl apply -f demo/grafana.yaml")
+        self.shell.run("kubectl apply -f hack/demo/grafana.yaml")
         job = "var-namespace=default&var-federatedjob=demo"
         return WebPage("grafana", 3000, f"/d/fedcore-run?{job}&var-window=30s&from=now-10m&to=now")
 

@@ -1,7 +1,7 @@
 """Build everything that a release consists of into dist/ (`make release`).
 docs/development/publishing.md tells how to publish it.
 
-    python release/build.py [--downloads URL] [--without PART ...] [-- OPTIONS OF images/build.py]
+    python hack/release/build.py [--downloads URL] [--without PART ...] [-- OPTIONS OF images/build.py]
 
 ======== ===================================================================================
 packages wheel and source distribution
@@ -26,7 +26,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 from images.build import IMAGES, version  # noqa: E402 - the path comes first

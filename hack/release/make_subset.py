@@ -1,6 +1,6 @@
 """Create ``fedcore/tasks/mnist/data/mnist-subset.npz`` from the full dataset.
 
-Usage: ``python -m release.make_subset FOLDER [OUTPUT]``
+Usage: ``python -m hack.release.make_subset FOLDER [OUTPUT]``
 
 FOLDER contains the four original files. Each class has the same proportion in the subset as in the
 full set, to within one image. The images are in random order; a fixed seed gives the same subset
@@ -29,7 +29,7 @@ _SEED = 20_240_101
 def main(arguments: list[str]) -> int:
     """Write the subset."""
     if len(arguments) not in {1, 2}:
-        print("usage: python -m release.make_subset FOLDER [OUTPUT]", file=sys.stderr)
+        print("usage: python -m hack.release.make_subset FOLDER [OUTPUT]", file=sys.stderr)
         return 2
     full = load_mnist("full", Path(arguments[0]))
     state = np.random.RandomState(_SEED)

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from demo.clusters import NAME, Cluster, WebPage
-from demo.port_forward import forwarding
-from demo.shell import KUBECONFIG, STATE, DemoError, Shell
+from hack.demo.clusters import NAME, Cluster, WebPage
+from hack.demo.port_forward import forwarding
+from hack.demo.shell import KUBECONFIG, STATE, DemoError, Shell
 from images.build import IMAGES, package_list_path
 
 _IMAGE_NAMES = ("operator", "coordinator", "worker-numpy")
@@ -64,7 +64,7 @@ def _install_and_train(cluster: Cluster) -> None:
         url = f"http://localhost:{port}{page.path}"
 
         _announce("5/6 Train with four workers, one of which is slow")
-        shell.run("kubectl apply -f demo/job.yaml")
+        shell.run("kubectl apply -f hack/demo/job.yaml")
         print(f"\nWatch the job at {url}\n")
         _watch_job(shell, until=_is_time_to_kill)
 
@@ -118,7 +118,7 @@ def _load_images(cluster: Cluster) -> None:
 
 def _set_up_monitoring(cluster: Cluster) -> WebPage:
     shell = cluster.shell
-    shell.run("kubectl apply -f demo/prometheus.yaml")
+    shell.run("kubectl apply -f hack/demo/prometheus.yaml")
     shell.run(
         "kubectl create configmap dashboards --namespace monitoring "
         "--from-file charts/fedcore/files/dashboards"

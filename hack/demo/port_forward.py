@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 
-from demo.shell import DemoError, Shell
+from hack.demo.shell import DemoError, Shell
 
 _CHECK_EVERY_SECONDS = 2
 _ANSWER_SECONDS = 5

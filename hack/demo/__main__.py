@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from demo.clusters import Cluster, KindCluster
-from demo.shell import STATE, DemoError
-from demo.steps import remove_demo, run_demo
+from hack.demo.clusters import Cluster, KindCluster
+from hack.demo.shell import STATE, DemoError
+from hack.demo.steps import remove_demo, run_demo
 from images.build import BUILDERS
 
 _ENGINES = ("docker", "podman")
@@ -22,7 +22,7 @@ _PROVIDER_FILE = STATE / "provider"
 
 def main() -> int:
     """Run or remove the demo, and return the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m demo", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m hack.demo", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("up").add_argument("--on", choices=(*_ENGINES, _TEST_CLUSTER))
     commands.add_parser("down")
