@@ -11,8 +11,8 @@ from rich.table import Table
 from fedcore._util.text import printable
 from fedcore.cli.error_output import fail
 from fedcore.privacy.accounting import compute_epsilon
-from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, read_ledger
+from fedcore.protocol.errors import AccountingError
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -36,9 +36,7 @@ from fedcore.aggregation.tensors.model_file import (
 from fedcore.aggregation.tensors.update import ModelBytes
 from fedcore.coordinator.reply_plan import ReplyPlanner
 from fedcore.coordinator.storage.checkpoints import open_reader, wait_all
-from fedcore.privacy.secure_aggregation.mean import MaskedMean
 from fedcore.protocol.events import PrecisionLost
-from fedcore.simulation.reply_bundle import read_bundle
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -52,6 +50,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.privacy.client_level.curator import Curator
+    from fedcore.privacy.secure_aggregation.mean import MaskedMean
     from fedcore.privacy.secure_aggregation.secure_sum import SecureSum
     from fedcore.spec import Spec
 
@@ -275,6 +274,8 @@ class Aggregator:
 
     def _prepare(self, update: _AcceptedUpdate) -> _AcceptedUpdate:
         if self.plan.has_bundles:
+            from fedcore.simulation.reply_bundle import read_bundle
+
             return replace(update, replies=list(read_bundle(update.file, self.plan.base)))
         self._clip(update)
         return replace(update, replies=[update.file])
@@ -458,6 +459,8 @@ class Aggregator:
     # -- secure aggregation ------------------------------------------------------------------------
 
     def _begin_masked_mean(self, base: BaseVersion, workspace: Workspace) -> MaskedMean:
+        from fedcore.privacy.secure_aggregation.mean import MaskedMean
+
         assert self._masking_encoding is not None
         assert self._stored is not None
         groups = self._groups(self._stored.version + 1)

@@ -1,4 +1,7 @@
-"""Assemble the engine of a job. This is the only place that knows which features exist."""
+"""Assemble the engine of a job. This is the only place that knows which features exist.
+
+Privacy and simulation are imported only for a job that asks for them.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,7 @@ from fedcore.engine.features.script_warnings import ScriptWarnings
 from fedcore.engine.features.strategy import StrategyRounds
 from fedcore.engine.round_protocol import PlainRounds
 from fedcore.engine.state import SharedState
-from fedcore.privacy.client_level.rounds import ClientPrivateRounds
-from fedcore.privacy.rounds import PrivacyClaims, PrivateRounds
-from fedcore.privacy.secure_aggregation.rounds import SecureRounds
 from fedcore.protocol.conflicts import BALANCED, find_conflict
-from fedcore.simulation.baselines.rounds import BaselineComparison
-from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
 from fedcore.spec.compatibility import options_of
 from fedcore.sums.feature import SumsAcrossSites
 
@@ -90,8 +88,12 @@ def build_engine(
     state = SharedState(spec, run_id, now)
     protocol: RoundProtocol
     if spec.masking is not None:
+        from fedcore.privacy.secure_aggregation.rounds import SecureRounds
+
         protocol = SecureRounds(state, held, rollbacks)
     elif curator is not None:
+        from fedcore.privacy.client_level.rounds import ClientPrivateRounds
+
         protocol = ClientPrivateRounds(state, curator)
     else:
         protocol = PlainRounds(state)
@@ -99,6 +101,8 @@ def build_engine(
     features.append(SumsAcrossSites(state, start_totals))
     # Client-level privacy publishes nothing about a single client.
     if spec.task.script is not None and curator is None:
+        from fedcore.privacy.rounds import PrivacyClaims
+
         features.append(ScriptWarnings(state))
         features.append(PrivacyClaims(state, claims or {}))
 
@@ -127,9 +131,13 @@ def _select_features(
     elif _could_be_balanced(spec):
         features.append(BalancingAdvice(state))
     if spec.evaluation.baselines:
+        from fedcore.simulation.baselines.rounds import BaselineComparison
+
         features.append(BaselineComparison(state))
     features += _client_features(state, curator)
     if spec.privacy_plan is not None:
+        from fedcore.privacy.rounds import PrivateRounds
+
         features.append(PrivateRounds(state, protocol))
     return features
 
@@ -148,6 +156,8 @@ def _could_be_balanced(spec: Spec) -> bool:
 def _client_features(state: SharedState, curator: Curator | None) -> list[Feature]:
     """Return the features that depend on whether the clients are real or simulated."""
     if state.spec.simulation is not None:
+        from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
+
         return [
             SimulatedRounds(state) if curator is None else SecretlySampledRounds(state, curator)
         ]

@@ -24,9 +24,8 @@ from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor
 from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, check_file
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.spool import SpoolFile, Upload
-from fedcore.privacy.client_level.curator import Curator
-from fedcore.privacy.errors import AccountingError
 from fedcore.protocol.auth.tokens import read_key
+from fedcore.protocol.errors import AccountingError
 from fedcore.runs.trackers import TrackerError, Trackers, find_trackers
 
 if TYPE_CHECKING:
@@ -34,6 +33,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.coordinator.server.tls import ServerCertificate
+    from fedcore.privacy.client_level.curator import Curator
     from fedcore.spec import FederatedJob
 
 _INITIAL_FIELD = "spec.task.initialWeights"
@@ -163,6 +163,8 @@ def open_curator(job: FederatedJob, ledger: Path, run_id: str, version: int) -> 
     """Read the ledger and calibrate the noise; None for a job without client-level privacy."""
     if job.spec.client_privacy is None:
         return None
+    from fedcore.privacy.client_level.curator import Curator
+
     try:
         return Curator(job.spec, ledger, job.name, run_id, version)
     except AccountingError as error:

@@ -21,7 +21,6 @@ from fedcore.aggregation.tensors.model_file import (
 from fedcore.aggregation.tensors.request import REQUEST, RequestFile
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.storage.checkpoints import open_reader
-from fedcore.privacy.secure_aggregation.encoding import SecureCodec
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -212,6 +211,8 @@ class ReplyPlanner:
 
 def _codec_of_job(spec: Spec) -> Codec:
     if spec.encoding is not None:
+        from fedcore.privacy.secure_aggregation.encoding import SecureCodec
+
         return SecureCodec(spec.encoding)
     if spec.simulation is not None:
         return PartialSumCodec()

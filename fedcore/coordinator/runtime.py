@@ -27,8 +27,7 @@ from fedcore.coordinator.time_left import run_seconds_left
 from fedcore.coordinator.transfer_watch import TransferWatch
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.outlook import round_outlook
-from fedcore.privacy.errors import AccountingError
-from fedcore.privacy.secure_aggregation.errors import UnmaskingError
+from fedcore.protocol.errors import AccountingError
 from fedcore.protocol.events import (
     Event,
     RoundClosed,
@@ -407,7 +406,7 @@ class Runtime:
             pass  # the process exits, and its successor repeats the round
         except (OSError, AccountingError) as error:
             self._write_failed(error)
-        except (InvalidResultError, UnmaskingError) as error:
+        except InvalidResultError as error:
             self.handle(msg.CommitFailed(str(error), EndReason.NON_RETRYABLE_EXIT))
         except StrategyFailedError as error:
             self.handle(

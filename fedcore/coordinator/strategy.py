@@ -22,15 +22,13 @@ from fedcore._util.process.frames import receive_frame, send_frame
 from fedcore._util.text import first_names
 from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import WeightsFormatError
-from fedcore.aggregation.tensors.model_file import CheckedLayout, read_exactly
+from fedcore.aggregation.tensors.model_file import CheckedLayout, ClientReply, read_exactly
 from fedcore.aggregation.tensors.request import RequestFile
 from fedcore.aggregation.tensors.validation import PIECE_BYTES
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.coordinator.aggregator import Aggregator, CheckpointResult
 from fedcore.coordinator.errors import StrategyFailedError
-from fedcore.privacy.secure_aggregation.encoding import UploadFormat, exact_digits
 from fedcore.protocol.strategy import FILE_NAME, NOTES, ORDER, RoundNotes, StepOrder
-from fedcore.simulation.reply_bundle import ClientReply
 from fedcore.sums.feature import TOTALS
 
 if TYPE_CHECKING:
@@ -347,6 +345,8 @@ class StrategyAggregator(Aggregator):
         """
         if self._masking_encoding is None:
             return
+        from fedcore.privacy.secure_aggregation.encoding import UploadFormat, exact_digits
+
         sections = UploadFormat(request.reply_layout, self._masking_encoding).sections
         # Find the summed tensors that would be rounded: those whose section has a scale.
         rounded_names = []

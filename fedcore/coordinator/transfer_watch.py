@@ -6,7 +6,6 @@ import math
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from fedcore.privacy.secure_aggregation.encoding import scaled_word_bits
 from fedcore.protocol.conflicts import COMPRESSION, find_conflict
 from fedcore.protocol.reasons import Uncompressed
 from fedcore.spec.compatibility import options_of
@@ -81,6 +80,8 @@ class TransferWatch:
         """The workers of this round whose masked updates compression may have rounded to zero."""
         if self._encoding is None or self._encoding.compressed_terms is None:
             return []
+        from fedcore.privacy.secure_aggregation.encoding import scaled_word_bits
+
         _, term_bits = scaled_word_bits(self._encoding.compressed_terms)
         # A site with k times the samples has k times the weight, and takes k times the steps.
         max_ratio = math.sqrt(2 ** (term_bits - _UNUSED_BITS))

@@ -5,7 +5,7 @@
 - `console`: the web pages on which a site's data steward decides
 - `invitation`: how organizer and site exchange their keys
 - `offers`, `offering`: how a site learns of its jobs
-- `standing`, `needed_sites`: where a site stands on a job, and whether the job needs it
+- `standing`: where a site stands on a job
 - `warm_start`: the quick start of the built-in analyses
 - `site_endpoint`: how hub, gateway and coordinator read and authenticate a site's calls
 - `coordinator_api`: the calls that a job's coordinator answers for sites

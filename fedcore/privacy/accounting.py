@@ -21,7 +21,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from fedcore._util.extras import install_hint
 from fedcore._util.text import count
-from fedcore.privacy.errors import AccountingError
+from fedcore.protocol.errors import AccountingError
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.process.log import log_event
 from fedcore._util.process.notes import leave_note
 from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_epsilon
-from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.privacy.metrics import ROC_AUC, noisy_metrics
 from fedcore.privacy.noise import GaussianMechanism
+from fedcore.protocol.errors import AccountingError
 from fedcore.tasks.batches import scale_steps
 from fedcore.tasks.private_steps import PrivateSteps
 

@@ -19,7 +19,7 @@ from fedcore._util.files.checksums import dump_checked, load_checked
 from fedcore._util.files.lock import lock_file
 from fedcore._util.files.sync import sync_directory, sync_file
 from fedcore.privacy.accounting import GaussianSteps
-from fedcore.privacy.errors import AccountingError
+from fedcore.protocol.errors import AccountingError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

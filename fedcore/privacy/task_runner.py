@@ -16,8 +16,8 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import CREATING_TASK
 from fedcore.client.task_runner import TaskRunner, base_id, ordered_epochs
 from fedcore.privacy.budget import BudgetOptions, open_budget, public_count
-from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.metrics import ROC_AUC, as_evaluation
+from fedcore.protocol.errors import AccountingError
 from fedcore.protocol.messages import BUDGET_SPENT, UpdateReport
 from fedcore.tasks.errors import NotPrivateError
 

@@ -1,6 +1,7 @@
-"""Exceptions of the wire protocol.
+"""Exceptions that both a coordinator and a worker have to handle.
 
 Exception
+├── AccountingError      the ledger is unusable, no noise fits, or the accountant is not installed
 ├── RpcFaultError        an XML-RPC call is refused
 └── ValueError
     └── InvalidXmlError  the bytes are not an XML-RPC document that the protocol allows
@@ -9,6 +10,13 @@ Exception
 from __future__ import annotations
 
 from fedcore.protocol.messages import FaultCode
+
+
+class AccountingError(Exception):
+    """A privacy budget cannot be enforced, so no training is allowed.
+
+    The message says what to do, and contains no data.
+    """
 
 
 class RpcFaultError(Exception):

@@ -7,7 +7,6 @@ each a safetensors file of its own, and ``index`` describes them in JSON.
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
@@ -15,7 +14,7 @@ import numpy as np
 from pydantic import Field, TypeAdapter
 
 from fedcore.aggregation.tensors.errors import UpdateRefusedError
-from fedcore.aggregation.tensors.model_file import UpdateFile
+from fedcore.aggregation.tensors.model_file import ClientReply, UpdateFile
 from fedcore.aggregation.tensors.validation import Rejected, check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.protocol.messages import MAX_SAMPLES
@@ -32,14 +31,6 @@ class _Entry(NamedTuple):
     samples: int
     metrics: dict[str, float]
     size_bytes: Annotated[int, Field(ge=1)]
-
-
-@dataclass(frozen=True)
-class ClientReply(UpdateFile):
-    """The update of a simulated client, with the samples and training metrics of its report."""
-
-    reported_samples: int
-    metrics: dict[str, float]
 
 
 class ReplyBundle:

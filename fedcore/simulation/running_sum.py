@@ -12,13 +12,14 @@ from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.model_file import (
     BaseVersion,
     CheckedLayout,
+    ClientReply,
     memory_reader,
 )
 from fedcore.aggregation.tensors.update import ModelBytes
 from fedcore.aggregation.tensors.validation import Rejected, check_file
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
-from fedcore.simulation.reply_bundle import ClientReply, ReplyBundle
+from fedcore.simulation.reply_bundle import ReplyBundle
 
 if TYPE_CHECKING:
     from fedcore.aggregation.tensors.weights_file import WeightsFile

@@ -23,8 +23,6 @@ from fedcore.engine.feature import Feature
 from fedcore.engine.slots import suspended_slots
 from fedcore.engine.state import EndRequest, Stage
 from fedcore.engine.welcome import make_welcome
-from fedcore.privacy.secure_aggregation.metrics import TOTAL, context_of_total
-from fedcore.privacy.secure_aggregation.secure_sum import SecureSum
 from fedcore.protocol.events import SumMade
 from fedcore.protocol.messages import SumStep
 from fedcore.protocol.reasons import EndReason
@@ -44,6 +42,7 @@ if TYPE_CHECKING:
 
     from fedcore.engine.membership import Worker
     from fedcore.engine.state import SharedState
+    from fedcore.privacy.secure_aggregation.secure_sum import SecureSum
     from fedcore.protocol.messages import Hello, SumAnswer, Welcome
     from fedcore.protocol.sums import TotalRequest
 
@@ -271,6 +270,9 @@ class SumsAcrossSites(Feature):
         return TotalReply(attempt=attempt.number, wants_contribution=not has_contributed)
 
     def _begin_masked_sum(self, name: str) -> SecureSum:
+        from fedcore.privacy.secure_aggregation.metrics import TOTAL, context_of_total
+        from fedcore.privacy.secure_aggregation.secure_sum import SecureSum
+
         spec = self.state.spec
         welcome = make_welcome(spec, self.state.run_id)
         context = context_of_total(welcome.run_id, welcome.signed_terms)
@@ -289,6 +291,8 @@ class SumsAcrossSites(Feature):
         return masked
 
     def _take_masked_values(self, masked: SecureSum, index: int, answer: SumAnswer) -> None:
+        from fedcore.privacy.secure_aggregation.metrics import TOTAL
+
         masked.take(index, answer)
         if masked.unable:
             self._attempt = _Attempt(self._attempt.number + 1, self._attempt.sessions)

@@ -1,4 +1,8 @@
-"""Assemble the parts of a worker for the job that it has joined, or refuse the job."""
+"""Assemble the parts of a worker for the job that it has joined, or refuse the job.
+
+Privacy and simulation are imported only for a job that asks for them. By then, the job's folder is
+first on the path, so they must need no library that a worker has not imported already.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +14,8 @@ from fedcore.client.lifecycle import Client, UploadSettings
 from fedcore.client.other_runs import switch_to_run
 from fedcore.client.protection import Protection
 from fedcore.client.state_dir import open_state_dir, seed_file, seed_secret
-from fedcore.privacy.secure_aggregation.client import SecureAggregationClient, demand_masks
-from fedcore.privacy.task_runner import runner_class
+from fedcore.client.task_runner import TaskRunner
 from fedcore.protocol import conflicts
-from fedcore.simulation.baselines.trainer import BaselineTrainer
-from fedcore.simulation.runner import SimulatedClients
 from fedcore.tasks.project_lookup import is_script
 from fedcore.worker.contract import keep_contract
 from fedcore.worker.saved_work.store import SavedWork, WorkOnDisk
@@ -29,7 +30,8 @@ if TYPE_CHECKING:
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.capabilities import Option
     from fedcore.protocol.messages import Order, UpdateReport, Welcome
-    from fedcore.simulation.baselines.trainer import ComparisonWriter
+    from fedcore.simulation.baselines.trainer import BaselineTrainer, ComparisonWriter
+    from fedcore.simulation.runner import SimulatedClients
     from fedcore.tasks.context import Context
     from fedcore.tasks.task import Task
     from fedcore.worker.gate import Gate
@@ -99,6 +101,8 @@ def check_welcome(welcome: Welcome, options: WorkerOptions) -> None:
     """Raise `WorkerExitError` if this worker cannot take part in a job with these terms."""
     # If its policy requires masks, the worker refuses a job that does not mask the updates.
     if options.secure_aggregation:
+        from fedcore.privacy.secure_aggregation.client import demand_masks
+
         demand_masks(welcome)
     # Masks are added to encoded updates, so neither works without the other.
     if (welcome.masking is None) != (welcome.encoding is None):
@@ -144,13 +148,19 @@ def assemble(
     if welcome.masking is None:
         protection = Protection()
     else:
+        from fedcore.privacy.secure_aggregation.client import SecureAggregationClient
+
         protection = SecureAggregationClient(options, welcome, state_dir)
     gate.open(protection)
     if protection.codec is not None:
         upload = replace(upload, codec=protection.codec)
 
     # 3. Only now may the user's code create the task, and load the data.
-    create_runner = runner_class(welcome)
+    create_runner = TaskRunner
+    if welcome.privacy is not None:
+        from fedcore.privacy.task_runner import PrivateTaskRunner
+
+        create_runner = PrivateTaskRunner
     round_sample_count = gate.rounded
     task_sums = sums.open(protection, gate.find_sum_threshold(options))
     runner = create_runner(
@@ -173,6 +183,8 @@ def assemble(
 
     baselines = None
     if welcome.baselines:
+        from fedcore.simulation.baselines.trainer import BaselineTrainer
+
         baselines = BaselineTrainer(
             create_task, welcome, options, evaluate, state_dir, write_comparison
         )
@@ -195,6 +207,9 @@ def _assemble_simulation(
     options: WorkerOptions,
     upload: UploadSettings,
 ) -> WorkerAssembly:
+    from fedcore.simulation.baselines.trainer import BaselineTrainer
+    from fedcore.simulation.runner import SimulatedClients
+
     assert welcome.client_sums is not None
     clients = SimulatedClients(create_task, welcome, options, upload, welcome.client_sums)
     baselines = None

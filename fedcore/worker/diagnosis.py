@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.sync import NO_SPACE
 from fedcore.client.exit_status import ExitReason, PublicCause
-from fedcore.privacy.errors import AccountingError
+from fedcore.protocol.errors import AccountingError
 from fedcore.tasks.errors import EntrypointError, is_out_of_device_memory
 
 if TYPE_CHECKING:

@@ -1,7 +1,8 @@
 """Build everything that a release consists of into dist/ (`make release`).
 docs/development/publishing.md tells how to publish it.
 
-    python hack/release/build.py [--downloads URL] [--without PART ...] [-- OPTIONS OF images/build.py]
+    python hack/release/build.py [--downloads URL] [--without PART ...]
+                                 [-- OPTIONS OF images/build.py]
 
 ======== ===================================================================================
 packages wheel and source distribution

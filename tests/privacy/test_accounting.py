@@ -9,7 +9,7 @@ from dp_accounting.pld.privacy_loss_distribution import from_gaussian_mechanism
 
 from fedcore.privacy import accounting
 from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_epsilon
-from fedcore.privacy.errors import AccountingError
+from fedcore.protocol.errors import AccountingError
 from support.privacy_audit import AUDITS, measure_audit, opacus_epsilon
 
 pytestmark = pytest.mark.torch

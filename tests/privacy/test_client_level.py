@@ -29,9 +29,9 @@ from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.client_level import curator as module
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
 from fedcore.privacy.client_level.curator import Curator
-from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise
+from fedcore.protocol.errors import AccountingError
 from fedcore.protocol.messages import PROTOCOL, Hello, UpdateReport
 from fedcore.spec import Spec
 from fedcore.worker.trial import try_task

@@ -5,8 +5,8 @@ from datetime import UTC, datetime
 import pytest
 
 from fedcore._util.files.checksums import dump_checked
-from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger, read_ledger
+from fedcore.protocol.errors import AccountingError
 
 CHARGE = Charge(
     sampling_rate=0.1,

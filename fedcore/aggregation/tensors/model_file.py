@@ -180,6 +180,14 @@ class UpdateFile(StoredFile):
 
 
 @dataclass(frozen=True)
+class ClientReply(UpdateFile):
+    """The update of a simulated client, with the samples and training metrics of its report."""
+
+    reported_samples: int
+    metrics: dict[str, float]
+
+
+@dataclass(frozen=True)
 class PartialSumFile(UpdateFile):
     """The exact sum of several updates, see `fedcore.aggregation.partial_sum`.
 

@@ -10,8 +10,6 @@ from fedcore.coordinator.metrics import catalogue as m
 from fedcore.coordinator.metrics.counters import WorkerHistory
 from fedcore.coordinator.time_left import run_seconds_left
 from fedcore.engine.outlook import round_outlook, worker_progress
-from fedcore.privacy.client_level.rounds import ClientPrivateRounds
-from fedcore.privacy.rounds import PrivateRounds
 from fedcore.spec.main_metric import leading_metric
 
 if TYPE_CHECKING:
@@ -124,6 +122,9 @@ def job_series(engine: Engine, history: MetricsState, *, resumes: int) -> Iterat
 def _privacy(engine: Engine) -> Iterator[Series]:
     if engine.spec.privacy is None:
         return
+    from fedcore.privacy.client_level.rounds import ClientPrivateRounds
+    from fedcore.privacy.rounds import PrivateRounds
+
     private = engine.feature(PrivateRounds) or engine.feature(ClientPrivateRounds)
     if private is not None:
         yield m.EPSILON_SPENT, (), private.epsilon or 0.0

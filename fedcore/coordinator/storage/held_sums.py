@@ -16,12 +16,13 @@ import xxhash
 
 from fedcore._util.files.checksums import checksum_file, dump_checked, load_checked
 from fedcore._util.files.sync import sync_file, write_atomically
-from fedcore.privacy.secure_aggregation.exchange import HeldSum
 from fedcore.protocol.cohort import SUM_FORMAT
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from pathlib import Path
+
+    from fedcore.privacy.secure_aggregation.exchange import HeldSum
 
 
 class HeldSums:
@@ -78,6 +79,8 @@ class HeldSums:
             raise ValueError(
                 f"the masked sum is damaged: {self.words} does not match {self._state}"
             )
+        from fedcore.privacy.secure_aggregation.exchange import HeldSum
+
         try:
             return HeldSum.model_validate_json(json.dumps(fields))
         except ValueError:

@@ -15,7 +15,6 @@ from fedcore.coordinator.aggregator import MAX_WAITING_UPDATES, SUM_MEMORY_BYTES
 from fedcore.coordinator.reply_plan import UNCOMPRESSED, ReplyFormat
 from fedcore.coordinator.server.limits import Limits
 from fedcore.coordinator.storage.spool import MEMORY_BYTES
-from fedcore.privacy.secure_aggregation.encoding import UploadFormat
 from fedcore.protocol.messages import MAX_MODEL_BYTES
 
 if TYPE_CHECKING:
@@ -118,6 +117,8 @@ def estimate_disk(spec: Spec, layout: Layout) -> DiskNeeds:
     # 2. Uploads: those that are being added, and those that arrive meanwhile.
     upload_bytes = layout.file_bytes
     if spec.encoding is not None:
+        from fedcore.privacy.secure_aggregation.encoding import UploadFormat
+
         upload_bytes = UploadFormat(layout, spec.encoding).size_bytes
     uploads = workers
     if not spec.aggregation.rule.keeps_updates:
@@ -138,6 +139,8 @@ def _count_checkpoints(spec: Spec) -> int:
 def _sum_bytes(spec: Spec, layout: Layout) -> int:
     """Return the disk space for the sums of a round."""
     if spec.encoding is not None:
+        from fedcore.privacy.secure_aggregation.encoding import UploadFormat
+
         upload = UploadFormat(layout, spec.encoding)
         words = sum(section.tensor.values * section.digits for section in upload.sections)
         groups = len(spec.groups(1))

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.files.guarded_path import GuardedPath
 from fedcore.privacy.accounting import compute_epsilon
-from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import read_ledger
+from fedcore.protocol.errors import AccountingError
 
 if TYPE_CHECKING:
     from pathlib import Path

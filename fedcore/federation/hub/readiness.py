@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Self
 
-from fedcore.federation.needed_sites import find_shortage
 from fedcore.federation.standing import OUT, Standing, find_standing
+from fedcore.spec.needed_sites import find_shortage
 
 if TYPE_CHECKING:
     from collections.abc import Collection

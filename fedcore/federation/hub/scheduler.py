@@ -26,7 +26,6 @@ from fedcore.federation.hub.directory import HubDirectory, HubSite, ServerState
 from fedcore.federation.hub.jobs import HubJobStatus, list_jobs
 from fedcore.federation.hub.readiness import Readiness
 from fedcore.federation.hub.studies import list_studies
-from fedcore.federation.needed_sites import OTHER_SITES_SECONDS, describe_refusals
 from fedcore.federation.offering import LongPolls, OfferQuota, make_offer, make_study_request
 from fedcore.federation.offers import DELIVERING, MAX_JOBS, Offer
 from fedcore.federation.standing import SiteAnswer, Standing
@@ -42,6 +41,7 @@ from fedcore.runs.event_reader import count_continuations, find_undelivered, rea
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.locks import RunDirectoryLockedError
 from fedcore.runs.summary import End
+from fedcore.spec.needed_sites import OTHER_SITES_SECONDS, describe_refusals
 from fedcore.supervision.fault_injection import COORDINATOR
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.restart_backoff import Cause, GaveUp, Record, RestartPolicy, after_end

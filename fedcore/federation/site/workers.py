@@ -192,8 +192,8 @@ class JobWorkers:
         job = self._planned.job
         if job.offer.privacy is None:
             return 0
-        from fedcore.privacy.errors import AccountingError
         from fedcore.privacy.ledger import read_ledger  # slow to import, and few jobs are private
+        from fedcore.protocol.errors import AccountingError
 
         try:
             charges = read_ledger(self._locate_ledger())

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 from pydantic import ValidationError
 
 from fedcore._util.text import count, validation_message
-from fedcore.federation.needed_sites import OTHER_SITES_SECONDS
 from fedcore.federation.offers import StudyRequest
 from fedcore.federation.site.inspection import inspect_offer
 from fedcore.federation.standing import OUT, Standing
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.preparation import find_study_objections
+from fedcore.spec.needed_sites import OTHER_SITES_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.sync import write_atomically
-from fedcore.federation.needed_sites import OTHER_SITES_SECONDS
 from fedcore.federation.site.agent.job_verdict import REFUSALS_PER_PAUSE
 from fedcore.federation.site.records import checksum
 from fedcore.jobs.errors import JobError
@@ -24,6 +23,7 @@ from fedcore.reporting.write_report import read_summary
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import dump_yaml
+from fedcore.spec.needed_sites import OTHER_SITES_SECONDS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence

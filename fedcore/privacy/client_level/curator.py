@@ -19,9 +19,9 @@ from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.aggregation.tensors.update import CHUNK_VALUES, is_trained
 from fedcore.privacy.accounting import GaussianSteps, calibrate_noise, compute_epsilon
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
-from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.privacy.noise import add_noise, secure_bytes
+from fedcore.protocol.errors import AccountingError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -3,12 +3,15 @@
 ValueError
 ├── ProtocolViolationError  the coordinator made a request that could reveal an individual update
 ├── InvalidSharesError      a member cannot use the encrypted shares of some others
-└── UnmaskingError          a sum cannot be unmasked with the available shares
+└── InvalidResultError
+    └── UnmaskingError      a sum cannot be unmasked with the available shares
 """
 
 from __future__ import annotations
 
 from enum import StrEnum
+
+from fedcore.aggregation.tensors.errors import InvalidResultError
 
 
 class Violation(StrEnum):
@@ -66,5 +69,5 @@ class InvalidSharesError(ValueError):
         self.senders = senders
 
 
-class UnmaskingError(ValueError):
+class UnmaskingError(InvalidResultError):
     """There are too few shares, or one of them is wrong."""

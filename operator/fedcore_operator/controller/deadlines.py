@@ -11,8 +11,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from fedcore._util.text import count, first_names
-from fedcore.federation.needed_sites import OTHER_SITES_SECONDS, describe_refusals, find_shortage
 from fedcore.protocol.reasons import EndReason
+from fedcore.spec.needed_sites import OTHER_SITES_SECONDS, describe_refusals, find_shortage
 from fedcore.spec.status import MESSAGE_CHARS, Deadline, Ending
 from fedcore.supervision.restart_backoff import NON_RETRYABLE_EXIT_CODE
 from fedcore_operator.api.conditions import ConditionType, Reason, condition, is_queued, reason_of

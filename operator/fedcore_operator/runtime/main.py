@@ -38,7 +38,6 @@ from fedcore_operator.metrics.exposition import StateCollector, metrics_handler
 from fedcore_operator.resources.network_policy import name_server_peers
 from fedcore_operator.runtime.cache import JobCache, JobKey
 from fedcore_operator.runtime.executor import Executor
-from fedcore_operator.runtime.gateway import run_hub
 from fedcore_operator.runtime.health import Health
 from fedcore_operator.runtime.installation_check import CheckResult, check_installation
 from fedcore_operator.runtime.kueue import watch_workloads
@@ -70,6 +69,8 @@ def main(arguments: list[str]) -> int:
     0: stopped, or nothing is missing; 1: failed; 2: usage; 4: something is missing in the cluster.
     """
     if arguments == ["hub"]:
+        from fedcore_operator.runtime.gateway import run_hub
+
         return run_hub()
     if arguments not in (["run"], ["check"]):
         print("usage: python -m fedcore_operator run | check | hub", file=sys.stderr)

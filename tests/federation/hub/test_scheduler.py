@@ -13,7 +13,6 @@ from fedcore.federation.hub.scheduler import (
     CoordinatorProcess,
     HubRunner,
 )
-from fedcore.federation.needed_sites import OTHER_SITES_SECONDS
 from fedcore.federation.offers import SiteReport
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.hub.backend import HubJobHandle
@@ -21,6 +20,7 @@ from fedcore.jobs.study.calls import _wait
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.summary import End, end_event
+from fedcore.spec.needed_sites import OTHER_SITES_SECONDS
 from fedcore.supervision.restart_backoff import STABLE_SECONDS, Record
 from fedcore.supervision.supervisor import Exited
 from support.local_federation import write_project

@@ -12,8 +12,8 @@ from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.options import WorkerOptions
 from fedcore.federation.site.causes import CauseKind
 from fedcore.federation.site.gate.audit import read_audit, write_audit
-from fedcore.privacy.errors import AccountingError
 from fedcore.privacy.ledger import Charge, open_ledger
+from fedcore.protocol.errors import AccountingError
 from fedcore.protocol.messages import PrivacyPlan
 from fedcore.shipping.archive import pack_files
 from fedcore.supervision.supervisor import Exited
