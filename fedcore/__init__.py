@@ -6,18 +6,13 @@ Everything else is private, and may change without notice.
 
 - `fedcore.tasks`: write a task: a worker's data, and how it trains and evaluates a model
 - `fedcore.tasks.mnist`: the demo tasks and their data
-- `fedcore.analyses`: read a site's table
 - `fedcore.strategy`: write a strategy: the server's side of an algorithm
 - `fedcore.metrics`: metrics that equal those of the pooled data
-- `fedcore.analyses.boosting`: gradient-boosted trees
-- `fedcore.analyses.network`: a neural network on tables
-- `fedcore.analyses.prediction`: apply a finished model to a table
 
-- `run`: trains a model on this computer, at a hub or on a cluster, from a notebook or a script
+- `run`: trains a model on this computer or on a cluster, from a notebook or a script
 - `Run`: one such job: its state, its rounds and its weights, and how to stop and resume it
-- `list_runs`: lists the jobs on this computer, at a hub or on a cluster
+- `list_runs`: lists the jobs on this computer or on a cluster
 - `sweep`: runs a job with several settings and seeds, and returns a table
-- `Study`: analyzes the tables of several sites as one, from a notebook
 - `RunError`: raised if a run cannot start, or fails
 - `epochs`: lets the loop of a training script take part in a job
 - `batches`: lets a round end within an epoch of that loop
@@ -37,7 +32,6 @@ from fedcore.version import build_version as _build_version
 __all__ = [
     "Run",
     "RunError",
-    "Study",
     "Synced",
     "__version__",
     "batches",
@@ -62,7 +56,6 @@ if TYPE_CHECKING:
     from fedcore.jobs.python_api.errors import RunError
     from fedcore.jobs.python_api.runs import Run, list_runs, run
     from fedcore.jobs.python_api.sweep import sweep
-    from fedcore.jobs.study.session import Study
     from fedcore.sums.calls import sum_across_sites
     from fedcore.sums.estimators import fit_across_sites
 
@@ -73,7 +66,6 @@ else:
     _NAMES_BY_MODULE = {
         "fedcore.jobs.python_api.runs": ("Run", "RunError", "list_runs", "run"),
         "fedcore.jobs.python_api.sweep": ("sweep",),
-        "fedcore.jobs.study.session": ("Study",),
         "fedcore.sums.calls": ("sum_across_sites",),
         "fedcore.sums.estimators": ("fit_across_sites",),
         f"{_SCRIPTS}.script_side.batches": ("batches",),

@@ -14,17 +14,29 @@ _cached_version: str | None = None
 
 
 def build_version() -> str:
-    """Return the version of this build, such as ``0.1.0+h3f9c2a71d4``.
+    """Return the version of this build, such as ``0.1.0+h3f9c2a71d4.s81b0c2d4e1``.
 
-    The local part (PEP 440) is a checksum of the source files. So it is the same for a checkout, a
-    copy without Git, and the wheel, source distribution and image that are built from it, and it
-    changes with every edit. It is computed at the first call.
+    The local part (PEP 440) has a checksum of the core's source files, and one of those of the
+    studies if they are installed. So it is the same for a checkout, a copy without Git, and the
+    wheels and images that are built from it, and it changes with every edit. It is computed at the
+    first call.
     """
     global _cached_version  # noqa: PLW0603 - importing functools would slow down `import fedcore`
     if _cached_version is None:
-        # With a letter in front, because installers strip leading zeros from a part of only digits.
-        _cached_version = f"{RELEASE}+h{_hash_build()}"
+        from fedcore._util.installation import locate_extension
+
+        installed = locate_extension()
+        _cached_version = compute_version(None if installed is None else installed.folder)
     return _cached_version
+
+
+def compute_version(extension: os.PathLike[str] | None = None) -> str:
+    """Return the version of the core, or with the extension whose package is in this folder."""
+    # With letters in front, because installers strip leading zeros from a part of only digits.
+    version = f"{RELEASE}+h{_hash_build()}"
+    if extension is not None:
+        version += f".s{_hash_sources(extension)}"
+    return version
 
 
 def _hash_build() -> str:
@@ -64,11 +76,11 @@ def _is_source_file(name: str) -> bool:
 
 
 def distribution_version() -> str:
-    """Return the version of a wheel or source distribution.
+    """Return the version of a wheel or source distribution, which both packages share.
 
     With ``FEDCORE_RELEASE=1`` it has no local part, which PyPI would refuse.
     """
-    return RELEASE if os.environ.get("FEDCORE_RELEASE") == "1" else build_version()
+    return RELEASE if os.environ.get("FEDCORE_RELEASE") == "1" else compute_version()
 
 
 def __getattr__(name: str) -> str:

@@ -90,7 +90,8 @@ def labels(image: Image, tag: str) -> dict[str, str]:
         "version": tag,
         "licenses": project["license"],
     }
-    values["revision"] = _VERSIONS["build_version"]()
+    studies = ROOT / "studies/fedcore_studies"
+    values["revision"] = _VERSIONS["compute_version"](studies if studies.exists() else None)
     return {f"org.opencontainers.image.{name}": value for name, value in values.items()}
 
 

@@ -47,9 +47,12 @@ def dependencies(extras: list[str], from_base: list[str]) -> None:
 
 
 def package() -> None:
-    """Build and install the package, and list all packages."""
+    """Build and install the core and its studies, and list all packages."""
     with tempfile.TemporaryDirectory() as folder:
-        _pip("wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", folder, ".")
+        # The images serve gateways and sites too, unless the checkout has only the core.
+        sources = [path for path in ("./", "./studies") if Path(path, "pyproject.toml").exists()]
+        _pip("wheel", "--no-deps", "--no-build-isolation", "--wheel-dir", folder, *sources)
+        names = [wheel.name.partition("-")[0] for wheel in Path(folder).glob("*.whl")]
         _pip(
             "--python",
             TARGET / "bin/python",
@@ -57,7 +60,7 @@ def package() -> None:
             "--no-deps",
             "--no-index",
             f"--find-links={folder}",
-            "fedcore-fl",
+            *names,
         )
     # Fail now if the base image lacks a library that wheels need, such as libstdc++.
     _run(TARGET / "bin/python", "-c", "import fedcore, numpy")

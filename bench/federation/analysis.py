@@ -20,8 +20,8 @@ import statsmodels.formula.api as smf
 
 from bench.harness.figures import summarize, tell
 from bench.harness.job import temporary_folder, write_job
-from fedcore import Study
-from fedcore.federation.site.joining import add_dataset
+from fedcore_studies import Study
+from fedcore_studies.federation.site.joining import add_dataset
 from tests.support.local_federation import HUB, LocalFederation
 
 if TYPE_CHECKING:

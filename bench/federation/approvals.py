@@ -16,15 +16,15 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
 from bench.harness.figures import tell
-from fedcore.analyses.cohort.files import mapping_file
-from fedcore.federation.hub.jobs import list_jobs
-from fedcore.federation.site.decisions import Approval
-from fedcore.federation.site.joining import add_dataset
 from fedcore.supervision.processes import COMMAND
+from fedcore_studies.analyses.cohort.files import mapping_file
+from fedcore_studies.federation.hub.jobs import list_jobs
+from fedcore_studies.federation.site.decisions import Approval
+from fedcore_studies.federation.site.joining import add_dataset
 from tests.support.local_federation import HUB, STEWARD, LocalFederation
 
 if TYPE_CHECKING:
-    from fedcore.federation.site.steward import Steward
+    from fedcore_studies.federation.site.steward import Steward
 
 _EXAMPLE = Path(__file__).parents[2] / "examples/heart-study"
 _FILES = {

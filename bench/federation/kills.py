@@ -35,7 +35,7 @@ from fedcore.runs.event_reader import read_events
 from tests.support.local_federation import HUB, LocalFederation, write_project
 
 if TYPE_CHECKING:
-    from fedcore.federation.hub.jobs import HubJob
+    from fedcore_studies.federation.hub.jobs import HubJob
 
 _SITES = ("a", "b", "c")
 _ROUNDS = 4

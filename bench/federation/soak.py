@@ -30,17 +30,17 @@ from safetensors.numpy import load_file
 
 from bench.federation import soak_task as task
 from bench.harness.figures import tell
-from fedcore.federation.hub.directory import HubDirectory
-from fedcore.federation.site.gate.audit import read_audit
-from fedcore.federation.site.joining import join_federation
-from fedcore.federation.site.steward import Steward
-from fedcore.jobs.hub.add_job import add_job
-from fedcore.jobs.hub.backend import HubJobHandle
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.protocol.reasons import EndReason
 from fedcore.runs.event_reader import read_end
 from fedcore.runs.locks import find_process
+from fedcore_studies.federation.hub.directory import HubDirectory
+from fedcore_studies.federation.site.gate.audit import read_audit
+from fedcore_studies.federation.site.joining import join_federation
+from fedcore_studies.federation.site.steward import Steward
+from fedcore_studies.jobs.hub.add_job import add_job
+from fedcore_studies.jobs.hub.backend import HubJobHandle
 from tests.support.local_federation import STEWARD, write_project
 from tests.support.ports import free_port
 

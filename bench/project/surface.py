@@ -9,11 +9,11 @@ from pydantic import BaseModel
 from typer.main import get_command
 
 import fedcore
-from fedcore.cli.fedjob.main import app as plugin_app
+from fedcore.cli.fedjob.main import build_app as build_plugin
 from fedcore.cli.main import app
 from fedcore.cli.process_command import coordinator_app, worker_app
-from fedcore.federation.site.policy import SitePolicy
 from fedcore.spec.models import Spec
+from fedcore_studies.federation.site.policy import SitePolicy
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -65,8 +65,8 @@ def _count_commands() -> dict[str, int]:
     program.commands["worker"] = get_command(worker_app())
     commands = list(_visible_commands(program))
     shared = {command.callback for command in app.registered_commands}
-    if any(command.callback not in shared for command in plugin_app.registered_commands):
-        commands += _visible_commands(get_command(plugin_app))
+    if any(command.callback not in shared for command in build_plugin().registered_commands):
+        commands += _visible_commands(get_command(build_plugin()))
 
     flags = []
     for command in commands:

@@ -8,7 +8,7 @@ from typer.cli import get_docs_for_click
 from typer.core import MARKUP_MODE_KEY, TyperCommand, TyperGroup
 from typer.main import get_command
 
-from fedcore.cli.fedjob.main import app as fedjob_app
+from fedcore.cli.fedjob.main import build_app as build_fedjob
 from fedcore.cli.help import set_placeholders
 from fedcore.cli.job_command import PANEL_PLACES
 from fedcore.cli.main import app as fedcore_app
@@ -36,7 +36,7 @@ def programs() -> dict[str, TyperGroup]:
     for name, app in {"coordinator": coordinator_app(), "worker": worker_app()}.items():
         fedcore.commands[name] = get_command(app)
         fedcore.commands[name].name = name
-    return {"fedcore": fedcore, "kubectl fedjob": get_command(fedjob_app)}
+    return {"fedcore": fedcore, "kubectl fedjob": get_command(build_fedjob())}
 
 
 def page() -> str:

@@ -15,6 +15,7 @@ import typer
 from fedcore._util.files.project import is_tool_folder
 from fedcore._util.text import first_names, printable
 from fedcore.cli.finished_model import REFUSALS, locate_model, refuse
+from fedcore.extension import find_extension
 from fedcore.integrations.scripts.export.run import export_script
 from fedcore.jobs.evaluation_project import find_code
 from fedcore.protocol.run_files import EVENTS, JOB, SITE_REPORT
@@ -59,14 +60,17 @@ def _find_job(model: Path, options: ScriptOptions) -> FederatedJob | None:
 
 
 def _export_table_model(model: Path, folder: Path, options: ScriptOptions) -> None:
-    from fedcore.analyses.prediction.export import export_model  # needs the extra `tables`
-
     if options.project or options.data or options.overrides:
         raise ValueError(
             "--project, --data and --set apply only to the model of a script; for a model file "
             "outside its run, --project must name the folder with the job and its script"
         )
-    export_model(model, folder)
+    extension = find_extension()
+    if extension is None:
+        raise ValueError(
+            f"only the model of a script can be exported; {model} has the weights of a task"
+        )
+    extension.export_table_model(model, folder)
     names = ", ".join(sorted(path.name for path in folder.iterdir()))
     print(f"created {folder}: {names}")
     requirements = shlex.quote(str(folder / "requirements.txt"))

@@ -6,12 +6,13 @@ from pathlib import Path
 
 from fedcore._util.text import printable
 from fedcore.cli.error_output import fail
+from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.runs import find_model, find_or_copy_run
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.protocol.run_files import EVENTS, MODEL, SITE_REPORT
 from fedcore.spec.loading import InvalidJobError
 
-REFUSALS = (ImportError, OSError, ValueError, InvalidJobError)
+REFUSALS = (ImportError, OSError, ValueError, InvalidJobError, JobError)
 
 
 def locate_model(run: str, *, best: bool) -> Path:

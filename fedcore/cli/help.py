@@ -6,6 +6,12 @@ from typing import Any, ClassVar, get_type_hints
 
 from typer.core import TyperCommand, TyperGroup
 
+from fedcore._util.installation import locate_extension
+
+STUDIES = "With studies"
+HUB = "With --on hub"
+"""The options in these two panels are shown only if the extension for studies is installed."""
+
 
 def placeholder(annotation: object) -> str:
     """Return the word that stands for the value of an option of this type."""
@@ -34,11 +40,20 @@ class CliCommand(TyperCommand):
     def format_help(self, ctx: Any, formatter: Any) -> None:
         """Print the help."""
         set_placeholders(self, ctx)
+        if locate_extension() is None:
+            self._hide_studies()
         # typer keeps the line breaks of a docstring in all paragraphs but the first.
         self.help = "\n\n".join(
             " ".join(paragraph.split()) for paragraph in (self.help or "").split("\n\n")
         )
         super().format_help(ctx, formatter)
+
+    def _hide_studies(self) -> None:
+        for option in self.params:
+            if getattr(option, "rich_help_panel", None) in {STUDIES, HUB}:
+                setattr(option, "hidden", True)  # noqa: B010 - options have it, but not their base class
+            if option.name == "on":
+                option.metavar = "local|kubernetes"
 
 
 class CliGroup(TyperGroup):

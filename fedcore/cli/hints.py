@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from fedcore._util.installation import describe_missing_extension, locate_extension
 from fedcore.cli.help import CliCommand, CliGroup
 
 ARGUMENTS = "fedcore.arguments"
 """Key in ``Context.meta`` for the arguments of a command, as they were typed."""
 _COMMANDS = {
     **dict.fromkeys(("train", "start", "simulate", "apply"), "run"),
-    "submit": "run --on hub",
+    "submit": "run --on PLACE",
     "continue": "resume",
     "remove": "revoke",
     **dict.fromkeys(("status", "describe", "explain"), "why"),
@@ -24,6 +25,7 @@ _COMMANDS = {
     "help": "--help",
     "version": "--version",
 }
+_OF_STUDIES = {"hub", "site", "sites", "invite", "admit", "revoke", "stats", "predict"}
 _OPTIONS = {
     **dict.fromkeys(("--epochs", "--local-epochs"), "--set spec.workload.epochs=2"),
     **dict.fromkeys(("--clients", "--num-clients", "--replicas"), "--workers 8"),
@@ -62,7 +64,11 @@ class HintingGroup(CliGroup):
             # The commands for sites and jobs are at the top, because a cluster has them too.
             is_at_top = word in ctx.find_root().command.commands
             meant = word if is_at_top else _COMMANDS.get(word)
-            if meant is not None and hasattr(error, "message"):
+            if not hasattr(error, "message"):
+                raise
+            if (meant or word) in _OF_STUDIES and locate_extension() is None:
+                error.message = describe_missing_extension(f"fedcore {meant or word}")
+            elif meant is not None:
                 error.message = f"No such command '{word}'. Use 'fedcore {meant}'."
             raise
 

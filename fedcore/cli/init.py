@@ -15,6 +15,7 @@ from pathlib import Path
 from string import Template
 
 from fedcore.cli.error_output import fail
+from fedcore.extension import find_extension
 from fedcore.version import RELEASE
 
 DEFAULT = "numpy"
@@ -37,10 +38,19 @@ _TABLES_ROW = (
 
 def templates() -> dict[str, str]:
     """Return each template's description by name, with the default template first."""
-    jobs = sorted(_FOLDER.glob("*/job.yaml"), key=lambda path: (path.parent.name != DEFAULT, path))
+    folders = find_templates().values()
     # The code describes a template. One with a built-in task has only its job file.
-    files = [next(job.parent.glob("*.py"), job) for job in jobs]
+    files = [min(folder.glob("*.py"), default=folder / "job.yaml") for folder in folders]
     return {path.parent.name: _description(path) for path in files}
+
+
+def find_templates() -> dict[str, Path]:
+    """Return each template's folder by name: the default first, and those of studies last."""
+    jobs = sorted(_FOLDER.glob("*/job.yaml"), key=lambda path: (path.parent.name != DEFAULT, path))
+    extension = find_extension()
+    if extension is not None:
+        jobs += sorted(extension.templates.glob("*/job.yaml"))
+    return {job.parent.name: job.parent for job in jobs}
 
 
 def _description(file: Path) -> str:
@@ -109,7 +119,7 @@ def _files(name: str, template: str) -> dict[str, str]:
     from fedcore.spec.loading import plain_type
 
     # Copy the template, and name its job. A name such as "true" needs quotes.
-    paths = sorted((_FOLDER / template).iterdir())
+    paths = sorted(find_templates()[template].iterdir())
     files = {path.name: path.read_text(encoding="utf-8") for path in paths if path.is_file()}
     scalar = name if plain_type(name) == "str" else json.dumps(name)
     files["job.yaml"] = files["job.yaml"].replace(f"name: {template}\n", f"name: {scalar}\n", 1)

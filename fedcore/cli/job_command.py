@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from fedcore.cli.completion import complete_contexts, complete_jobs, complete_namespaces
+from fedcore.cli.help import HUB
 from fedcore.cli.hints import HintingCommand
 from fedcore.jobs.errors import JobError
 
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
     from fedcore.jobs.interface import JobHandle
 
 LOCAL = "With --on local"
-HUB = "With --on hub"
 CLUSTER = "With --on kubernetes"
 PANEL_PLACES = {LOCAL: "local", HUB: "hub", CLUSTER: "kubernetes"}
 
@@ -66,7 +66,7 @@ def _declare_place_options(
         Literal["local", "hub", "kubernetes"] | None,
         typer.Option(
             metavar="local|hub|kubernetes",
-            help="This computer, its hub, or a cluster. No cluster is contacted without this.",
+            help="Where the job runs. No cluster is contacted without this.",
         ),
     ] = None,
     hub_dir: Annotated[

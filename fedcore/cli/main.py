@@ -9,32 +9,31 @@ from typing import TYPE_CHECKING, Annotated, ClassVar
 
 import typer
 
-from fedcore.cli import hub, site
-from fedcore.cli.commands import advanced, experiments, inspection, models, organizations, train
+from fedcore._util.installation import INSTALL_STUDIES
+from fedcore.cli.commands import advanced, experiments, inspection, models, train
+from fedcore.cli.error_output import fail
 from fedcore.cli.hints import HintingGroup
+from fedcore.extension import find_extension
+from fedcore.jobs.errors import JobError
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from fedcore.cli.help import CliGroup
 
-_STARTED_OFTEN = {"run", "coordinator", "worker", "strategy"}
+_EXAMPLES = (
+    "Try the demo: [bold]fedcore run[/bold]\n\n"
+    "Start a project: [bold]fedcore init my-project && fedcore run my-project[/bold]\n\n"
+    "Run it on Kubernetes: [bold]fedcore run my-project --on kubernetes[/bold]"
+)
 
 
 class _FedcoreGroup(HintingGroup):
     sections: ClassVar = {
         "Train": ("init", "validate", "run", "sweep", "stop", "resume"),
-        "Inspect": ("list", "watch", "why", "logs", "report"),
-        "Use a model": ("predict", "evaluate", "export"),
-        "Several organizations": (
-            "hub",
-            "sites",
-            "invite",
-            "admit",
-            "revoke",
-            "site",
-            "stats",
-            "privacy",
-        ),
+        "Inspect": ("list", "watch", "why", "logs", "report", "privacy"),
+        "Use a model": ("evaluate", "export"),
         "Advanced": ("coordinator", "worker", "token", "crd"),
     }
 
@@ -74,18 +73,25 @@ def _declare_version(
     pass
 
 
-app = create_app(
-    "fedcore",
-    _FedcoreGroup,
-    "Federated learning on this computer, at a hub or on Kubernetes, from the same job file.",
-    "Try the demo: [bold]fedcore run[/bold]\n\n"
-    "Start a project: [bold]fedcore init my-project && fedcore run my-project[/bold]\n\n"
-    "Run it on Kubernetes: [bold]fedcore run my-project --on kubernetes[/bold]",
-)
-for section in (train, experiments, inspection, models, organizations, advanced):
-    app.registered_commands += section.app.registered_commands
-app.add_typer(hub.app, name="hub")
-app.add_typer(site.app, name="site")
+def _build_core() -> typer.Typer:
+    summary = "Federated learning on this computer or on Kubernetes, from the same job file."
+    program = create_app("fedcore", _FedcoreGroup, summary, _EXAMPLES)
+    for section in (train, experiments, inspection, models, advanced):
+        program.registered_commands += section.app.registered_commands
+    return program
+
+
+def build_app() -> typer.Typer:
+    """Return the program ``fedcore``, with the commands of studies if they are installed."""
+    program = _build_core()
+    extension = find_extension()
+    if extension is None:
+        program.info.epilog = (
+            f"{_EXAMPLES}\n\nFor studies at several organizations, {INSTALL_STUDIES}."
+        )
+    else:
+        extension.add_commands(program)
+    return program
 
 
 def main() -> None:
@@ -95,28 +101,36 @@ def main() -> None:
         from fedcore.supervision.tether import tether_this_process
 
         tether_this_process()
-    # Building all the other commands would take each process of a job a tenth of a second.
-    match sys.argv[1:]:
-        case [name, *_] if name in _STARTED_OFTEN:
-            program = _with_only(app, name)
-        case ["site", "trial", *_]:
-            program = _with_only(app, "site")
-            program.add_typer(_with_only(site.app, "trial"), name="site")
-        case _:
-            program = app
-    start(program)
+    # Building all the other commands would take each process of a job a tenth of a second, and a
+    # command of the core need not load the extension.
+    words = sys.argv[1:]
+    program = _keep_only(_build_core(), words)
+    try:
+        if program is None:
+            whole = build_app()
+            program = _keep_only(whole, words) or whole
+        start(program)
+    except JobError as error:  # the extension is of another version
+        sys.exit(fail(error))
 
 
-def _with_only(program: typer.Typer, name: str) -> typer.Typer:
-    """Return a copy of a program without its groups and its other commands."""
+def _keep_only(program: typer.Typer, words: Sequence[str]) -> typer.Typer | None:
+    """Return a copy of a program with only the command that the words begin with, if any."""
+    if not words:
+        return None
     reduced = copy.copy(program)
     reduced.registered_groups = []
     reduced.registered_commands = [
         command
         for command in program.registered_commands
-        if command.callback.__name__ == name  # type: ignore[union-attr]
+        if (command.name or getattr(command.callback, "__name__", "")) == words[0]
     ]
-    return reduced
+    for group in program.registered_groups:
+        if group.name == words[0] and group.typer_instance is not None:
+            subcommand = _keep_only(group.typer_instance, words[1:])
+            if subcommand is not None:
+                reduced.add_typer(subcommand, name=group.name)
+    return reduced if reduced.registered_commands or reduced.registered_groups else None
 
 
 def start(program: typer.Typer) -> None:
@@ -125,6 +139,13 @@ def start(program: typer.Typer) -> None:
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(errors="replace")  # the terminal may not be able to print ● and ✔
     program(prog_name=program.info.name)
+
+
+def __getattr__(name: str) -> typer.Typer:
+    """Build ``app`` only for those who import it, because that loads the extension."""
+    if name != "app":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return build_app()
 
 
 if __name__ == "__main__":

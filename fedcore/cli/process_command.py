@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import os
 import sys
-from importlib import import_module
 from inspect import Parameter, Signature
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import typer
 
+from fedcore._util.installation import ExtensionError, load_extension
 from fedcore._util.process.launcher import importing, limit_threads
 from fedcore._util.process.options import InvalidOptionsError, ProcessOptions
-from fedcore.cli.help import placeholder
+from fedcore.cli.help import STUDIES, placeholder
 from fedcore.cli.hints import HintingCommand
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from pathlib import Path
 
     from fedcore.client.options import WorkerOptions
+    from fedcore.coordinator.runtime import Runtime
+    from fedcore.coordinator.site_service_interface import SiteService
+    from fedcore.extension import Extension
     from fedcore.worker.extensions import WorkerExtensions
 
 Options = TypeVar("Options", bound=ProcessOptions)
@@ -32,7 +36,15 @@ _SECTIONS = {
         "ca_file",
         "insecure",
     },
-    "Safeguards": {"policy", "colluding", "approve_rollback", "approve_failures"},
+    "Safeguards": {"approve_rollback"},
+    STUDIES: {
+        "policy",
+        "colluding",
+        "approve_failures",
+        "site_dir",
+        "delivery_seconds",
+        "results_seconds",
+    },
     "Monitoring": {"metrics_port", "metrics_host", "tracker"},
 }
 """The options that ``--help`` lists apart from the general ones."""
@@ -46,9 +58,8 @@ def coordinator_app() -> typer.Typer:
         limit_threads(os.environ)  # aggregation uses its own threads
         with importing():
             from fedcore.coordinator.main import run
-            from fedcore.federation.coordinator_api import SiteApi
 
-        return run(options, SiteApi)
+        return run(options, make_site_service)
 
     summary = (
         "Start the coordinator of a job. It sends the model to the workers, averages their "
@@ -60,6 +71,15 @@ def coordinator_app() -> typer.Typer:
         summary,
         "fedcore coordinator --job job.yaml --run-dir runs/mine --host 127.0.0.1",
     )
+
+
+def make_site_service(
+    runtime: Runtime, run_dir: Path, project: Path | None, *, promises_results: bool
+) -> SiteService:
+    """Return the extension's part of a coordinator. See `MakeSiteService`."""
+    extension: Extension = load_extension("a job with sites")
+    make_service = extension.load_site_service()
+    return make_service(runtime, run_dir, project, promises_results=promises_results)
 
 
 def worker_app() -> typer.Typer:
@@ -85,19 +105,22 @@ def worker_app() -> typer.Typer:
 
 
 def load_worker_extensions(options: WorkerOptions) -> WorkerExtensions:
-    """Import the parts of a worker that belong to sites and to reports."""
+    """Import the parts of a worker that belong to sites and to reports.
+
+    Raise `WorkerExitError` for a site's worker if the studies are not installed.
+    """
+    from fedcore.client.errors import WorkerExitError
     from fedcore.reporting.baseline_comparison import write_comparison
     from fedcore.worker.extensions import WorkerExtensions
 
     if not options.belongs_to_site:
         return WorkerExtensions(write_comparison=write_comparison)
 
-    from fedcore.federation.site.gate.worker_parts import SITE_PARTS
-
-    if options.finish_only:
-        # Import it before the job's folder is on the path, where a file may hide a library.
-        import_module("fedcore.federation.site.gate.download")
-    return WorkerExtensions(SITE_PARTS, write_comparison)
+    try:
+        extension: Extension = load_extension("a worker with a site's policy or key")
+    except ExtensionError as error:
+        raise WorkerExitError.invalid(str(error)) from None
+    return WorkerExtensions(extension.load_site_parts(options), write_comparison)
 
 
 def _app(

@@ -6,10 +6,10 @@ import sys
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
-from fedcore.analyses.study_report.jobs import read_job
-from fedcore.analyses.study_report.page import write_job_report, write_study_report
+from fedcore.extension import require_extension
 from fedcore.jobs.errors import FAILED, JobError
-from fedcore.jobs.local.runs import current_summary, mark_running
+from fedcore.jobs.local.runs import mark_running
+from fedcore.jobs.report import write_job_report
 from fedcore.reporting.views.final_message import final_lines
 from fedcore.reporting.write_report import (
     INSTALL_HINT,
@@ -60,10 +60,10 @@ def report_job(job: Any, copy_dir: Path | None) -> int:
 
 def report_study(run_dirs: Sequence[Path], file: Path, title: str) -> int:
     """Write one report over several runs, and return the exit code as `report_job` does."""
+    extension = require_extension("one report on several jobs")
     folders = dict.fromkeys(run_dir.resolve() for run_dir in run_dirs)
     try:
-        jobs = [read_job(folder, current_summary(folder)) for folder in folders]
-        notes = write_study_report(jobs, file, title)
+        notes = extension.write_study_report(list(folders), file, title)
     except (InvalidJobError, OSError, ValueError) as error:
         raise JobError(f"the study report cannot be written: {error}") from None
     print(*notes, f"Study report  {file}", sep="\n")

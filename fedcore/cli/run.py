@@ -102,7 +102,7 @@ def _write_report(run_dir: Path, summary: RunSummary) -> None:
         return
     try:
         with interruptible():
-            from fedcore.analyses.study_report.page import write_job_report  # slow to import
+            from fedcore.jobs.report import write_job_report
 
             write_job_report(run_dir, summary)
     except KeyboardInterrupt:

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 from fedcore._util.text import count
 from fedcore.cli.error_output import fail
+from fedcore.extension import extension_for
 from fedcore.jobs.local.job_files import find_job_file, read_project
 from fedcore.jobs.local.validation import check_draft_and_entrypoint, data_directory
-from fedcore.reporting.disclosure_wording import describe_disclosure
 from fedcore.spec.loading import InvalidJobError, resolved_yaml
 
 if TYPE_CHECKING:
@@ -48,7 +48,9 @@ def validate(
 
         # With --resolved, the standard output is only for the YAML.
         stream = sys.stderr if resolved else sys.stdout
-        print(f"{path}: valid", *describe_disclosure(job.spec), sep="\n  ", file=stream)
+        extension = extension_for(draft, job_dir)
+        disclosure = [] if extension is None else extension.describe_disclosure(job.spec)
+        print(f"{path}: valid", *disclosure, sep="\n  ", file=stream)
         _warn_of_max_norm(job)
         if resolved:
             if len(paths) > 1:

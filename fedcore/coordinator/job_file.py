@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from pydantic import BeforeValidator, InstanceOf, TypeAdapter, ValidationError
 
 from fedcore._util.files.fingerprint import fingerprint
+from fedcore._util.installation import ExtensionError, load_extension
 from fedcore._util.process.log import log_event
 from fedcore.engine.inputs_and_effects import ChangeSpec, EndJob, GiveUpWorker, Input, ReviveWorker
 from fedcore.protocol.reasons import EndReason
@@ -92,6 +93,16 @@ def read_job_input(path: Path) -> JobInput:
     InvalidJobError
         The file cannot be read or is invalid.
     """
+    job_input = _read_any_format(path)
+    if job_input.job.spec.needs_studies:
+        try:
+            load_extension("a job with sites or a study")
+        except ExtensionError as error:
+            raise InvalidJobError([Problem(path.name, None, "spec", str(error))]) from None
+    return job_input
+
+
+def _read_any_format(path: Path) -> JobInput:
     data = _read_supervisor_json(path)
     if data is None:
         return JobInput(_load_plain_job(path))

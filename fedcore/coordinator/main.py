@@ -50,8 +50,7 @@ class _Refusal(NamedTuple):
 def run(options: CoordinatorOptions, make_sites: MakeSiteService) -> int:
     """Coordinate one job until its end, and return the exit code.
 
-    ``make_sites`` creates the service for sites. Every job needs it, because sites can be added
-    while it runs.
+    ``make_sites`` creates the service for sites. It is called only once the job has any.
     """
     raise_file_limit()
     try:

@@ -7,6 +7,7 @@ import errno
 import os
 import signal
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from aiohttp import web
@@ -25,6 +26,7 @@ from fedcore.coordinator.result import report_interruption
 from fedcore.coordinator.server.limits import Limits
 from fedcore.coordinator.server.transfers import TransferEndpoint
 from fedcore.coordinator.server.xmlrpc import RpcEndpoint
+from fedcore.coordinator.sites_on_demand import SitesOnDemand
 from fedcore.coordinator.start_or_resume import RunOpener, make_storage
 from fedcore.coordinator.status_endpoint import StatusEndpoint
 from fedcore.http_server.server import HttpServer
@@ -39,7 +41,7 @@ if TYPE_CHECKING:
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.runtime import Runtime
     from fedcore.coordinator.server.tls import ServerCertificate
-    from fedcore.coordinator.site_service_interface import MakeSiteService, SiteService
+    from fedcore.coordinator.site_service_interface import MakeSiteService
     from fedcore.coordinator.start_or_resume import OpenedRun
     from fedcore.coordinator.storage.checkpoints import StoredVersion
     from fedcore.coordinator.storage.run_storage import RunStorage
@@ -88,7 +90,7 @@ class Coordinator:
         self._storage: RunStorage
         self._stopped: asyncio.Future[None]
         self._runtime: Runtime
-        self._sites: SiteService
+        self._sites: SitesOnDemand
         self._server: HttpServer
 
     async def run(self) -> int | None:
@@ -199,14 +201,16 @@ class Coordinator:
     # -- listening ---------------------------------------------------------------------------------
 
     def _make_worker_server(self) -> HttpServer:
-        """Create the service for sites, and return the server for calls and transfers."""
+        """Return the server for the calls and transfers of workers, and for those of sites."""
         options = self._options
-        self._sites = self._make_sites(
+        create_sites = partial(
+            self._make_sites,
             self._runtime,
             options.run_dir,
             options.project_archive,
             promises_results=options.results_seconds > 0,
         )
+        self._sites = SitesOnDemand(self._runtime, create_sites)
         api = Api(self._runtime, self._token_key, self._sites)
         limits = Limits()
         routes = RpcEndpoint(api, limits).routes() + TransferEndpoint(api, limits).routes()

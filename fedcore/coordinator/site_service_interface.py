@@ -1,7 +1,7 @@
 """The interface of the service that answers the calls of ``fedcore site run``.
 
-Reports, results and late delivery belong to federations, which training does not import. Whoever
-starts a coordinator passes the service in.
+Reports, results and late delivery belong to the extension for studies. Whoever starts a
+coordinator passes the service in.
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ if TYPE_CHECKING:
 class SiteService(Protocol):
     """Serves the sites of one job."""
 
-    contested: Counter[str]
-    """For each site, how many registrations were refused because another process has its slot."""
-    has_delivered: bool
-    """Whether a site has confirmed the results or the final model to this process."""
+    @property
+    def contested(self) -> Counter[str]:
+        """For each site, the registrations that were refused because its slot was in use."""
 
-    def routes(self, challenger: Challenger) -> list[web.RouteDef]:
-        """Return the routes for the sites, given the coordinator's key."""
+    @property
+    def has_delivered(self) -> bool:
+        """Whether a site has confirmed the results or the final model to this process."""
+
+    async def serve(self, challenger: Challenger, request: web.Request) -> web.StreamResponse:
+        """Answer a site's call, given the coordinator's key."""
 
     async def wait_for_sites(self, seconds: float, *, include_away: bool = False) -> None:
         """After the end, wait until the sites have confirmed the results."""
@@ -47,4 +50,7 @@ class MakeSiteService(Protocol):
         *,
         promises_results: bool,
     ) -> SiteService:
-        """Return the service of a job, given the archive of its project."""
+        """Return the service of a job, given the archive of its project.
+
+        Raise `ExtensionError` if the studies are not installed.
+        """

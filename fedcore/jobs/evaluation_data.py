@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.files.project import walk_project
+from fedcore._util.installation import is_own_code
 from fedcore.jobs.errors import JobError
 from fedcore.protocol.events import SiteEvaluated, UpdateReceived, VersionEvaluated
 from fedcore.protocol.run_files import EVENTS
@@ -99,7 +100,7 @@ def _may_read_variable(entrypoint: str, code: Path) -> bool:
         path for path in walk_project(code, ignored_code=True) if path.suffix in _CODE_SUFFIXES
     ]
     names = {path.relative_to(code).as_posix() for path in files}
-    is_known = has_entrypoint(names, entrypoint) or entrypoint.startswith("fedcore.")
+    is_known = has_entrypoint(names, entrypoint) or is_own_code(entrypoint)
     return not is_known or any(_VARIABLE.encode() in path.read_bytes() for path in files)
 
 

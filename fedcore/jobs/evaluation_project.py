@@ -10,21 +10,20 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.project import project_files
-from fedcore.federation.hub.jobs import HubJob
+from fedcore._util.installation import is_analysis
+from fedcore.extension import require_extension
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.local.launch import read_project_folder
 from fedcore.jobs.local.runs import find_model, find_or_copy_run
 from fedcore.jobs.preparation import find_data_files
-from fedcore.protocol.run_files import JOB, MODEL, RESULTS
+from fedcore.protocol.run_files import HUB_ARCHIVE, JOB, MODEL
 from fedcore.protocol.strategy import FLOWER_ENTRYPOINTS
 from fedcore.shipping.archive import unpack
 from fedcore.shipping.errors import ProjectError
-from fedcore.spec import StudySpec
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.field_types import MAX_JOB_NAME_LENGTH
-from fedcore.spec.loading import InvalidJobError, dump_yaml, load_job, load_settings
+from fedcore.spec.loading import InvalidJobError, dump_yaml, load_job
 from fedcore.spec.sections.study import STUDY_FILE
-from fedcore.tasks.job_disclosure_level import ANALYSES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -32,16 +31,6 @@ if TYPE_CHECKING:
     from fedcore.jobs.interface import Messenger
     from fedcore.spec import FederatedJob
 
-_METRICS = (
-    "roc_auc",
-    "brier_score",
-    "calibration",
-    "calibration_slope",
-    "calibration_intercept",
-    "rmse",
-    "r2",
-)
-"""What a validation asks the sites for, in addition to the metrics of the training."""
 _SUFFIX = "-validation"
 _INHERITED: dict[str, Any] = {
     "task": True,
@@ -97,15 +86,15 @@ def evaluation_project(
             job = load_job(run_dir / JOB)
             model_path = MODEL if ships else str(model.absolute())
             data = evaluation_job(job, model_path, hash_file(model), ships=ships)
-            if job.spec.task.analysis == "regression":
-                study = StudySpec.model_validate(data["spec"].get("study", {}))
-                may_plot = not ships or allows_calibration_plot(study)
-                data["spec"]["task"] = validation_task(job, run_dir, may_plot=may_plot)
-                del data["spec"]["workers"]["evaluators"]
+            warnings = []
+            if ships or job.spec.needs_studies:
+                extension = require_extension("an evaluation at sites, or of a study's job,")
+                warnings = extension.adapt_evaluation(data["spec"], job, run_dir, sites)
             code = find_code(job, run_dir, project, folder)
         except (ValueError, OSError, InvalidJobError, ProjectError) as error:
             raise JobError(str(error)) from None
-        _warn_of_trainers(job, sites, messenger)
+        for warning in warnings:
+            messenger.say(f"warning: {warning}")
         folder.mkdir(exist_ok=True)
         # Sites get one folder, so the code and the model have to be beside the job file.
         if ships:
@@ -118,49 +107,13 @@ def evaluation_project(
         yield EvaluationProject(folder / JOB, code, run_dir)
 
 
-def allows_calibration_plot(study: StudySpec) -> bool:
-    """Return whether a study's sites have agreed to send risks by group."""
-    is_detailed = study.terms is not None and study.terms.disclosure == "detailed"
-    return is_detailed and "calibration" in study.metrics
-
-
-def validation_task(job: FederatedJob, run_dir: Path, *, may_plot: bool = False) -> dict[str, Any]:
-    """Return the task that validates a finished regression, on the same kind of rows.
-
-    With ``may_plot``, it asks for a calibration plot if the model predicts risks.
-    """
-    from fedcore.analyses.regression.fitted import FittedModel  # needs polars
-
-    fitted = job.spec.task
-    parameters = {
-        name: value for name, value in fitted.parameters.items() if name in {"subset", "person"}
-    }
-    parameters["fit"] = (run_dir / RESULTS / "fit.json").read_text("utf-8")
-    if may_plot and FittedModel.model_validate_json(parameters["fit"]).predicts_risks:
-        parameters["calibration"] = "true"
-    task = fitted.model_dump(include={"dataset"}, exclude_none=True)
-    return task | {"analysis": "validation", "parameters": parameters}
-
-
-def _warn_of_trainers(job: FederatedJob, sites: Sequence[str], messenger: Messenger) -> None:
-    """Warn if any of the sites has trained the job's model."""
-    workers = job.spec.workers
-    trainers = [site.name for site in workers.sites if min(site.slots) < workers.trainers]
-    both = ", ".join(name for name in trainers if name in sites)
-    if both:
-        messenger.say(
-            f"warning: {both} took part in training, so the results are optimistic unless the "
-            "dataset now contains different rows; this is not an external validation"
-        )
-
-
 def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -> dict[str, Any]:
     """Return a job in which one worker evaluates a model with the task that has trained it.
 
     Raise ValueError if that task cannot.
     """
     entrypoint = job.spec.task.worker_entrypoint
-    if entrypoint == BUILT_IN_ANALYSES["statistics"].task:
+    if is_analysis(entrypoint) and entrypoint == BUILT_IN_ANALYSES["statistics"].task:
         raise ValueError(f"{job.name} computed statistics, so it has no model to evaluate")
     if entrypoint.startswith(FLOWER_ENTRYPOINTS):
         raise ValueError(
@@ -176,8 +129,6 @@ def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -
     # a different file for each worker.
     if not ships or "{index}" in job.spec.task.parameters.get("table", ""):
         spec["task"].get("parameters", {}).pop("table", None)
-    if ships or job.spec.study is not None:
-        spec["study"] = _validation_study(job)
 
     metadata = job.metadata.model_dump(include={"namespace", "labels"}, exclude_none=True)
     room = MAX_JOB_NAME_LENGTH - len(_SUFFIX)
@@ -185,45 +136,19 @@ def evaluation_job(job: FederatedJob, model: str, sha256: str, *, ships: bool) -
     return {"apiVersion": job.api_version, "kind": job.kind, "metadata": metadata, "spec": spec}
 
 
-def _validation_study(job: FederatedJob) -> dict[str, Any]:
-    """Return the study that tells the sites what the validation of a job's model is for."""
-    study = job.spec.study or StudySpec()
-    if study.terms is not None:
-        # The terms may have been amended since that job. Any other change would be an amendment.
-        if Path(STUDY_FILE).is_file():
-            current = load_settings(Path(STUDY_FILE), StudySpec)
-            if current.terms is not None and current.terms.name == study.terms.name:
-                study = current
-        return study.model_dump(mode="json", by_alias=True, exclude_none=True)
-    purpose = (
-        f"Measure how well the finished model of {job.name} predicts on this site's data. "
-        "Nothing is trained."
-    )
-    if study.purpose:
-        purpose += f" The purpose of that job was: {study.purpose}"
-    main_metric = (job.spec.evaluation.metric or "").removeprefix("test_")
-    metrics = filter(None, [main_metric, *study.metrics, *_METRICS])
-    # The texts are cut to the lengths that a study allows.
-    return study.model_dump(by_alias=True, exclude_none=True) | {
-        "title": f"Validation: {study.title or job.name}"[:200],
-        "purpose": purpose[:2000],
-        "metrics": list(dict.fromkeys(metrics)),
-    }
-
-
 def find_code(job: FederatedJob, run_dir: Path, project: Path | None, folder: Path) -> Path:
     """Return the folder of the task's code.
 
     That is ``folder`` if the code had to be unpacked, or is built in or installed.
     """
-    if job.spec.task.worker_entrypoint.startswith(ANALYSES):
+    if is_analysis(job.spec.task.worker_entrypoint):
         if project is not None:
             raise ValueError(
                 f"{job.name} is a built-in analysis, which has no code; leave out --project"
             )
         return folder
     # A hub keeps the code that it has shipped.
-    archive = HubJob(run_dir).archive
+    archive = run_dir / HUB_ARCHIVE
     if project is None and archive.exists():
         unpack(archive.read_bytes(), None, folder)
         return folder

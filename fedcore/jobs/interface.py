@@ -7,7 +7,7 @@ A backend neither prints nor asks. It tells its `Messenger`, and raises
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Literal, Protocol
 
 from fedcore.reporting.views.explanations import Remark as Remark  # noqa: PLC0414, TC001
 
@@ -15,10 +15,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from pathlib import Path
 
-    from fedcore.federation.standing import StudyOverview
     from fedcore.protocol.events import Event
     from fedcore.runs.summary import RunSummary
-    from fedcore.spec import FederatedJob, StudySpec
+    from fedcore.shipping.archive import ProjectArchive
+    from fedcore.spec import FederatedJob, Spec
+    from fedcore.spec.loading import Draft
 
 PlaceName = Literal["local", "hub", "kubernetes"]
 
@@ -48,6 +49,24 @@ class RunRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class PreparedProject:
+    """A valid job, and the files that go with it."""
+
+    file: Path
+    """The job file. Its folder is the project."""
+    draft: Draft
+    """Its ``data`` is the job to submit."""
+    spec: Spec
+    files: Sequence[Path]
+    """The files that the job needs, as absolute paths."""
+    archive: ProjectArchive | None
+    """None if a hub has nothing to send to its sites."""
+    requirements: Sequence[str]
+    for_sites: bool
+    """Whether the sites get the archive. If not, the task is part of FedCore."""
+
+
+@dataclass(frozen=True, slots=True)
 class LogSelection:
     """Which lines of a job's logs to read."""
 
@@ -58,18 +77,6 @@ class LogSelection:
     follow: bool = False
     previous: bool = False
     """Read only the attempt before the current one. Only a cluster has a log for each attempt."""
-
-
-@dataclass(frozen=True, slots=True)
-class SiteState:
-    """A site of a federation, as its organizer sees it."""
-
-    name: str
-    state: str
-    fingerprint: str
-    note: str = ""
-    studies: tuple[str, ...] = ()
-    """A sentence on where it stands on each study."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,20 +166,3 @@ class Backend(Protocol):
 
     def find(self, name: str) -> JobHandle:
         """Return the job with this name, or the newest one for ``latest``."""
-
-
-@runtime_checkable
-class StudyBackend(Protocol):
-    """A backend that can ask its sites to approve a study: a hub or a cluster."""
-
-    def members(self) -> Sequence[str]:
-        """Return the names of the sites that are admitted."""
-
-    def request_study(self, study: StudySpec) -> str:
-        """Offer a study with terms to its sites until it expires, and return the request's UID.
-
-        It replaces any study of that name. The UID stays the same if nothing has changed.
-        """
-
-    def read_study(self, name: str) -> StudyOverview:
-        """Return the sites' last answers to the current request of a study."""

@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from fedcore.extension import find_extension, require_extension
 from fedcore.jobs.errors import JobError, as_job_error
 from fedcore.jobs.local.backend import LocalBackend
 from fedcore.jobs.local.runs import find_hub, find_run
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
-    from fedcore.jobs.hub.backend import HubBackend
     from fedcore.jobs.interface import Backend, JobHandle, Messenger, PlaceName
 
 
@@ -47,7 +47,9 @@ class Place:
                 from fedcore.jobs.kubernetes.kubectl import Target
 
                 target = Target(self.namespace, self.context, self.kubeconfig)
-                with KubernetesBackend(target, messenger, program=self.program) as backend:
+                extension = find_extension()
+                open_cluster = KubernetesBackend if extension is None else extension.open_cluster
+                with open_cluster(target, messenger, self.program) as backend:
                     yield backend
             case _:
                 raise JobError(f'unknown place "{self.on}"; choose local, hub or kubernetes')
@@ -55,6 +57,8 @@ class Place:
 
 class _LocalAndHubBackend(LocalBackend):
     def jobs(self) -> list[JobHandle]:
+        if find_extension() is None:
+            return super().jobs()
         return [*_open_hub(None, self.messenger).jobs(), *super().jobs()]
 
     @as_job_error()
@@ -65,7 +69,5 @@ class _LocalAndHubBackend(LocalBackend):
         return super().find(str(run_dir))
 
 
-def _open_hub(hub_dir: Path | None, messenger: Messenger) -> HubBackend:
-    from fedcore.jobs.hub.backend import HubBackend  # slow to import
-
-    return HubBackend(hub_dir or find_hub(), messenger)
+def _open_hub(hub_dir: Path | None, messenger: Messenger) -> Backend:
+    return require_extension("a hub").open_hub(hub_dir or find_hub(), messenger)

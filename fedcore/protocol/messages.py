@@ -39,7 +39,7 @@ PROTOCOL = "2"
 tests/protocol/exchanges fail until then."""
 RPC_PATH = "/RPC2"
 HUB_PATH = "/site"
-"""Path of a hub's calls, relative to its URL (`fedcore.federation.offers`). Behind a gateway, a
+"""Path of a hub's calls, relative to its URL. Behind a gateway, a
 bare ``/RPC2`` would be ambiguous."""
 SITE_REPORT_PATH = "/report"
 """Path of a site's reports to a coordinator, relative to the job's URL. A hub passes it on, whereas

@@ -33,6 +33,8 @@ SITE_REPORT = "report.json"
 """A site's own results, in its folder for a job."""
 HUB_JOBS = "jobs"
 """The folder of a hub that has the run directories of its jobs."""
+HUB_ARCHIVE = "project.tar.gz"
+"""In the run directory of a hub's job: the code that its sites get."""
 HUB_REQUEST = "request.json"
 """What the organizer has asked for. Only the run directory of a hub's job has it."""
 

@@ -6,6 +6,7 @@ import base64
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+from fedcore._util.installation import list_own_packages
 from fedcore.version import build_version
 
 if TYPE_CHECKING:
@@ -156,11 +157,11 @@ def render(page: Page) -> str:
 
 
 def render_template(path: str, **values: object) -> str:
-    """Fill in the template at a path within this package. All values are escaped."""
-    from jinja2 import Environment, PackageLoader, StrictUndefined
+    """Fill in the template at a path within one of FedCore's packages. All values are escaped."""
+    from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
     environment = Environment(
-        loader=PackageLoader("fedcore", ""),
+        loader=FileSystemLoader(list(list_own_packages().values())),
         autoescape=True,
         undefined=StrictUndefined,
         trim_blocks=True,

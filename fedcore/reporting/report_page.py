@@ -70,7 +70,7 @@ def report_page(
     *,
     job: str = "",
     results: Sequence[Section] = (),
-    disclosure: Sequence[str] = (),
+    privacy: Sequence[str] = (),
 ) -> Page:
     """Return the content of the report.
 
@@ -84,8 +84,8 @@ def report_page(
         Text of the job file.
     results
         Sections that come first.
-    disclosure
-        Sentences on the job's disclosure level.
+    privacy
+        Sentences on what protects the job's data.
     """
     messages = [summary.message] if summary.message else []
     messages += describe_caveats(summary)
@@ -104,7 +104,7 @@ def report_page(
         sections=[
             *results,
             *model_sections(summary, history, plots, pictures),
-            Section("Disclosure", notes=disclosure),
+            Section("Privacy", notes=privacy),
             _operations(summary, history, pictures),
         ],
         job=job,

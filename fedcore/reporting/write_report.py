@@ -22,12 +22,13 @@ from fedcore.runs.locks import COORDINATOR_LOCK, RUNNER_LOCK, lock_run_dir
 from fedcore.runs.summary import RunSummary, summarize
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
+    from collections.abc import Iterator, Mapping, Sequence
     from pathlib import Path
 
     from fedcore.reporting.html_page import Section
     from fedcore.reporting.run_history import RunHistory
     from fedcore.runs.summary import End
+    from fedcore.spec import Spec
 
 INSTALL_HINT = install_hint("report")
 _FROM_EVENTS = ("run_id", "rounds_completed", "duration_s", "updates", "bytes")
@@ -128,10 +129,16 @@ def rebuild(run_dir: Path, end: End | None = None) -> RunSummary:
     return summary
 
 
-def write_report(run_dir: Path, summary: RunSummary, result: Section | None = None) -> Path:
+def write_report(
+    run_dir: Path,
+    summary: RunSummary,
+    result: Section | None = None,
+    disclosure: Sequence[str] = (),
+) -> Path:
     """Write the plots and the page of a run, and return the page's path.
 
-    ``result`` replaces the section on its result files.
+    ``result`` replaces the section on its result files. ``disclosure`` has sentences on what the
+    job's outputs can show.
 
     Raises
     ------
@@ -152,8 +159,8 @@ def write_report(run_dir: Path, summary: RunSummary, result: Section | None = No
     history = read_history(run_dir)
     pictures = draw(history)
     results = [result or results_section(result_files(run_dir))]
-    disclosure = _read_disclosure(run_dir, summary.epsilon)
-    page = report_page(summary, history, pictures, job=job, results=results, disclosure=disclosure)
+    privacy = [*disclosure, *_describe_protections(run_dir, summary.epsilon)]
+    page = report_page(summary, history, pictures, job=job, results=results, privacy=privacy)
     html = render(page)
     _write_plots(run_dir / PLOTS, pictures)
     write_atomically(run_dir / REPORT, html)
@@ -174,26 +181,26 @@ def _write_plots(folder: Path, pictures: Mapping[str, Mapping[str, bytes]]) -> N
         write_atomically(folder / name, content)
 
 
-def _read_disclosure(run_dir: Path, epsilon: float | None) -> list[str]:
-    """Describe the disclosure level and protections of a run's job, if its file can be loaded."""
-    from fedcore.reporting.disclosure_wording import (
-        describe_disclosure,
-        describe_masking,
-        describe_noise,
-    )
+def read_spec(run_dir: Path) -> Spec | None:
+    """Return the spec of a run, or None if its job file cannot be loaded."""
     from fedcore.spec.loading import InvalidJobError, load_job
-    from fedcore.tasks.errors import InvalidParameterError
 
     try:
-        spec = load_job(run_dir / JOB).spec
-        sentences = describe_disclosure(spec)
-    except (InvalidJobError, InvalidParameterError):
+        return load_job(run_dir / JOB).spec
+    except InvalidJobError:
+        return None
+
+
+def _describe_protections(run_dir: Path, epsilon: float | None) -> list[str]:
+    from fedcore.reporting.protections import describe_masking, describe_noise
+
+    spec = read_spec(run_dir)
+    if spec is None:
         return []
-    sentences.append(
-        f"Secure aggregation: {describe_masking(spec)}. "
-        f"Differential privacy: {describe_noise(spec, epsilon)}."
-    )
-    return sentences
+    masking = describe_masking(spec)
+    return [
+        f"Secure aggregation: {masking}. Differential privacy: {describe_noise(spec, epsilon)}."
+    ]
 
 
 @contextmanager

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 
 from packaging.requirements import InvalidRequirement, Requirement
 
+from fedcore._util.installation import DISTRIBUTION
 from fedcore.shipping.errors import InstallError, ProjectError
 from fedcore.spec.sections.task import REQUIREMENT
 
@@ -29,7 +30,6 @@ if TYPE_CHECKING:
 
     from fedcore.shipping.package_index import PackageIndex
 
-_DISTRIBUTION = "fedcore-fl"
 _COMMENT = re.compile(r"(^|\s)#.*")
 _INCLUDE = re.compile(r"(?:-r|--requirement[=\s])\s*(.+)")
 
@@ -175,7 +175,7 @@ def install(requirements: Sequence[str], index: PackageIndex, environment: Path)
     python = _create_environment(environment)
     # With FedCore among the requirements, pip neither replaces it nor installs versions that it
     # cannot work with.
-    fedcore = f"{_DISTRIBUTION}=={metadata.version(_DISTRIBUTION)}"
+    fedcore = f"{DISTRIBUTION}=={metadata.version(DISTRIBUTION)}"
     with TemporaryDirectory(dir=environment) as private_folder:
         netrc = Path(private_folder, "netrc")
         netrc.write_text(index.netrc, "utf-8")

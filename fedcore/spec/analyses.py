@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
+from fedcore._util.installation import load_analyses
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
@@ -14,11 +16,11 @@ if TYPE_CHECKING:
 class BuiltInAnalysis(NamedTuple):
     """What a job would otherwise have to spell out.
 
-    The task and the strategy are named, not imported: the operator has no libraries for tables.
+    The code is in the extension for studies. It is named, not imported: the operator has no
+    libraries for tables.
     """
 
-    path: str
-    """Its subclass of `fedcore.analyses.base.analysis.Analysis`, relative to that package."""
+    name: str
     rounds: Callable[[Mapping[str, str], Mapping[str, str]], int]
     """Returns an upper limit, given the parameters of the task and of the strategy."""
     protocol: int
@@ -33,8 +35,9 @@ class BuiltInAnalysis(NamedTuple):
 
     @property
     def entrypoint(self) -> str:
-        """The class, as ``module:attribute``."""
-        return f"fedcore.analyses.{self.path}"
+        """The class, as ``module:attribute``. Raises `ExtensionError` without the studies."""
+        analyses = load_analyses()
+        return f"{analyses.package}.{analyses.classes[self.name]}"
 
     @property
     def task(self) -> str:
@@ -61,10 +64,10 @@ def _boosting_rounds(task: Mapping[str, str], strategy: Mapping[str, str]) -> in
     return _PREPARATION_ROUNDS + max(trees * levels, 0)
 
 
-BUILT_IN_ANALYSES: dict[str, BuiltInAnalysis] = {
-    "statistics": BuiltInAnalysis("statistics.analysis:TableOne", lambda *_: 3, protocol=1),
-    "regression": BuiltInAnalysis(
-        "regression.analysis:Regression",
+_ANALYSES = (
+    BuiltInAnalysis("statistics", lambda *_: 3, protocol=1),
+    BuiltInAnalysis(
+        "regression",
         lambda *_: 50,
         protocol=1,
         decline_advice=(
@@ -72,17 +75,18 @@ BUILT_IN_ANALYSES: dict[str, BuiltInAnalysis] = {
             "merge categories with hardly any events, or use pooled thresholds"
         ),
     ),
-    "validation": BuiltInAnalysis("validation.analysis:Validation", lambda *_: 1, protocol=1),
-    "curves": BuiltInAnalysis("curves:SurvivalCurves", lambda *_: 1, protocol=1),
-    "incidence": BuiltInAnalysis("incidence:CumulativeIncidence", lambda *_: 1, protocol=1),
-    "boosting": BuiltInAnalysis(
-        "boosting.analysis:Boosting",
+    BuiltInAnalysis("validation", lambda *_: 1, protocol=1),
+    BuiltInAnalysis("curves", lambda *_: 1, protocol=1),
+    BuiltInAnalysis("incidence", lambda *_: 1, protocol=1),
+    BuiltInAnalysis(
+        "boosting",
         _boosting_rounds,
         protocol=1,
         methods=("summarize", "count_values", "histograms"),
         has_evaluators=True,
     ),
-}
+)
+BUILT_IN_ANALYSES = {analysis.name: analysis for analysis in _ANALYSES}
 
 
 def find_protocol(entrypoint: str) -> int | None:

@@ -239,6 +239,11 @@ class Spec(Model):
         return self.only_evaluates or self.task.analysis == "validation"
 
     @property
+    def needs_studies(self) -> bool:
+        """Whether the job has sites, a study or an analysis, which are not part of the core."""
+        return bool(self.workers.sites) or self.study is not None or self.task.analysis is not None
+
+    @property
     def clients(self) -> int:
         """Number of data holders: the workers, or the clients that they simulate."""
         return self.workers.trainers if self.simulation is None else self.simulation.clients

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.files.fingerprint import strict_fingerprint
 from fedcore._util.files.project import DIGEST_CHARS, walk_project
+from fedcore._util.installation import is_analysis, is_own_code, list_own_packages, load_analyses
 from fedcore.protocol.strategy import FLOWER_ENTRYPOINTS
 from fedcore.tasks.project_lookup import (
     distribution_paths,
@@ -31,9 +32,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.tasks.project_lookup import Project
-
-_ANALYSES = "fedcore/analyses"
-"""Each built-in analysis is spread over this package."""
 
 
 class _SourceFile(NamedTuple):
@@ -93,10 +91,11 @@ def _hash_project(project: Project, entrypoint: str) -> dict[str, HashedFile]:
     if entrypoint.startswith(FLOWER_ENTRYPOINTS) or is_script(entrypoint):
         # The first path is the script, or the Flower app's pyproject.toml.
         pending = [_SourceFile(project.folder, project.paths[0])]
-    elif project.name == "fedcore":
+    elif is_own_code(project.name):
         # A built-in task imports none of the user's modules, and parsing it takes time.
         follows_imports = False
-        part = _ANALYSES if module.startswith(f"{_ANALYSES}/") else module
+        # Each built-in analysis is spread over their whole package.
+        part = _module_path(load_analyses().package) if is_analysis(entrypoint) else module
         pending = [
             _SourceFile(project.folder, file) for file in _python_files(project.folder / part)
         ]
@@ -126,7 +125,7 @@ def hash_imported_code(source: bytes, search_dir: Path | None) -> dict[str, str]
     for module in _imports(source):
         entrypoint = f"{module.replace('/', '.')}:"
         project = find_project(entrypoint, search_dir)
-        if project is not None and not project.is_installed and project.name != "fedcore":
+        if project is not None and not project.is_installed and not is_own_code(project.name):
             digests |= hash_code(entrypoint, search_dir)
     return digests
 
@@ -142,7 +141,9 @@ class _ProjectModules:
         self._script_folder = project.paths[0].parent
         """A script also imports from its own folder."""
         self._distribution = distribution_paths(project)
-        self._foreign = {"fedcore"} if project.is_installed else foreign_modules(project)
+        self._foreign = (
+            set(list_own_packages()) if project.is_installed else foreign_modules(project)
+        )
         """Top-level modules that lie in the project's folder, but do not belong to it."""
         self._listed_packages: set[Path] = set()
 

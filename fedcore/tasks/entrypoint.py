@@ -16,6 +16,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, TypeVar, cast
 
+from fedcore._util.installation import is_own_code
 from fedcore.tasks.errors import EntrypointError, locate_error
 from fedcore.tasks.project_lookup import find_project
 
@@ -97,7 +98,7 @@ def _check_not_shadowed(module_name: str, folder: Path) -> None:
     path = folder.joinpath(*module_name.split("."))
     is_in_folder = path.with_suffix(".py").is_file() or (path / "__init__.py").is_file()
     # A built-in task is meant to come from the installed FedCore, whatever the folder has.
-    if top_level == "fedcore" or not is_in_folder:
+    if is_own_code(top_level) or not is_in_folder:
         return
     # Ask where Python finds the module. `find_project` takes an entrypoint, hence the colon.
     project = find_project(f"{top_level}:")

@@ -15,7 +15,9 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
+from fedcore._util.installation import is_analysis
 from fedcore._util.process.launcher import (
+    ANALYSES,
     Command,
     Launcher,
     share_with_later_processes,
@@ -25,7 +27,6 @@ from fedcore._util.process.log import log_event
 from fedcore.tasks.context import Context
 from fedcore.tasks.entrypoint import CHECK, load_entrypoint
 from fedcore.tasks.errors import EntrypointError, EntrypointProblem, InvalidParameterError
-from fedcore.tasks.job_disclosure_level import ANALYSES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -62,7 +63,7 @@ def check_entrypoint(
         is preloaded and the check restarts.
     """
     # Our own code is safe to import here, which saves starting an interpreter.
-    if launcher is None and search_dir is None and entrypoint.startswith(ANALYSES):
+    if launcher is None and search_dir is None and is_analysis(entrypoint):
         return _find_problem(entrypoint, None, context)
     encoded = None if context is None else _encode_context(context)
     return run_check(__name__, entrypoint, search_dir, encoded, launcher, timeout)
@@ -158,12 +159,11 @@ def main() -> None:
 
     # Workers are forked from a server process, and need not import what that has preloaded. If the
     # task needs such a library, this process ends, and the check runs again after the preloading. A
-    # built-in task is recognized by its name, and any other library when the task imports it.
-    module = entrypoint.partition(":")[0]
+    # built-in analysis is recognized by its name, and any other library when the task imports it.
     shareable = shareable_libraries()
-    if module in shareable and module.startswith("fedcore."):
-        _preload_and_restart(module, folder)
-    libraries = [name for name in shareable if not name.startswith("fedcore.")]
+    if ANALYSES in shareable and is_analysis(entrypoint):
+        _preload_and_restart(ANALYSES, folder)
+    libraries = [name for name in shareable if name != ANALYSES]
     if libraries:
         _restart_at_import(libraries, folder)
 

@@ -22,6 +22,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
+from fedcore._util.installation import list_own_packages
+
 _OUT_OF_MEMORY = ("MPS backend out of memory", "CUDA error: out of memory", "RESOURCE_EXHAUSTED")
 
 
@@ -162,7 +164,6 @@ _LIBRARY_FOLDERS = (
     sysconfig.get_path("platstdlib"),
     sysconfig.get_path("purelib"),
     sysconfig.get_path("platlib"),
-    str(Path(__file__).parents[1]),  # FedCore
 )
 
 
@@ -177,8 +178,9 @@ def locate_frame(stack: traceback.StackSummary) -> traceback.FrameSummary | None
     If there is none, return the innermost frame outside the import system.
     """
     frames = [frame for frame in stack if not frame.filename.startswith("<frozen")]
+    own_folders = [f"{folder}/" for folder in list_own_packages().values()]
     for frame in reversed(frames):
-        if not frame.filename.startswith(_LIBRARY_FOLDERS):
+        if not frame.filename.startswith((*_LIBRARY_FOLDERS, *own_folders)):
             return frame
     return frames[-1] if frames else None
 

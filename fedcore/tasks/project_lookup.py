@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.files.fingerprint import strict_fingerprint
 from fedcore._util.files.project import is_code
+from fedcore._util.installation import is_own_code, list_own_packages
 from fedcore.protocol.strategy import FLOWER_ENTRYPOINTS
 from fedcore.tasks.errors import EntrypointError
 
@@ -63,7 +64,7 @@ def has_entrypoint(files: Collection[str], entrypoint: str) -> bool:
     if entrypoint.startswith(FLOWER_ENTRYPOINTS):
         return "pyproject.toml" in files
     path = module.replace(".", "/")
-    is_reserved = module.partition(".")[0] in {"fedcore", *sys.stdlib_module_names}
+    is_reserved = is_own_code(entrypoint) or module.partition(".")[0] in sys.stdlib_module_names
     return not is_reserved and (f"{path}.py" in files or f"{path}/__init__.py" in files)
 
 
@@ -213,7 +214,7 @@ def foreign_modules(project: Project) -> set[str]:
     These are FedCore, and the distributions that ``pip install --target`` has put there.
     """
     folder = project.folder
-    foreign = {"fedcore"}
+    foreign = set(list_own_packages())
     for modules in _read_distributions(folder, strict_fingerprint(folder), editable=False):
         if project.name not in modules:
             foreign |= modules
@@ -241,4 +242,4 @@ def _read_top_level_modules(listing: Path) -> set[str]:
         is_package_or_module = not dot or is_code(entry)
         if is_package_or_module and name.isidentifier():
             modules.add(name)
-    return modules - {"__pycache__", "fedcore"}
+    return modules - {"__pycache__", *list_own_packages()}

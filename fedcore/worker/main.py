@@ -51,12 +51,12 @@ def _work(
     with importing():
         from fedcore.tasks.stall_clock_reset import on_progress
         from fedcore.worker.worker import WorkerLoop
-
-        extensions = None if load_extensions is None else load_extensions(options)
     on_progress(timer.progress)
 
     ready = ReadinessFile(options.ready_file)
     try:
+        with importing():
+            extensions = None if load_extensions is None else load_extensions(options)
         observer = _serve_metrics(options)
         ready.remove()  # an earlier process may have left the file behind
         worker = WorkerLoop(options, signals, ready, observer, extensions=extensions, timer=timer)

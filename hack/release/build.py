@@ -5,7 +5,7 @@ docs/development/publishing.md tells how to publish it.
                                  [-- OPTIONS OF images/build.py]
 
 ======== ===================================================================================
-packages wheel and source distribution
+packages wheels and source distributions of the core and of its studies
 charts   the helm charts, as `helm push` takes them
 plugin   `kubectl fedjob` as a program that needs no Python, and its manifest for krew
 images   an OCI archive for each image, with the list of its Python packages (CycloneDX)
@@ -33,6 +33,7 @@ sys.path.insert(0, str(ROOT))
 from images.build import IMAGES, version  # noqa: E402 - the path comes first
 
 DIST = ROOT / "dist"
+STUDIES = ROOT / "studies"
 LOCK = f"--constraint={ROOT / 'requirements.lock'}"
 PARTS = ("packages", "charts", "plugin", "images")
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(platform.machine(), platform.machine())
@@ -55,9 +56,10 @@ spec:
 
 
 def build_packages() -> None:
-    """Build wheel and source distribution."""
+    """Build a wheel and a source distribution of the core, and of its studies."""
     os.environ["FEDCORE_RELEASE"] = "1"  # PyPI refuses local versions
-    _run("uv", "build", "--quiet", "--out-dir", DIST, ROOT)
+    for source in (ROOT, STUDIES):
+        _run("uv", "build", "--quiet", "--out-dir", DIST, source)
     (DIST / ".gitignore").unlink(missing_ok=True)
     # PyPI accepts only Linux wheels whose tag names the C library that they need.
     for wheel in list(DIST.glob("*-linux_*.whl")):
@@ -97,6 +99,7 @@ def build_plugin(downloads: str) -> None:
             f"--python={python}",
             LOCK,
             f"{ROOT}[report,s3]",
+            STUDIES,
             "pyinstaller",
         )
         script = Path(folder) / "kubectl-fedjob.py"
@@ -105,6 +108,9 @@ def build_plugin(downloads: str) -> None:
         options = [
             "--log-level=ERROR",
             "--collect-all=fedcore",
+            "--collect-all=fedcore_studies",
+            "--copy-metadata=fedcore-fl",
+            "--copy-metadata=fedcore-fl-studies",
             "--exclude-module=tkinter",
             "--onedir",
             "--noconfirm",

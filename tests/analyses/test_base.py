@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
-from fedcore.analyses.base.analysis import Analysis, site_sum
-from fedcore.analyses.base.result import AnalysisResult, ResultTable
-from fedcore.analyses.errors import DisclosureRiskError
 from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore_studies.analyses.base.analysis import Analysis, site_sum
+from fedcore_studies.analyses.base.result import AnalysisResult, ResultTable
+from fedcore_studies.analyses.errors import DisclosureRiskError
 from support.analyses import analyze, create_sites
 
 RULES = DatasetRules()

@@ -13,19 +13,19 @@ import polars as pl
 import pytest
 import xgboost
 
-from fedcore.analyses.base.result import AnalysisResult
-from fedcore.analyses.boosting import bins, to_xgboost, trees
-from fedcore.analyses.boosting import rows as boosted_rows
-from fedcore.analyses.boosting import split_candidates as splits
-from fedcore.analyses.boosting.analysis import Boosting
-from fedcore.analyses.boosting.task import BoostingTask
-from fedcore.analyses.holdout import refusing_unfit_data
 from fedcore.protocol.auth.keys import public_text
 from fedcore.spec.loading import load_job
 from fedcore.strategy import StrategyError, run_in_process
 from fedcore.tasks import Context, DatasetRules, DeclinedError, InvalidParameterError
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
-from fedcore.tasks.job_disclosure_level import job_disclosure
+from fedcore_studies.analyses.base.result import AnalysisResult
+from fedcore_studies.analyses.boosting import bins, to_xgboost, trees
+from fedcore_studies.analyses.boosting import rows as boosted_rows
+from fedcore_studies.analyses.boosting import split_candidates as splits
+from fedcore_studies.analyses.boosting.analysis import Boosting
+from fedcore_studies.analyses.boosting.task import BoostingTask
+from fedcore_studies.analyses.holdout import refusing_unfit_data
+from fedcore_studies.disclosure_level import job_disclosure
 from support import pooled_trees
 from tests.examples.conftest import TEMPLATES
 from tests.reference.harness import run_job
@@ -412,7 +412,7 @@ def generated_table(index):
 
 def run_boosting(folder, options, faults=None, **parameters):
     strategy = {
-        "entrypoint": "fedcore.analyses.boosting.analysis:Boosting.strategy",
+        "entrypoint": "fedcore_studies.analyses.boosting.analysis:Boosting.strategy",
         "parameters": {"trees": "3"} | parameters,
     }
     strategy["methods"] = ["summarize", "count_values", "histograms"]

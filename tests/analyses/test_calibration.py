@@ -5,12 +5,12 @@ import pandas as pd
 import polars as pl
 import pytest
 
-from fedcore.analyses.regression.fitted import BaselineHazard, FittedModel
-from fedcore.analyses.validation.analysis import Validation
-from fedcore.jobs.evaluation_project import allows_calibration_plot
 from fedcore.spec import StudySpec
 from fedcore.tasks import DatasetRules
 from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError
+from fedcore_studies.analyses.regression.fitted import BaselineHazard, FittedModel
+from fedcore_studies.analyses.validation.analysis import Validation
+from fedcore_studies.jobs.validation import allows_calibration_plot
 from support.analyses import analyze
 
 CODEBOOK = {"variables": {"x": {}, "ill": {}, "days": {}}}

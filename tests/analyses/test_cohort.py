@@ -6,9 +6,9 @@ from random import Random
 import polars as pl
 import pytest
 
-from fedcore.analyses.cohort.building import build_cohort, empty_cohort
-from fedcore.analyses.cohort.mapping import ColumnMapping, MismatchError
 from fedcore.spec.sections.codebook import Codebook
+from fedcore_studies.analyses.cohort.building import build_cohort, empty_cohort
+from fedcore_studies.analyses.cohort.mapping import ColumnMapping, MismatchError
 
 VARIABLES = {
     "age": {"range": [18, 110]},

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from fedcore.analyses.statistics.analysis import TableOne
-from fedcore.analyses.validation.analysis import Validation
 from fedcore.spec.loading.files import load_job, read_job
 from fedcore.tasks.errors import InvalidParameterError
+from fedcore_studies.analyses.statistics.analysis import TableOne
+from fedcore_studies.analyses.validation.analysis import Validation
 from support.analyses import analyze
 from tests.analyses.regression.fitting import fit_tables
 from tests.analyses.regression.test_terms import draw_sites

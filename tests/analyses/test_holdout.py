@@ -6,16 +6,16 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.boosting.analysis import Boosting
-from fedcore.analyses.cohort.building import build_cohort
-from fedcore.analyses.cohort.loading import read_frozen_cohort
-from fedcore.analyses.holdout import hold_out
-from fedcore.analyses.network import TableNetwork
-from fedcore.federation.site.frozen_data import DataVault
-from fedcore.federation.site.policy_datasets import SiteDataset
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.strategy import run_in_process
 from fedcore.tasks import Context, DatasetRules, TaskSetupError
+from fedcore_studies.analyses.boosting.analysis import Boosting
+from fedcore_studies.analyses.cohort.building import build_cohort
+from fedcore_studies.analyses.cohort.loading import read_frozen_cohort
+from fedcore_studies.analyses.holdout import hold_out
+from fedcore_studies.analyses.network import TableNetwork
+from fedcore_studies.federation.site.frozen_data import DataVault
+from fedcore_studies.federation.site.policy_datasets import SiteDataset
 
 VARIABLES = {"height": {"range": [100, 240]}, "ill": {"categories": ["0", "1"]}}
 CODEBOOK = Codebook(variables=VARIABLES, rows_per_person="many")

@@ -4,11 +4,11 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.curves import SurvivalCurves
-from fedcore.analyses.incidence import CumulativeIncidence
-from fedcore.analyses.regression.analysis import Regression
 from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError
+from fedcore_studies.analyses.curves import SurvivalCurves
+from fedcore_studies.analyses.incidence import CumulativeIncidence
+from fedcore_studies.analyses.regression.analysis import Regression
 from support.analyses import analyze
 
 JOB = {"formula": "Surv(days, status) ~ arm", "binWidth": 5, "maxTime": 30}

@@ -7,10 +7,10 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.errors import DataRuleError, DisclosureRiskError
-from fedcore.analyses.regression.analysis import Regression
-from fedcore.analyses.statistics.analysis import TableOne
 from fedcore.tasks import DatasetRules
+from fedcore_studies.analyses.errors import DataRuleError, DisclosureRiskError
+from fedcore_studies.analyses.regression.analysis import Regression
+from fedcore_studies.analyses.statistics.analysis import TableOne
 from support.analyses import analyze, create_sites
 
 RULES = DatasetRules()

@@ -7,10 +7,10 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.tables.encoding import ModelDescription
 from fedcore.protocol.auth.keys import public_text
 from fedcore.tasks import Context, DatasetRules, TaskSetupError, Work
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore_studies.analyses.tables.encoding import ModelDescription
 from support.table_models import CODEBOOK, TARGETS, draw_table, network
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, site_key

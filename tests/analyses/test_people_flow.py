@@ -2,8 +2,8 @@
 
 import pytest
 
-from fedcore.analyses.regression.analysis import Regression
 from fedcore.tasks import DatasetRules
+from fedcore_studies.analyses.regression.analysis import Regression
 from support.analyses import analyze
 from tests.analyses.test_base import Centenarians
 

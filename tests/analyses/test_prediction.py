@@ -19,13 +19,13 @@ from safetensors.numpy import load_file, save_file
 from sklearn.metrics import log_loss, mean_squared_error
 from typer.main import get_command
 
-from fedcore.analyses import read_table
-from fedcore.analyses.prediction import load_model
-from fedcore.analyses.prediction.export import make_check
-from fedcore.analyses.prediction.new_data import read_variables
-from fedcore.analyses.prediction.self_check import run_check
-from fedcore.analyses.tables.encoding import ModelDescription
 from fedcore.cli.main import app
+from fedcore_studies.analyses import read_table
+from fedcore_studies.analyses.prediction import load_model
+from fedcore_studies.analyses.prediction.export import make_check
+from fedcore_studies.analyses.prediction.new_data import read_variables
+from fedcore_studies.analyses.prediction.self_check import run_check
+from fedcore_studies.analyses.tables.encoding import ModelDescription
 from support.table_models import (
     CODEBOOK,
     MODELS,

@@ -4,9 +4,9 @@ import shutil
 
 import pytest
 
-from fedcore.analyses.base.analysis import Analysis, SiteSum
-from fedcore.analyses.errors import DataRule, DataRuleError
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
+from fedcore_studies.analyses.base.analysis import Analysis, SiteSum
+from fedcore_studies.analyses.errors import DataRule, DataRuleError
 from tests.analyses.golden.files import FOLDER, ProtocolChangedError, check, record
 
 

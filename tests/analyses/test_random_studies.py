@@ -6,10 +6,10 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedcore.analyses.curves import SurvivalCurves
-from fedcore.analyses.errors import DataRule, DataRuleError
-from fedcore.analyses.regression.analysis import Regression
-from fedcore.analyses.statistics.analysis import TableOne
+from fedcore_studies.analyses.curves import SurvivalCurves
+from fedcore_studies.analyses.errors import DataRule, DataRuleError
+from fedcore_studies.analyses.regression.analysis import Regression
+from fedcore_studies.analyses.statistics.analysis import TableOne
 from support.random_studies import VARIABLES, RandomStudy
 
 SEEDS = [*range(10), *(pytest.param(seed, marks=pytest.mark.seeds) for seed in range(10, 300))]

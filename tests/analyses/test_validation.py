@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from fedcore.analyses.base.result import AnalysisResult, ResultTable
-from fedcore.analyses.validation.pooling import HEAD, pool_folds
-from fedcore.federation.site.policy import Reveal
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import InvalidJobError
+from fedcore_studies.analyses.base.result import AnalysisResult, ResultTable
+from fedcore_studies.analyses.validation.pooling import HEAD, pool_folds
+from fedcore_studies.federation.site.policy import Reveal
 from tests.analyses.regression.test_results_and_diagnostics import (
     AT_FIRST,
     COX,

@@ -3,10 +3,10 @@
 import polars as pl
 import pytest
 
-from fedcore.analyses.errors import DataRuleError
-from fedcore.analyses.regression.analysis import Regression
-from fedcore.analyses.statistics.analysis import TableOne
 from fedcore.tasks.disclosure_thresholds import DatasetRules
+from fedcore_studies.analyses.errors import DataRuleError
+from fedcore_studies.analyses.regression.analysis import Regression
+from fedcore_studies.analyses.statistics.analysis import TableOne
 from support.analyses import analyze
 
 RULES = DatasetRules(person="id")

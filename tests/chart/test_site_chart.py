@@ -7,10 +7,10 @@ import pytest
 import yaml
 from typer.main import get_command
 
-from fedcore.cli.site import app
-from fedcore.federation.site.policy import SitePolicy
 from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
 from fedcore.version import RELEASE
+from fedcore_studies.cli.site import app
+from fedcore_studies.federation.site.policy import SitePolicy
 
 pytestmark = pytest.mark.apiserver
 CHART = Path(__file__).parents[2] / "charts/fedcore-site"

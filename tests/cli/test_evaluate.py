@@ -9,13 +9,13 @@ import polars as pl
 import pytest
 from typer.testing import CliRunner
 
-from fedcore.analyses.prediction import load_model
-from fedcore.analyses.prediction.model_card import model_card
-from fedcore.analyses.tables import read_table
 from fedcore.cli.main import app
 from fedcore.jobs.evaluation_project import evaluation_job, evaluation_project
-from fedcore.jobs.preparation import assign_sites, find_site_objections
 from fedcore.spec.loading import Draft, check_draft, parse_job
+from fedcore_studies.analyses.prediction import load_model
+from fedcore_studies.analyses.prediction.model_card import model_card
+from fedcore_studies.analyses.tables import read_table
+from fedcore_studies.jobs.preparation import assign_sites, find_site_objections
 from support.coordinator import FEDCORE
 from support.messenger import Transcript
 

@@ -6,7 +6,7 @@ import pytest
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from fedcore.cli.fedjob.main import app as fedjob
+from fedcore.cli.fedjob.main import build_app as build_fedjob
 from fedcore.cli.main import app as fedcore
 
 
@@ -24,7 +24,7 @@ def visible_commands(command, *words):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("app", [fedcore, fedjob], ids=["fedcore", "fedjob"])
+@pytest.mark.parametrize("app", [fedcore, build_fedjob()], ids=["fedcore", "fedjob"])
 def test_options_show_no_python_types(app):
     for words in visible_commands(get_command(app)):
         options = [
@@ -52,7 +52,9 @@ def test_options_show_no_python_types(app):
             ["Set up a site", "Decide without the console", "Advanced"],
             id="fedcore site",
         ),
-        pytest.param(fedjob, (), ["Train", "Inspect", "Several organizations"], id="fedjob"),
+        pytest.param(
+            build_fedjob(), (), ["Train", "Inspect", "Several organizations"], id="fedjob"
+        ),
     ],
 )
 def test_every_command_is_in_a_section(app, words, titles):

@@ -12,13 +12,13 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from fedcore.analyses.tables import read_table
-from fedcore.cli.site import app
-from fedcore.federation.offers import Offer
-from fedcore.federation.site.policy import SitePolicy
 from fedcore.protocol.auth.keys import coordinator_key, create_site_key, public_text, read_site_key
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import load_job
+from fedcore_studies.analyses.tables import read_table
+from fedcore_studies.cli.site import app
+from fedcore_studies.federation.offers import Offer
+from fedcore_studies.federation.site.policy import SitePolicy
 from support.limits import HANG_SECONDS
 from tests.federation.site.conftest import HUB, SteppedSite
 

@@ -9,12 +9,12 @@ import pytest
 import yaml
 from typer.testing import CliRunner
 
-from fedcore.analyses.base.result import AnalysisResult
-from fedcore.analyses.statistics.analysis import TableOne
 from fedcore.cli.main import app
-from fedcore.federation.site.joining import add_dataset
 from fedcore.tasks import DatasetRules
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore_studies.analyses.base.result import AnalysisResult
+from fedcore_studies.analyses.statistics.analysis import TableOne
+from fedcore_studies.federation.site.joining import add_dataset
 from support.federation import WarmFederation
 from tests.analyses.statistics.test_table_one import numbers
 from tests.support.analyses import analyze

@@ -11,9 +11,9 @@ from fedcore.client.exit_status import (
     needs_rollback,
     write_termination,
 )
-from fedcore.federation.site.pauses import PauseReason
 from fedcore.supervision.processes import Process
 from fedcore.worker.diagnosis import diagnose
+from fedcore_studies.federation.site.pauses import PauseReason
 from support.clients import options
 
 CRASH = ExitStatus(ExitReason.CRASHED, "training failed", detail="patient 7 has no age")

@@ -29,7 +29,6 @@ from fedcore.coordinator.result import ResultWriter
 from fedcore.coordinator.storage.checkpoints import StoredVersion
 from fedcore.coordinator.storage.lost_work import append_missing_events
 from fedcore.engine.inputs_and_effects import JobEnd
-from fedcore.federation.coordinator_api import SiteApi
 from fedcore.protocol.events import CoordinatorResumed, RunStarted
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS
@@ -39,6 +38,7 @@ from fedcore.runs.event_reader import read_events
 from fedcore.runs.locks import lock_run_dir
 from fedcore.version import build_version
 from fedcore_operator.controller.observation import _parse_result
+from fedcore_studies.federation.coordinator_api import SiteApi
 from support.checksum import sum64
 from support.coordinator import Worker, model, start_coordinator, stop_coordinator
 from support.events import make_event

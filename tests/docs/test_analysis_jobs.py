@@ -5,8 +5,8 @@ import re
 import pytest
 import yaml
 
-from fedcore.analyses.study_report.results import create_analysis
 from fedcore.spec.models import FederatedJob
+from fedcore_studies.analyses.study_report.results import create_analysis
 from tests.cluster.places import REPOSITORY
 
 

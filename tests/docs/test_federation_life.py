@@ -12,8 +12,8 @@ from contextlib import closing
 
 import pytest
 
-from fedcore.federation.site.gate.audit import read_chain
 from fedcore.version import RELEASE
+from fedcore_studies.federation.site.gate.audit import read_chain
 from support import warm
 from support.coordinator import FEDCORE
 from support.federation import WarmFederation

@@ -14,7 +14,7 @@ import numpy as np
 import polars as pl
 import yaml
 
-from fedcore.analyses.tables import read_table
+from fedcore_studies.analyses.tables import read_table
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
 from tests.cluster.commands import run

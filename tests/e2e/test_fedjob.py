@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from fedcore.federation.invitation import Invitation, Reply
 from fedcore.protocol.auth.keys import coordinator_key, public_text
 from fedcore.spec.crd import definition_yaml
+from fedcore_studies.federation.invitation import Invitation, Reply
 from support.fedjob_objects import pod, running
 from support.limits import HANG_SECONDS
 from support.waiting import eventually

@@ -18,13 +18,14 @@ from functools import partial
 import psutil
 import pytest
 
-from fedcore import Study, __version__
+from fedcore import __version__
 from fedcore._util.process.addresses import host_port
-from fedcore.analyses.prediction import load_model
-from fedcore.analyses.tables import read_table
-from fedcore.federation.site.policy import DEFAULT_DATASET
-from fedcore.federation.site.steward import Steward
 from fedcore.shipping.archive import pack
+from fedcore_studies import Study
+from fedcore_studies.analyses.prediction import load_model
+from fedcore_studies.analyses.tables import read_table
+from fedcore_studies.federation.site.policy import DEFAULT_DATASET
+from fedcore_studies.federation.site.steward import Steward
 from support.console import approve
 from support.limits import HANG_SECONDS
 from support.proxies import forwarding, running

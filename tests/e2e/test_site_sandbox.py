@@ -39,9 +39,9 @@ class Task:
 """
 _WORKER = f"""{_TASK}
 import json, pathlib, tempfile
-from fedcore.federation.site.policy import SitePolicy
-from fedcore.sandbox.bubblewrap import find_sandbox_problem
-from fedcore.sandbox.start import start_task
+from fedcore_studies.federation.site.policy import SitePolicy
+from fedcore_studies.sandbox.bubblewrap import find_sandbox_problem
+from fedcore_studies.sandbox.start import start_task
 from fedcore.tasks import Context
 
 policy = SitePolicy.read(pathlib.Path(os.environ["FEDCORE_POLICY"]))

@@ -35,7 +35,7 @@ SERVE = (
 MINE = """
 import pathlib
 import ours
-from fedcore.analyses.regression.analysis import Regression
+from fedcore_studies.analyses.regression.analysis import Regression
 
 task = Regression.task
 strategy = Regression.strategy

@@ -5,8 +5,8 @@ import pytest
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.features.balancing import Balancing
 from fedcore.engine.state import Stage
-from fedcore.federation.offers import IN_QUEUE
 from fedcore.protocol.messages import OrderKind
+from fedcore_studies.federation.offers import IN_QUEUE
 from tests.engine.conftest import ALL_KINDS
 
 DAY = 86_400

@@ -11,9 +11,9 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses import read_table
-from fedcore.analyses.prediction import load_model
-from fedcore.analyses.prediction.export import export_model
+from fedcore_studies.analyses import read_table
+from fedcore_studies.analyses.prediction import load_model
+from fedcore_studies.analyses.prediction.export import export_model
 from support.table_models import MODELS, draw_table, train, write_sites
 
 pytestmark = pytest.mark.examples

@@ -7,8 +7,8 @@ from random import Random
 import polars as pl
 import pytest
 
-from fedcore.analyses.expressions.evaluation import evaluate
-from fedcore.analyses.expressions.parser import parse_expression
+from fedcore_studies.analyses.expressions.evaluation import evaluate
+from fedcore_studies.analyses.expressions.parser import parse_expression
 from tests.analyses.regression.against_r.comparison import find_r
 
 pytestmark = pytest.mark.examples

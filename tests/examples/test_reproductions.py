@@ -13,10 +13,10 @@ import pytest
 import yaml
 from analyses.regression.against_r.comparison import find_r
 
-import fedcore
-from fedcore.federation.site.joining import add_dataset
+import fedcore_studies
 from fedcore.protocol.run_files import JOB
 from fedcore.spec.loading import load_job
+from fedcore_studies.federation.site.joining import add_dataset
 from support.federation import WarmFederation
 from support.local_federation import STEWARD
 from support.waiting import eventually
@@ -116,7 +116,7 @@ def run_session(federation, reproduction):
         "terms": reproduction.terms | {"dataset": name, "until": "2099-12-31"},
     }
     Path("study.yaml").write_text(json.dumps(study))
-    variables = {"study": fedcore.Study("study.yaml", on="hub")}
+    variables = {"study": fedcore_studies.Study("study.yaml", on="hub")}
     outcome = Future()
 
     def execute():

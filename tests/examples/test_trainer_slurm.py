@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from fedcore.federation.offers import IN_QUEUE
+from fedcore_studies.federation.offers import IN_QUEUE
 from support.waiting import eventually
 from tests.slurm.conftest import federate, slurm  # noqa: F401 - fixtures
 

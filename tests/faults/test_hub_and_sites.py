@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from fedcore.cli.main import app
 from fedcore.client.exit_status import PublicCause
-from fedcore.federation.site.gate.audit import read_audit
+from fedcore_studies.federation.site.gate.audit import read_audit
 from support.advice import advised
 from support.federation import WarmFederation
 from support.json_lines import read_json_lines
@@ -37,7 +37,7 @@ ENDLESS = 100_000
 DISHONEST = """
 import sys
 from fedcore.cli.main import main
-from fedcore.federation.offers import Offer
+from fedcore_studies.federation.offers import Offer
 honest = Offer.of
 Offer.of = lambda *given, **more: honest(*given, **more).model_copy(update={"epochs": 0.5})
 sys.argv[0] = "fedcore"
@@ -390,7 +390,7 @@ def test_the_training_runs_through_a_launcher_and_does_not_outlive_its_site(subm
 IMPATIENT = """
 import sys
 from fedcore.cli.main import main
-from fedcore.federation.hub import scheduler
+from fedcore_studies.federation.hub import scheduler
 scheduler.BLOCKED_SECONDS = 2
 sys.argv[0] = "fedcore"
 main()

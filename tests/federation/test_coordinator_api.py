@@ -19,19 +19,19 @@ from fedcore.client.options import WorkerOptions
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.runtime import Runtime
 from fedcore.coordinator.serving import Coordinator
-from fedcore.federation.coordinator_api import SiteApi
-from fedcore.federation.final_model import read_part
-from fedcore.federation.hub_signatures import read_results
-from fedcore.federation.offers import Offer
-from fedcore.federation.site.gate.audit import read_audit
-from fedcore.federation.site.gate.hub_watcher import HubWatcher
-from fedcore.federation.site.policy import HubAddress
 from fedcore.protocol.auth.keys import coordinator_key, prove, public_text
 from fedcore.protocol.messages import PROTOCOL, FaultCode
 from fedcore.shipping.archive import read_archive
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
 from fedcore.worker.worker import WorkerLoop
+from fedcore_studies.federation.coordinator_api import SiteApi
+from fedcore_studies.federation.final_model import read_part
+from fedcore_studies.federation.hub_signatures import read_results
+from fedcore_studies.federation.offers import Offer
+from fedcore_studies.federation.site.gate.audit import read_audit
+from fedcore_studies.federation.site.gate.hub_watcher import HubWatcher
+from fedcore_studies.federation.site.policy import HubAddress
 from support.coordinator import KEY
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
@@ -262,10 +262,11 @@ def test_a_site_that_was_away_downloads_the_final_model_and_finishes(
     (folder := tmp_path / "clinic").mkdir()
     monkeypatch.setattr("fedcore.runs.object_storage.bucket.open_store", lambda *_: store)
     monkeypatch.setattr(
-        "fedcore.federation.site.identity.read_site_key", lambda _: coordinator_key("clinic")
+        "fedcore_studies.federation.site.identity.read_site_key",
+        lambda _: coordinator_key("clinic"),
     )
     monkeypatch.setattr("fedcore.engine.patience.Patience.end_outside_training", lambda *_: 0.0)
-    monkeypatch.setattr("fedcore.federation.final_model.PART_BYTES", 32)
+    monkeypatch.setattr("fedcore_studies.federation.final_model.PART_BYTES", 32)
     monkeypatch.syspath_prepend(folder)
     monkeypatch.delitem(sys.modules, "late_task", raising=False)
 
@@ -367,7 +368,8 @@ def test_the_coordinator_of_a_hub_keeps_no_notes(serve, tmp_path):
 def test_a_site_learns_that_another_process_uses_its_key(serve, tmp_path, monkeypatch):
     """security-stolen-site-key-goes-unnoticed. It is the same behind a hub and a gateway."""
     monkeypatch.setattr(
-        "fedcore.federation.site.identity.read_site_key", lambda _: coordinator_key("clinic")
+        "fedcore_studies.federation.site.identity.read_site_key",
+        lambda _: coordinator_key("clinic"),
     )
 
     def act(clinic, _bank):

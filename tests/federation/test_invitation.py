@@ -11,15 +11,15 @@ import pytest
 from typer.testing import CliRunner
 
 from fedcore.cli.main import app
-from fedcore.federation.hub.directory import HubDirectory
-from fedcore.federation.invitation import Reply
-from fedcore.federation.offers import Offer
-from fedcore.federation.site.policy import SitePolicy
-from fedcore.federation.site.settings import SiteSettings
 from fedcore.protocol.auth.keys import Challenger, public_text, read_site_key, show_fingerprint
 from fedcore.protocol.auth.tokens import read_or_create_key
 from fedcore.spec.loading import load_job
 from fedcore.version import build_version
+from fedcore_studies.federation.hub.directory import HubDirectory
+from fedcore_studies.federation.invitation import Reply
+from fedcore_studies.federation.offers import Offer
+from fedcore_studies.federation.site.policy import SitePolicy
+from fedcore_studies.federation.site.settings import SiteSettings
 from support.local_federation import write_project
 
 INIT = ("hub", "init", "--address", "https://fl.example.org:8470", "--sites", "a,b,c")

@@ -4,8 +4,6 @@ import json
 
 import pytest
 
-from fedcore.federation.hub_signatures import read_offers, sign_offers
-from fedcore.federation.offers import MAX_OFFER_BYTES, Offer, UnreadableOffer
 from fedcore.protocol.auth.keys import (
     Challenger,
     create_site_key,
@@ -17,6 +15,8 @@ from fedcore.protocol.messages import MAX_WORKERS
 from fedcore.spec import Site, StudySpec
 from fedcore.spec.loading import parse_job
 from fedcore.spec.sections.task import MAX_PARAMETER_CHARS
+from fedcore_studies.federation.hub_signatures import read_offers, sign_offers
+from fedcore_studies.federation.offers import MAX_OFFER_BYTES, Offer, UnreadableOffer
 
 HUB = Challenger("a key for this test, and for no other")
 

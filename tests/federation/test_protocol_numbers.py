@@ -2,13 +2,13 @@
 
 import pytest
 
-from fedcore.federation import offering
-from fedcore.federation.errors import ProtocolMismatchError
-from fedcore.federation.offers import MAX_REASON_CHARS
-from fedcore.federation.site.admission import check_protocol
 from fedcore.spec import Spec
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.version import build_version
+from fedcore_studies.federation import offering
+from fedcore_studies.federation.errors import ProtocolMismatchError
+from fedcore_studies.federation.offers import MAX_REASON_CHARS
+from fedcore_studies.federation.site.admission import check_protocol
 
 CURVES = BUILT_IN_ANALYSES["curves"]
 NEWER_CURVES = CURVES._replace(protocol=CURVES.protocol + 1)
@@ -59,6 +59,6 @@ def test_a_newer_site_names_the_version_that_the_hub_needs(monkeypatch):
 
 def test_a_site_that_lacks_an_analysis_names_the_version_that_it_needs():
     unknown = offer(analysis="curves").model_copy(
-        update={"entrypoint": "fedcore.analyses.new:task"}
+        update={"entrypoint": "fedcore_studies.analyses.new:task"}
     )
     assert refusal(unknown).endswith("the site needs FedCore 9.0+h1")

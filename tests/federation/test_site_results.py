@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from fedcore.engine.evaluation import summarize_evaluation
-from fedcore.federation.offers import MAX_RESULTS_BYTES
-from fedcore.federation.site_results import pack_results
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.run_files import EVENTS, JOB, REPORT, RESULTS, SUMMARY
 from fedcore.reporting.write_report import rebuild, write_report
 from fedcore.shipping.archive import read_archive
 from fedcore.spec import Spec
+from fedcore_studies.federation.offers import MAX_RESULTS_BYTES
+from fedcore_studies.federation.site_results import pack_results
 from support.events import make_event
 
 PRIVATE = ("0.432", "0.123", "for the organizer", "out of memory", "secret-parameter", "last words")
@@ -51,7 +51,7 @@ def packed(folder):
 def test_sites_get_the_results_but_nothing_about_a_single_site(
     tmp_path, two_rounds, monkeypatch, draws
 ):
-    monkeypatch.setattr("fedcore.federation.site_results.find_spec", lambda _: draws)
+    monkeypatch.setattr("fedcore_studies.federation.site_results.find_spec", lambda _: draws)
     write_run(tmp_path, two_rounds)
     files = packed(tmp_path)
     assert set(files) == {REPORT, SUMMARY, "coefficients.csv"}
@@ -76,7 +76,7 @@ def test_a_failed_run_has_no_intermediate_results(tmp_path, two_rounds):
 
 
 def test_files_that_do_not_fit_are_named(tmp_path, two_rounds, monkeypatch):
-    monkeypatch.setattr("fedcore.federation.site_results.find_spec", lambda _: False)
+    monkeypatch.setattr("fedcore_studies.federation.site_results.find_spec", lambda _: False)
     write_run(tmp_path, two_rounds)
     for name in ("a.png", "b.png", "c.png", "Summary.json"):
         (tmp_path / RESULTS / name).write_bytes(random.Random(name).randbytes(1_900_000))
@@ -84,7 +84,7 @@ def test_files_that_do_not_fit_are_named(tmp_path, two_rounds, monkeypatch):
 
 
 def test_a_file_that_sites_would_refuse_is_left_out(tmp_path, two_rounds, monkeypatch):
-    monkeypatch.setattr("fedcore.federation.site_results.find_spec", lambda _: False)
+    monkeypatch.setattr("fedcore_studies.federation.site_results.find_spec", lambda _: False)
     write_run(tmp_path, two_rounds)
     (tmp_path / RESULTS / "plot.py").touch()
     files = packed(tmp_path)
@@ -131,7 +131,7 @@ def evaluate(slots, own, tests=None):
 def test_a_metric_of_one_site_does_not_reach_the_others(
     tmp_path, two_rounds, monkeypatch, slots, own, tests
 ):
-    monkeypatch.setattr("fedcore.federation.site_results.find_spec", lambda _: False)
+    monkeypatch.setattr("fedcore_studies.federation.site_results.find_spec", lambda _: False)
     *events, last, end = two_rounds
     name = "test_accuracy" if tests else "accuracy"
     selection = {"time": last.time, "main_metric": name, "mode": "max", "best_version": 2}
@@ -163,7 +163,7 @@ def test_the_training_loss_of_one_site_is_not_plotted_for_the_others(tmp_path, t
 def test_the_sites_learn_which_validation_site_is_not_in_the_result(
     tmp_path, two_rounds, monkeypatch
 ):
-    monkeypatch.setattr("fedcore.federation.site_results.find_spec", lambda _: False)
+    monkeypatch.setattr("fedcore_studies.federation.site_results.find_spec", lambda _: False)
     first, *events, end = two_rounds
     tested = make_event(
         "site_evaluated",

@@ -8,12 +8,12 @@ import pytest
 
 from fedcore.coordinator.assembly import build_engine
 from fedcore.engine.features.balancing import BalancingAdvice
-from fedcore.federation.offers import Offer
-from fedcore.federation.site.agent.consent import runs_same_code
-from fedcore.federation.study_terms import find_excess
 from fedcore.spec import Spec
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
-from fedcore.tasks.job_disclosure_level import job_disclosure
+from fedcore_studies.disclosure_level import job_disclosure
+from fedcore_studies.federation.offers import Offer
+from fedcore_studies.federation.site.agent.consent import runs_same_code
+from fedcore_studies.federation.study_terms import find_excess
 
 PAGE = Path(__file__).parents[2] / "docs/explanation/disclosure.md"
 FIXED = "Fixed by the terms"

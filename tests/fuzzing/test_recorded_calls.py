@@ -7,9 +7,9 @@ import re
 import pytest
 
 from fedcore.client.transport.http import HttpClient
-from fedcore.federation.site.gate import gate
 from fedcore.protocol.messages import Hello, UpdateReport
 from fedcore.protocol.sums import pack_values
+from fedcore_studies.federation.site.gate import gate
 from support.json_lines import read_json_lines
 from tests.fuzzing.non_interference.histories import History
 from tests.fuzzing.non_interference.world import World, play

@@ -48,7 +48,7 @@ _TRAINING = """
     fedcore/sums/ fedcore/tasks/ fedcore/worker/
 """
 _PROCESSES = "fedcore/_util/ fedcore/http_server/ fedcore/runs/ fedcore/supervision/"
-_SITES = "fedcore/analyses/ fedcore/federation/ fedcore/privacy/ fedcore/worker/"
+_SITES = "studies/ fedcore/privacy/ fedcore/worker/"
 _SCRIPTS = "fedcore/integrations/scripts/"
 _FRAMEWORKS = f"{_SCRIPTS} fedcore/tasks/ fedcore/cli/templates/"
 _KUBERNETES = """
@@ -70,7 +70,12 @@ SHARDS = [
     Group("faults", "slow long", "faults/ runs/ supervision/", f"{_TRAINING} {_PROCESSES}"),
     Group("jobs", "slow long", "jobs/ cli/ reporting/ shipping/ integrations/", _PROCESSES),
     Group("studies", "slow long", "analyses/ federation/ sandbox/"),
-    Group("slurm", "long", "slurm/", "fedcore/sandbox/ fedcore/federation/site/ fedcore/worker/"),
+    Group(
+        "slurm",
+        "long",
+        "slurm/",
+        "studies/fedcore_studies/sandbox/ studies/fedcore_studies/federation/site/ fedcore/worker/",
+    ),
     Group("docs", "slow long", "docs/ examples/", "README.md fedcore/cli/"),
     Group(
         "tools",
@@ -97,7 +102,7 @@ SHARDS = [
         "long-e2e",
         """e2e/test_canary.py e2e/test_certificates.py e2e/test_gateway.py e2e/test_ipv6.py
         e2e/test_isolation.py e2e/test_site_sandbox.py""",
-        f"{_KUBERNETES} fedcore/federation/ fedcore/sandbox/",
+        f"{_KUBERNETES} studies/fedcore_studies/federation/ studies/fedcore_studies/sandbox/",
     ),
     Group(
         "cluster-install",
@@ -132,7 +137,7 @@ SHARDS = [
         "examples",
         """examples/test_against_r.py examples/test_export.py examples/test_expressions_in_r.py
         examples/test_three_sites.py examples/test_trial""",
-        f"{_SITES} fedcore/jobs/study/",
+        f"{_SITES} studies/fedcore_studies/jobs/study/",
     ),
     Group(
         "examples-trainers",

@@ -184,7 +184,7 @@ def test_every_package_has_a_shard():
 @pytest.mark.parametrize(
     ("path", "names"),
     [
-        ("fedcore/sandbox/child.py", ["studies", "slurm", "cluster-sites"]),
+        ("studies/fedcore_studies/sandbox/child.py", ["studies", "slurm", "cluster-sites"]),
         ("tests/faults/test_disk.py", ["faults"]),
         ("tests/faults/test_deleted.py", []),
         ("LICENSE", []),

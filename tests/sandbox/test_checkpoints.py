@@ -4,8 +4,8 @@ from functools import partial
 
 import pytest
 
-from fedcore.sandbox.settings import SandboxSettings
-from fedcore.sandbox.start import start_task
+from fedcore_studies.sandbox.settings import SandboxSettings
+from fedcore_studies.sandbox.start import start_task
 from support.programs import program
 
 pytest.importorskip("torch")

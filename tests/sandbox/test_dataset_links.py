@@ -4,9 +4,9 @@ import pytest
 
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import PublicCause
-from fedcore.sandbox.settings import SandboxSettings
-from fedcore.sandbox.start import start_task
 from fedcore.tasks import Context
+from fedcore_studies.sandbox.settings import SandboxSettings
+from fedcore_studies.sandbox.start import start_task
 from support.programs import program
 
 TASK = """

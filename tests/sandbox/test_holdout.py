@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from fedcore.analyses.network import TableNetwork
-from fedcore.federation.site.frozen_data import DataVault
-from fedcore.federation.site.policy_datasets import SiteDataset
-from fedcore.federation.site.worker_policy import ApprovedJob, WorkerPolicy
-from fedcore.sandbox.settings import SandboxSettings
 from fedcore.tasks import Context
+from fedcore_studies.analyses.network import TableNetwork
+from fedcore_studies.federation.site.frozen_data import DataVault
+from fedcore_studies.federation.site.policy_datasets import SiteDataset
+from fedcore_studies.federation.site.worker_policy import ApprovedJob, WorkerPolicy
+from fedcore_studies.sandbox.settings import SandboxSettings
 from support.programs import program
 from tests.analyses.test_holdout import CODEBOOK, draw_stays
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux]
 
 _TASK = """
 import os
-from fedcore.analyses.network import TableNetwork
+from fedcore_studies.analyses.network import TableNetwork
 
 def task(context):
     assert not os.path.exists({secret_file!r})

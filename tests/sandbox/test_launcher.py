@@ -9,10 +9,10 @@ import pytest
 
 from fedcore.client.errors import TaskInterruptedError, WorkerExitError
 from fedcore.client.exit_status import ExitReason, PublicCause
-from fedcore.sandbox.launcher import slurm
-from fedcore.sandbox.settings import JobLauncher, SandboxSettings
-from fedcore.sandbox.start import start_task
 from fedcore.tasks import Context, Work
+from fedcore_studies.sandbox.launcher import slurm
+from fedcore_studies.sandbox.settings import JobLauncher, SandboxSettings
+from fedcore_studies.sandbox.start import start_task
 from support.programs import program
 from support.waiting import eventually
 from tests.sandbox.test_limits import TASK, WORK

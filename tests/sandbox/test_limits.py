@@ -9,10 +9,10 @@ import pytest
 
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import PublicCause
-from fedcore.sandbox import limits, process
-from fedcore.sandbox.settings import SandboxSettings
-from fedcore.sandbox.start import start_task
 from fedcore.tasks import Context, Work
+from fedcore_studies.sandbox import limits, process
+from fedcore_studies.sandbox.settings import SandboxSettings
+from fedcore_studies.sandbox.start import start_task
 from support.programs import program
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux]

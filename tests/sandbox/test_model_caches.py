@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from fedcore.sandbox.bubblewrap import Confinement, clean_environment
-from fedcore.sandbox.settings import SandboxSettings
 from fedcore.spec import StudySpec
+from fedcore_studies.sandbox.bubblewrap import Confinement, clean_environment
+from fedcore_studies.sandbox.settings import SandboxSettings
 from support.programs import program
 
 FILES = {

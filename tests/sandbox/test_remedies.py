@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedcore.sandbox.remedies import find_remedy
+from fedcore_studies.sandbox.remedies import find_remedy
 
 DENIED = "bwrap: No permissions to create new namespace"
 APPARMOR = "proc/sys/kernel/apparmor_restrict_unprivileged_userns"

@@ -20,9 +20,9 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.task_profile import ScriptNotes
 from fedcore.integrations.scripts.opacus import StepLedger
-from fedcore.sandbox.messages import REPLY, TaskAnswer, TaskFailure, TaskProgress
-from fedcore.sandbox.process import TaskProcess
-from fedcore.sandbox.task import IsolatedTask
+from fedcore_studies.sandbox.messages import REPLY, TaskAnswer, TaskFailure, TaskProgress
+from fedcore_studies.sandbox.process import TaskProcess
+from fedcore_studies.sandbox.task import IsolatedTask
 from tests.federation.site.organizer import Organizer
 from tests.reference.jobs import nest
 

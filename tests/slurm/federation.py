@@ -6,7 +6,7 @@ from contextlib import suppress
 import psutil
 import yaml
 
-from fedcore.jobs.hub.backend import HubBackend
+from fedcore_studies.jobs.hub.backend import HubBackend
 from support.federation import WarmFederation
 from support.json_lines import read_json_lines
 from support.local_federation import HUB, STEWARD, write_project

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from fedcore.federation.offers import IN_QUEUE
+from fedcore_studies.federation.offers import IN_QUEUE
 from support import withdrawal
 from support.local_federation import STEWARD
 from support.waiting import eventually

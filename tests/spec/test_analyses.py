@@ -3,12 +3,12 @@
 import pytest
 import yaml
 
-from fedcore.analyses.boosting.analysis import Boosting
-from fedcore.analyses.boosting.tree_growing_strategy import SETUP_ROUNDS
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.loading import InvalidJobError, dump_job, parse_job
 from fedcore.tasks.entrypoint import load_entrypoint
-from fedcore.tasks.job_disclosure_level import is_built_in
+from fedcore_studies.analyses.boosting.analysis import Boosting
+from fedcore_studies.analyses.boosting.tree_growing_strategy import SETUP_ROUNDS
+from fedcore_studies.disclosure_level import is_built_in
 
 
 def parse(**spec):

@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 
 from fedcore.integrations.scripts.export.run import export_script
-from fedcore.sandbox.settings import SandboxSettings
-from fedcore.sandbox.start import start_task
 from fedcore.spec import Spec
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.sums import Sums, SumThreshold
+from fedcore_studies.sandbox.settings import SandboxSettings
+from fedcore_studies.sandbox.start import start_task
 from support.programs import program
 from tests.integrations.scripts.test_scripts import start
 from tests.reference.harness import run_job

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import polars as pl
 
-from fedcore.analyses.base.result import FIT_FILE, RESULT_FILE, AnalysisResult, ResultTable
-from fedcore.analyses.cohort.drafting import draft_codebook
-from fedcore.analyses.regression.fitted import FittedModel
 from fedcore.protocol.run_files import PRIVATE_SUFFIX
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.strategy import run_in_process
 from fedcore.tasks import Context
+from fedcore_studies.analyses.base.result import FIT_FILE, RESULT_FILE, AnalysisResult, ResultTable
+from fedcore_studies.analyses.cohort.drafting import draft_codebook
+from fedcore_studies.analyses.regression.fitted import FittedModel
 
 
 def create_sites(analysis, tables, codebook=None, rules=None, **parameters):

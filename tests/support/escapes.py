@@ -12,8 +12,8 @@ from pathlib import Path
 import psutil
 import yaml
 
-from fedcore.federation.site.gate.audit import AUDIT
-from fedcore.federation.site.joining import add_dataset
+from fedcore_studies.federation.site.gate.audit import AUDIT
+from fedcore_studies.federation.site.joining import add_dataset
 from support.federation import WarmFederation
 from support.local_federation import HUB, write_project
 from support.programs import program
@@ -57,7 +57,7 @@ if "fedcore.cli.main" in sys.orig_argv:
 _KEEPS_LOGS = """
 import shutil, sys
 from fedcore.cli.main import main
-from fedcore.federation.site.trials import Trials
+from fedcore_studies.federation.site.trials import Trials
 take_exit = Trials.take_exit
 def keep_log(trials, job_id, exited):
     shutil.copy(f"site/trials/{job_id}/trial.log", ".")

@@ -7,9 +7,9 @@ from fedcore.client.activity import Activity
 from fedcore.client.options import WorkerOptions
 from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol.messages import Base, Order, OrderKind, Welcome, WorkOrder
-from fedcore.sandbox.settings import SandboxSettings
-from fedcore.sandbox.start import start_task
 from fedcore.worker.entrypoint import import_entrypoint
+from fedcore_studies.sandbox.settings import SandboxSettings
+from fedcore_studies.sandbox.start import start_task
 from support.programs import program
 
 BASE = Base(id="", version=0, href="", bytes=1)

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any
 
 import psutil
 
-from fedcore.federation.hub.directory import HubDirectory
-from fedcore.federation.site.joining import add_dataset, join_federation
-from fedcore.federation.site.steward import Steward
-from fedcore.federation.site.store.site_store import SiteStore
-from fedcore.jobs.hub.add_job import add_job
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.spec import API_VERSION, KIND
 from fedcore.supervision.processes import COMMAND, child_environment
+from fedcore_studies.federation.hub.directory import HubDirectory
+from fedcore_studies.federation.site.joining import add_dataset, join_federation
+from fedcore_studies.federation.site.steward import Steward
+from fedcore_studies.federation.site.store.site_store import SiteStore
+from fedcore_studies.jobs.hub.add_job import add_job
 
 from .ports import free_port
 
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.federation.hub.jobs import HubJob
-    from fedcore.federation.site.records import JobRecord
+    from fedcore_studies.federation.hub.jobs import HubJob
+    from fedcore_studies.federation.site.records import JobRecord
 
 HUB = "hub"
 STEWARD = "Data Steward"

@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import polars as pl
 
-from fedcore.analyses.cohort.drafting import draft_codebook
-from fedcore.analyses.errors import DataRule, DataRuleError
-from fedcore.analyses.regression.analysis import Regression
 from fedcore.strategy import StrategyError, run_in_process
 from fedcore.tasks import Context, DatasetRules, DeclinedError
+from fedcore_studies.analyses.cohort.drafting import draft_codebook
+from fedcore_studies.analyses.errors import DataRule, DataRuleError
+from fedcore_studies.analyses.regression.analysis import Regression
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import polars as pl
 
-from fedcore.analyses.base.result import RESULT_FILE, AnalysisResult
-from fedcore.analyses.cohort.drafting import draft_codebook
-from fedcore.analyses.statistics.analysis import TableOne
-from fedcore.analyses.statistics.printing import WITHHELD
 from fedcore.strategy import run_in_process
 from fedcore.tasks import Context
+from fedcore_studies.analyses.base.result import RESULT_FILE, AnalysisResult
+from fedcore_studies.analyses.cohort.drafting import draft_codebook
+from fedcore_studies.analyses.statistics.analysis import TableOne
+from fedcore_studies.analyses.statistics.printing import WITHHELD
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

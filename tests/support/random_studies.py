@@ -7,10 +7,10 @@ import pandas as pd
 import polars as pl
 import yaml
 
-from fedcore.federation.site.frozen_data import DataVault
-from fedcore.federation.site.policy_datasets import SiteDataset
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks.disclosure_thresholds import DatasetRules
+from fedcore_studies.federation.site.frozen_data import DataVault
+from fedcore_studies.federation.site.policy_datasets import SiteDataset
 from support.analyses import analyze
 
 VARIABLES = {

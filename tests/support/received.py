@@ -7,11 +7,11 @@ from unittest.mock import patch
 import polars as pl
 from safetensors.numpy import load
 
-from fedcore.federation.final_model import FinalModel
-from fedcore.federation.offers import MAX_RESULTS_BYTES
-from fedcore.federation.site_results import pack_results
 from fedcore.shipping.archive import read_archive
 from fedcore.worker.session import Session
+from fedcore_studies.federation.final_model import FinalModel
+from fedcore_studies.federation.offers import MAX_RESULTS_BYTES
+from fedcore_studies.federation.site_results import pack_results
 from tests.reference.harness import Cluster, run_job
 from tests.reference.jobs import Faults, Scenario
 

@@ -9,11 +9,11 @@ import numpy as np
 import polars as pl
 from safetensors.numpy import save_file
 
-from fedcore.analyses.network import TableNetwork
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.strategy import FedAvg, run_in_process
 from fedcore.tasks import Context
 from fedcore.tasks.entrypoint import load_entrypoint
+from fedcore_studies.analyses.network import TableNetwork
 
 WARDS = ["Genève", "Zug", "a b"]
 CODEBOOK = {

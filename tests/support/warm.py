@@ -46,8 +46,8 @@ def _launcher():
         "fedcore.jobs.places",
         "fedcore.coordinator.main",
         "fedcore.worker.worker",
-        "fedcore.federation.site.runner",
-        "fedcore.federation.site.gate.worker_parts",
+        "fedcore_studies.federation.site.runner",
+        "fedcore_studies.federation.site.gate.worker_parts",
     ]
     return Launcher(
         [*PRELOAD, *commands, "psutil", *(["fedcore.reporting.plots"] if can_draw() else [])]

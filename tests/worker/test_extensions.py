@@ -8,7 +8,6 @@ from fedcore.cli.process_command import load_worker_extensions
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason
 from fedcore.client.options import WorkerOptions
-from fedcore.federation.site.gate.gate import PolicyGate
 from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
 from fedcore.tasks.context import Context
 from fedcore.tasks.disclosure_thresholds import DatasetRules
@@ -16,6 +15,7 @@ from fedcore.worker.extensions import WorkerExtensions
 from fedcore.worker.readiness import ReadinessFile
 from fedcore.worker.signals import SignalHandler
 from fedcore.worker.worker import WorkerLoop
+from fedcore_studies.federation.site.gate.gate import PolicyGate
 
 PLAIN = {"coordinator": "http://localhost:1", "entrypoint": "a:b"}
 
@@ -49,7 +49,7 @@ def test_the_command_passes_the_sites_parts(tmp_path, make_options):
 
 
 def test_the_late_download_is_imported_before_the_code_of_the_job(tmp_path, monkeypatch):
-    download = "fedcore.federation.site.gate.download"
+    download = "fedcore_studies.federation.site.gate.download"
     monkeypatch.delitem(sys.modules, download, raising=False)
     load_worker_extensions(with_site_key(tmp_path).model_copy(update={"finish_only": True}))
     assert download in sys.modules

@@ -1,6 +1,6 @@
 """A neural network with one hidden layer that predicts heart disease. The sites need no PyTorch."""
 
-from fedcore.analyses.network import TableNetwork
+from fedcore_studies.analyses.network import TableNetwork
 
 
 def task(context):

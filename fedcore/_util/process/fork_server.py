@@ -23,39 +23,25 @@ from typing import TYPE_CHECKING
 
 from setproctitle import setproctitle
 
-from fedcore._util.process.launcher import PRELOAD, importing
+from fedcore._util.installation import load_analyses
+from fedcore._util.process.launcher import ANALYSES, PRELOAD, importing
 
 if TYPE_CHECKING:
     from fedcore._util.process.launcher import Command
 
-SIGNALS = {
-    "torch": signal.SIGUSR1,
-    "torchvision": signal.SIGUSR2,
-    "fedcore.analyses.base.analysis": signal.SIGURG,
-    "fedcore.analyses.boosting.analysis": signal.SIGIO,
-}
+SIGNALS = {"torch": signal.SIGUSR1, "torchvision": signal.SIGUSR2, ANALYSES: signal.SIGURG}
 """Libraries that the server imports on a signal. Whether a task needs them is known only after the
 server has started."""
-_TABLES = (
-    "fedcore.analyses.regression.analysis",
-    "fedcore.analyses.tables.columns",
-    "fedcore.analyses.tables.delimited",
-    "fedcore.strategy.check",
-)
-_COMPANIONS = {
-    "torch": ("torch._dynamo",),
-    "fedcore.analyses.base.analysis": _TABLES,
-}
-"""What the processes would import later. PyTorch does so for the first optimizer."""
 GPU_DEVICES = ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg")
 """Devices of NVIDIA, AMD and WSL. A fork cannot use a GPU that its parent has queried, and an
 import may query it."""
 _failed_imports: list[str] = []
+_signaled: set[str] = set()
 
 
 def shareable() -> list[str]:
     """Return the libraries that the server could still import."""
-    libraries = [name for name in SIGNALS if name not in sys.modules]
+    libraries = [name for name in SIGNALS if name not in sys.modules and name not in _signaled]
     if any(Path(device).exists() for device in GPU_DEVICES):
         return [name for name in libraries if not name.startswith("torch")]
     return libraries
@@ -141,7 +127,13 @@ def _preload(*modules: str) -> None:
 
 
 def _preload_on_signal(library: str, *_: object) -> None:
-    _preload(library, *_COMPANIONS.get(library, ()))
+    _signaled.add(library)
+    if library == ANALYSES:
+        _preload(*load_analyses().preloaded)
+    elif library == "torch":
+        _preload(library, "torch._dynamo")  # PyTorch would import that for the first optimizer
+    else:
+        _preload(library)
 
 
 # The server reports the exit codes of its forks, so it must outlive them. It exits when they and

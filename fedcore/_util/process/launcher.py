@@ -18,6 +18,8 @@ import sys
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from fedcore._util.installation import list_own_packages
+
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, MutableMapping, Sequence
     from multiprocessing.process import BaseProcess
@@ -28,6 +30,8 @@ if TYPE_CHECKING:
 FORK_SERVER = "fedcore._util.process.fork_server"
 PRELOAD = "FEDCORE_PRELOAD"
 """Environment variable with the modules that the fork server imports, separated by spaces."""
+ANALYSES = "built-in analyses"
+"""Stands for their modules among the `shareable_libraries`."""
 _THREAD_VARIABLES = (
     "OMP_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",
@@ -156,7 +160,7 @@ class Launcher:
         If they would, processes start as new interpreters.
         """
         names = {module.name for module in pkgutil.iter_modules([folder])}
-        self._user_modules |= names - {"fedcore"}
+        self._user_modules |= names - list_own_packages().keys()
 
     def start(self, command: Command) -> Child:
         """Start a process without input and with unbuffered output.

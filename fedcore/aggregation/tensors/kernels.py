@@ -279,7 +279,7 @@ class Kernels:
 
         The first four arrays are int64 of shapes (bins + 2, 2), (bins, 2), (2,) and (3, k), and
         ``limits`` is float64 of shape (4,).
-        `fedcore.analyses.boosting.split_candidates.SplitFinder` describes them.
+        `SplitFinder`, in the boosting of the studies, describes them.
         """
         gain = ctypes.c_double(min_gain)  # the kernel overwrites it with the best gain
         addresses = map(_address, (below, histogram, total, candidates, limits))

@@ -78,9 +78,7 @@ def token(
 def crd(
     kind: Annotated[
         str,
-        typer.Argument(
-            metavar="KIND", help="federatedjobs, federatedsites or federatedstudies. Default: all."
-        ),
+        typer.Argument(metavar="KIND", help="One kind, such as federatedjobs. Default: all."),
     ] = "",
 ) -> None:
     """Print the CustomResourceDefinitions for Kubernetes."""

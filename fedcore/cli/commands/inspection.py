@@ -11,9 +11,12 @@ from typing import Annotated, Literal
 import typer
 
 from fedcore.cli.completion import complete_jobs
+from fedcore.cli.help import STUDIES
+from fedcore.cli.hints import HintingCommand
 from fedcore.cli.job_command import (
     CLUSTER,
     LOCAL,
+    AsJson,
     JobCommand,
     JobName,
     LogFormat,
@@ -22,6 +25,7 @@ from fedcore.cli.job_command import (
     open_job,
 )
 from fedcore.jobs.errors import as_job_error
+from fedcore.protocol.privacy_delta import DEFAULT_DELTA, MAX_DELTA, MIN_DELTA
 
 _DURATION = re.compile(r"(?:(\d+)h)?(?:(\d+)m)?(?:(\d+)s?)?")
 
@@ -160,10 +164,7 @@ def logs(
 
 @app.command(
     cls=JobCommand,
-    epilog=(
-        "Examples: [bold]fedcore report[/bold]  ·  [bold]fedcore report runs/fit runs/validation "
-        "--study study.html[/bold]"
-    ),
+    epilog="Example: [bold]fedcore report[/bold]",
 )
 def report(
     context: typer.Context,
@@ -171,18 +172,24 @@ def report(
         list[str] | None,
         typer.Argument(
             metavar="JOB",
-            help="Run directories, s3:// locations, or names of jobs. Default: the newest.",
+            help="Run directory, s3:// location, or name of a job. Default: the newest.",
             autocompletion=complete_jobs,
         ),
     ] = None,
     study: Annotated[
         Path | None,
         typer.Option(
-            metavar="FILE", help="Write a study report. Default for several jobs: study.html."
+            metavar="FILE",
+            rich_help_panel=STUDIES,
+            help=(
+                "Write one document with the methods, results and protections of all the jobs. "
+                "Default for several jobs: study.html."
+            ),
         ),
     ] = None,
     title: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="Title of the study report.")
+        str | None,
+        typer.Option(metavar="TEXT", rich_help_panel=STUDIES, help="Title of the study report."),
     ] = None,
     run_dir: Annotated[
         Path | None,
@@ -192,10 +199,9 @@ def report(
         ),
     ] = None,
 ) -> None:
-    """Write the report of a job, or of a whole study.
+    """Write the report of a job.
 
-    For one job, it writes report.html and the plots, and once the job has ended, also its tables
-    and summary. For several, it writes one document with their methods, results and protections.
+    It writes report.html and the plots, and once the job has ended, also its tables and summary.
     The files of a job on a cluster or in a bucket, with its models, are copied to runs/ first.
 
     Exit codes: 0 written, 1 written without plots and report.html (matplotlib is missing), 2 no job
@@ -219,3 +225,33 @@ def report(
     with open_backend(context) as backend:
         run_dirs = [backend.find(name).files() for name in names]
     raise typer.Exit(report_study(run_dirs, study or Path("study.html"), title or ""))
+
+
+@app.command(
+    cls=HintingCommand,
+    epilog="Example: [bold]fedcore privacy runs/mine/state/worker-0.ledger[/bold]",
+)
+def privacy(
+    *,
+    ledger: Annotated[
+        Path,
+        typer.Argument(
+            metavar="LEDGER",
+            help="state/WORKER.ledger in a run directory, or a dataset's own ledger.",
+        ),
+    ],
+    delta: Annotated[
+        float,
+        typer.Option(min=MIN_DELTA, max=MAX_DELTA, help="Delta at which epsilon is computed."),
+    ] = DEFAULT_DELTA,
+    json: AsJson = False,
+) -> None:
+    """Show the privacy budget that a dataset has spent.
+
+    Lists the epsilon of each run with differential privacy, and the total.
+
+    Exit codes: 0 shown, 2 the ledger cannot be read.
+    """
+    from fedcore.cli.privacy import show_ledger
+
+    raise typer.Exit(show_ledger(ledger, delta, as_json=json))

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from fedcore.cli.commands.train import exit_after_detaching, start_launcher
+from fedcore.cli.help import STUDIES
 from fedcore.cli.hints import HintingCommand
 from fedcore.cli.job_command import (
     LOCAL,
@@ -30,19 +31,18 @@ _Project = Annotated[
         help="Folder with the task's code. Default: the folder that the run used.",
     ),
 ]
-_Model = Annotated[
+FinishedModel = Annotated[
     str,
     typer.Argument(
         metavar="RUN",
-        help="Run directory, job on your hub, a site's job folder, model.safetensors, or latest.",
+        help="Run directory, name or folder of a job, model.safetensors, or latest.",
     ),
 ]
 
 
 @app.command(
     cls=JobCommand,
-    epilog="Examples: [bold]fedcore evaluate latest --data new-patients.csv[/bold]  ·  "
-    "[bold]fedcore evaluate my-job --sites hospital-d[/bold]",
+    epilog="Example: [bold]fedcore evaluate latest --data new-patients.csv[/bold]",
 )
 def evaluate(
     context: typer.Context,
@@ -56,7 +56,14 @@ def evaluate(
     ] = None,
     sites: Annotated[
         str,
-        typer.Option(metavar="NAME,NAME", help="Evaluate at these sites, by default of your hub."),
+        typer.Option(
+            metavar="NAME,NAME",
+            rich_help_panel=STUDIES,
+            help=(
+                "Evaluate at these sites, by default of your hub. Waits until each has approved "
+                "or declined."
+            ),
+        ),
     ] = "",
     best: Best = False,
     project: _Project = None,
@@ -71,8 +78,8 @@ def evaluate(
 ) -> None:
     """Evaluate a finished model on other data.
 
-    Runs a job that trains nothing. With --sites, it waits until each site has approved or declined.
-    Your own task or script must choose to evaluate all rows; see docs/guides/validation.md.
+    Runs a job that trains nothing. Your own task or script must choose to evaluate all rows; see
+    docs/guides/validation.md.
 
     Exit codes: the same as for run.
     """
@@ -165,49 +172,9 @@ def _evaluate_at_sites(
         return watch_job(job, ViewOptions())
 
 
-@app.command(
-    cls=HintingCommand,
-    epilog=(
-        "Example: [bold]fedcore predict latest new-patients.csv --keep patient_id -o "
-        "risks.csv[/bold]"
-    ),
-)
-def predict(
-    run: _Model,
-    table: Annotated[
-        Path, typer.Argument(metavar="TABLE", help="CSV or Parquet file, or a folder of them.")
-    ],
-    *,
-    output: Annotated[
-        Path | None,
-        typer.Option(
-            "--output", "-o", help="CSV or Parquet file to write. Default: standard output."
-        ),
-    ] = None,
-    keep: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="COLUMN", help="Copy a column, such as an ID, to the output. Repeatable."
-        ),
-    ] = None,
-    best: Best = False,
-) -> None:
-    """Apply a finished model to a table.
-
-    Works for regressions, boosting and table networks, with the same preprocessing as in training.
-    If NAME.csv has other names, codes or units than the model's codebook, map them in
-    NAME.mapping.yaml beside it.
-
-    Exit codes: 0 written, 2 there is no such model, or the table does not fit it.
-    """
-    from fedcore.cli.predict import predict as predict_now
-
-    raise typer.Exit(predict_now(run, table, output, best=best, keep=keep or ()))
-
-
 @app.command(cls=HintingCommand, epilog="Example: [bold]fedcore export latest -o risk-model[/bold]")
 def export(
-    run: _Model,
+    run: FinishedModel,
     *,
     output: Annotated[
         Path,
@@ -229,8 +196,7 @@ def export(
     """Export a model for use without FedCore.
 
     A script runs here without training, and saves the global model with its own code, so that its
-    library can load it; see docs/guides/export.md. For a regression, boosting model or table
-    network, the folder contains a standard format, the preprocessing, predict.py and a model card.
+    library can load it; see docs/guides/export.md, also for other kinds of models.
 
     Exit codes: 0 written, 2 there is no such model, the script does not save it, or the folder
     cannot be written.

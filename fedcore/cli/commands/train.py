@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from fedcore._util.process.launcher import Launcher, importing, limit_threads
+from fedcore.cli.help import STUDIES
 from fedcore.cli.hints import ARGUMENTS, HintingCommand
 from fedcore.cli.init import DEFAULT, TRAINERS_HINT, templates
 from fedcore.cli.job_command import (
@@ -26,6 +27,7 @@ from fedcore.cli.job_command import (
     split_names,
 )
 from fedcore.cli.repeated_options import parse_assignments, parse_each
+from fedcore.extension import require_extension
 
 if TYPE_CHECKING:
     from fedcore.jobs.interface import RunRequest
@@ -37,7 +39,6 @@ PRELOAD = (
     "fedcore.cli.warm_up",
     "fedcore.coordinator.config",
     "fedcore.coordinator.main",
-    "fedcore.federation.coordinator_api",
     "fedcore.client.options",
     "fedcore.worker.main",
     "fedcore.worker.worker",
@@ -86,14 +87,18 @@ def _assign(texts: list[str] | None, **shortcuts: int | None) -> tuple[tuple[str
     return tuple(assignments)
 
 
+class _InitCommand(HintingCommand):
+    """Lists the templates in its help. Finding them would slow down every other command."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        listing = [f"[bold]{name}[/bold]  {text}" for name, text in templates().items()]
+        self.epilog = "\n\n".join([self.epilog or "", "Templates:", *listing, TRAINERS_HINT])
+
+
 @app.command(
-    cls=HintingCommand,
-    epilog=(
-        "Example: [bold]fedcore init my-project && fedcore run my-project/job.yaml[/bold]\n\n"
-        "Templates:\n\n"
-    )
-    + "\n\n".join(f"[bold]{name}[/bold]  {text}" for name, text in templates().items())
-    + f"\n\n{TRAINERS_HINT}",
+    cls=_InitCommand,
+    epilog="Example: [bold]fedcore init my-project && fedcore run my-project/job.yaml[/bold]",
 )
 def init(
     *,
@@ -161,7 +166,6 @@ def validate(
     cls=JobCommand,
     epilog=(
         "Examples: [bold]fedcore run job.yaml --workers 8 --set spec.quorum.percent=100[/bold]  ·  "
-        "[bold]fedcore run my-project --on hub --validation-sites hospital-d[/bold]  ·  "
         "[bold]fedcore run my-project --on kubernetes -n team[/bold]"
     ),
 )
@@ -187,11 +191,16 @@ def run(
     sites: Annotated[
         str,
         typer.Option(
-            metavar="NAME,NAME", help="Sites that train. Default: all except the validation sites."
+            metavar="NAME,NAME",
+            rich_help_panel=STUDIES,
+            help="Sites that train. Default: all except the validation sites.",
         ),
     ] = "",
     validation_sites: Annotated[
-        str, typer.Option(metavar="NAME,NAME", help="Sites that only evaluate the model.")
+        str,
+        typer.Option(
+            metavar="NAME,NAME", rich_help_panel=STUDIES, help="Sites that only evaluate the model."
+        ),
     ] = "",
     detach: Detach = False,
     json: AsJson = False,
@@ -276,7 +285,7 @@ def run(
     """Run a job, and follow it until it ends.
 
     On this computer, everything that the run produces goes to its run directory, and Ctrl-C stops
-    it. A hub or a cluster gets a snapshot of the project, and Ctrl-C does not affect the job.
+    it. Elsewhere, the job gets a snapshot of the project, and Ctrl-C does not affect the job.
 
     Exit codes: 0 succeeded, 1 failed, 2 not started, 3 too few workers, 4 cluster unreachable or
     access denied, 130 interrupted or stopped.
@@ -288,6 +297,7 @@ def run(
         raise typer.BadParameter("the job is not followed", param_hint="--json / --verbose")
     is_local = context.obj["on"] in {None, "local"}
     if is_local and (sites or validation_sites):
+        require_extension("a job with sites")
         raise typer.BadParameter("sites need --on hub or --on kubernetes")
     overrides = _assign(assignments, workers=workers, rounds=rounds, seed=seed)
 
@@ -386,7 +396,7 @@ def resume(
     """Continue a job from its latest checkpoint.
 
     Works for jobs that have stopped or failed. To continue one that has succeeded, increase
-    --rounds. Sites have to approve a change. Exit codes: the same as for run.
+    --rounds. Exit codes: the same as for run.
     """
     from fedcore.cli.job_output import print_detached, watch_job
     from fedcore.reporting.views.choose_view import ViewOptions

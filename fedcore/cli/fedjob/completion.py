@@ -30,12 +30,12 @@ def candidates(words: Sequence[str], unfinished: str) -> list[str]:
     # Works for every shell, because kubectl talks to the shell.
     from typer._completion_classes import BashComplete
 
-    from fedcore.cli.fedjob.main import app
+    from fedcore.cli.fedjob.main import build_app
 
     expects_path = words and words[-1] in {"--kubeconfig", "--project", "submit", "run", "admit"}
     if expects_path and not unfinished.startswith("-"):
         return [_FILES]
-    completion = BashComplete(typer.main.get_command(app), {}, "kubectl fedjob", "")
+    completion = BashComplete(typer.main.get_command(build_app()), {}, "kubectl fedjob", "")
     lines = []
     for item in completion.get_completions(list(words), unfinished):
         lines.append(f"{item.value}\t{item.help}" if item.help else str(item.value))  # noqa: PERF401

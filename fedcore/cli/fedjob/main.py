@@ -6,11 +6,17 @@ It has those commands of ``fedcore`` that take ``--on``, with that option set to
 from __future__ import annotations
 
 import copy
-from typing import Any, ClassVar
+import sys
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from fedcore.cli import main as fedcore
+from fedcore.cli.error_output import fail
 from fedcore.cli.help import CliGroup
 from fedcore.cli.job_command import CLUSTER, PANEL_PLACES, JobCommand
+from fedcore.jobs.errors import JobError
+
+if TYPE_CHECKING:
+    import typer
 
 _PROGRAM = "kubectl fedjob"
 
@@ -19,7 +25,6 @@ class _FedjobGroup(CliGroup):
     sections: ClassVar = {
         "Train": ("submit", "sweep", "stop", "resume", "evaluate"),
         "Inspect": ("list", "watch", "why", "logs", "report"),
-        "Several organizations": ("sites", "invite", "admit", "revoke"),
     }
 
     def __init__(self, **options: Any) -> None:
@@ -48,23 +53,30 @@ def _restrict_to_cluster(command: Any) -> None:
     command.params = options
 
 
-app = fedcore.create_app(
-    _PROGRAM,
-    _FedjobGroup,
-    "Run and control FedCore jobs on a cluster.",
-    "First steps: [bold]kubectl fedjob submit FOLDER[/bold]  ·  [bold]kubectl fedjob report "
-    "JOB[/bold]  ·  if something is wrong, [bold]kubectl fedjob why JOB[/bold]",
-)
-app.registered_commands = [
-    command
-    for command in fedcore.app.registered_commands
-    if issubclass(command.cls or object, JobCommand)
-]
+def build_app() -> typer.Typer:
+    """Return the program ``kubectl fedjob``."""
+    program = fedcore.create_app(
+        _PROGRAM,
+        _FedjobGroup,
+        "Run and control FedCore jobs on a cluster.",
+        "First steps: [bold]kubectl fedjob submit FOLDER[/bold]  ·  [bold]kubectl fedjob report "
+        "JOB[/bold]  ·  if something is wrong, [bold]kubectl fedjob why JOB[/bold]",
+    )
+    program.registered_commands = [
+        command
+        for command in fedcore.build_app().registered_commands
+        if issubclass(command.cls or object, JobCommand)
+    ]
+    return program
 
 
 def main() -> None:
     """Run the command ``kubectl-fedjob``."""
-    fedcore.start(app)
+    try:
+        program = build_app()
+    except JobError as error:  # the extension is of another version
+        sys.exit(fail(error))
+    fedcore.start(program)
 
 
 if __name__ == "__main__":

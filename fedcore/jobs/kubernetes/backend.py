@@ -2,39 +2,33 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self
 
-from fedcore._util.text import count, one_line
+from fedcore._util.installation import describe_missing_extension
 from fedcore.jobs.errors import JobError
-from fedcore.jobs.interface import Blocker, Remark
 from fedcore.jobs.kubernetes.explain import explain
 from fedcore.jobs.kubernetes.fetch import find_retained_run
 from fedcore.jobs.kubernetes.kubectl import Kubectl
 from fedcore.jobs.kubernetes.logs import read_logs
 from fedcore.jobs.kubernetes.resume import resume, suspend
 from fedcore.jobs.kubernetes.run_copy import copy_run, fetch_events, running_coordinator
-from fedcore.jobs.kubernetes.sites import NamespaceSites, admitted_sites, read_site_statuses
 from fedcore.jobs.kubernetes.snapshot import spec_in_effect, take_snapshot
 from fedcore.jobs.kubernetes.status_events import events_between
 from fedcore.jobs.kubernetes.status_summary import summarize_status
-from fedcore.jobs.kubernetes.studies import amend_request, read_study, request_study
 from fedcore.jobs.kubernetes.submit import prepare, prepare_change, stored_draft, submit
 from fedcore.jobs.kubernetes.watcher import JobSource, is_at_rest, list_objects
 from fedcore.protocol.run_files import EVENTS
 from fedcore.reporting.write_report import read_summary
 from fedcore.runs.event_reader import read_events
-from fedcore.spec import StudySpec
 from fedcore.spec.loading import InvalidJobError, check_draft
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-    from fedcore.federation.standing import StudyOverview
-    from fedcore.jobs.interface import LogSelection, Messenger, RunRequest
+    from fedcore.jobs.interface import Blocker, LogSelection, Messenger, Remark, RunRequest
     from fedcore.jobs.kubernetes.kubectl import Target
     from fedcore.jobs.kubernetes.snapshot import Snapshot
     from fedcore.jobs.kubernetes.submit import Submission
@@ -43,8 +37,8 @@ if TYPE_CHECKING:
     from fedcore.spec import FederatedJob
 
 
-class KubernetesBackend(NamespaceSites):
-    """The jobs and the sites of a namespace.
+class KubernetesBackend:
+    """The jobs of a namespace. The extension has a subclass that knows its sites too.
 
     The cluster is contacted only when it is needed. Leaving a ``with`` block stops the proxy for
     that; otherwise it ends with this process.
@@ -58,7 +52,7 @@ class KubernetesBackend(NamespaceSites):
     """
 
     def __init__(self, target: Target, messenger: Messenger, program: str = "fedcore") -> None:
-        super().__init__(Kubectl(target))
+        self.kubectl = Kubectl(target)
         self._messenger = messenger
         self._program = program
 
@@ -70,12 +64,13 @@ class KubernetesBackend(NamespaceSites):
 
     def submit(self, request: RunRequest) -> KubernetesJob:
         """Create a job, and return once the operator has accepted it."""
-        submission = self._prepare(request, lambda name: admitted_sites(self._kubectl_for(name)))
+        submission = self._prepare(request, self._find_sites)
         metadata = submission.job["metadata"]
         source = self._source(metadata["name"], metadata.get("namespace"))
         submit(source, submission)
-        _amend_study(source, submission.job)
-        return KubernetesJob(source)
+        job = self._open_job(source)
+        job.on_stored(submission.job)
+        return job
 
     def manifests(self, request: RunRequest) -> str:
         """Return the objects that `submit` would create as YAML, without asking the cluster."""
@@ -93,24 +88,11 @@ class KubernetesBackend(NamespaceSites):
         """Return the jobs of the namespace, the newest last."""
         jobs = list_objects(self.kubectl, "federatedjobs")
         jobs.sort(key=lambda job: job["metadata"]["creationTimestamp"])
-        return [KubernetesJob(self._source(job["metadata"]["name"])) for job in jobs]
+        return [self._open_job(self._source(job["metadata"]["name"])) for job in jobs]
 
-    def data_versions(self, study: str) -> dict[str, str]:
-        """Return what the sites have last told the gateway."""
-        statuses = read_site_statuses(self.kubectl).items()
-        return {site: status.studies[study] for site, status in statuses if study in status.studies}
-
-    def members(self) -> list[str]:
-        """Return the names of the sites that are admitted."""
-        return admitted_sites(self.kubectl)
-
-    def request_study(self, study: StudySpec) -> str:
-        """Create or update a FederatedStudy, and return the UID of its request."""
-        return request_study(self.kubectl, study)
-
-    def read_study(self, name: str) -> StudyOverview:
-        """Return what the sites have last told the gateway about a FederatedStudy."""
-        return read_study(self.kubectl, name)
+    def data_versions(self, study: str) -> dict[str, str]:  # noqa: ARG002 - the interface
+        """Return nothing, because only sites have versions of their data."""
+        return {}
 
     def find(self, name: str) -> KubernetesJob:
         """Return a job by name, or the newest one for ``latest``.
@@ -120,7 +102,7 @@ class KubernetesBackend(NamespaceSites):
         """
         source = self._source(name)
         if source.find() is not None:
-            return KubernetesJob(source)
+            return self._open_job(source)
         if name == "latest":
             jobs = self.jobs()
             if jobs:
@@ -129,7 +111,14 @@ class KubernetesBackend(NamespaceSites):
         if retained is None:
             raise source.not_found()
         self._messenger.say(f"note: job {retained.name} was deleted; its claim is {retained.claim}")
+        return self._open_job(source, retained)
+
+    def _open_job(self, source: JobSource, retained: Snapshot | None = None) -> KubernetesJob:
         return KubernetesJob(source, retained)
+
+    def _find_sites(self, namespace: str | None) -> list[str]:  # noqa: ARG002 - for the subclass
+        """Return the admitted sites of a namespace."""
+        raise JobError(describe_missing_extension("a job with sites"))
 
     def _prepare(
         self, request: RunRequest, find_sites: Callable[[str | None], Sequence[str]]
@@ -202,28 +191,11 @@ class KubernetesJob:
 
     def explain(self) -> list[Remark]:
         """Return the job's state, what blocks it, and whether it can be continued."""
-        remarks = explain(self._source.read(), datetime.now(UTC), self.command)
-        with suppress(JobError):  # the job may be invalid, or the user may not list sites
-            remarks += map(Remark, self._describe_jobs_left())
-        return remarks
-
-    def _describe_jobs_left(self) -> Iterator[str]:
-        study = self.definition().spec.study
-        if study is None or study.terms is None:
-            return
-        name = study.terms.name
-        for site, status in read_site_statuses(self._source.kubectl).items():
-            if name in status.jobs_left:
-                yield f"The study {name} has {count(status.jobs_left[name], 'job')} left at {site}"
+        return explain(self._source.read(), datetime.now(UTC), self.command)
 
     def blockers(self) -> list[Blocker]:
-        """Return the sites that have told the gateway why they are not taking part."""
-        return [
-            Blocker(f"{site}: {one_line(refusal.reason)}", is_refusal=refusal.state != "waiting")
-            for site, status in read_site_statuses(self._source.kubectl).items()
-            for refusal in status.refused
-            if refusal.job == self.name
-        ]
+        """Return nothing, because only sites can refuse a job."""
+        return []
 
     def logs(self, selection: LogSelection) -> Iterator[str]:
         """Yield lines of the pods' logs, each with the name of its pod in front."""
@@ -271,19 +243,11 @@ class KubernetesJob:
         job = self._source.get()
         changed = prepare_change(job, project, assignments, self._source)
         resume(self._source, job, changed)
-        # Resuming an old job as it was must not undo a later amendment.
-        if changed.job["spec"].get("study") != job["spec"].get("study"):
-            _amend_study(self._source, changed.job)
+        self.on_stored(changed.job, before=job)
+
+    def on_stored(self, job: dict[str, Any], before: dict[str, Any] | None = None) -> None:
+        """Update what depends on the job's manifest, after it was created or has replaced one."""
 
     def command(self, verb: str, *arguments: str) -> str:
         """Return the shell command that applies a verb to this job."""
         return self._source.command(verb, *arguments)
-
-
-def _amend_study(source: JobSource, job: dict[str, Any]) -> None:
-    """Update the request of a job's study. The job runs already, so a failure is only a warning."""
-    study = StudySpec.model_validate(job["spec"].get("study") or {})
-    try:
-        amend_request(source.kubectl, study)
-    except JobError as error:
-        source.messenger.say(f"warning: the FederatedStudy, if any, was not updated: {error}")

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
+from fedcore._util.installation import is_own_code
 from fedcore.jobs.errors import UNREACHABLE, USAGE, JobError
 from fedcore.jobs.interface import RunRequest
 from fedcore.jobs.kubernetes.api_refusals import (
@@ -38,10 +39,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from pathlib import Path
 
-    from fedcore.jobs.interface import Messenger
+    from fedcore.jobs.interface import Messenger, PreparedProject
     from fedcore.jobs.kubernetes.kubectl import Kubectl
     from fedcore.jobs.kubernetes.watcher import JobSource
-    from fedcore.jobs.preparation import PreparedProject
 
 PART_BYTES = 180 * 2**10
 """Bytes of the archive in one ConfigMap. ``kubectl apply`` copies an object to an annotation, in
@@ -154,8 +154,7 @@ def _check_keeps_code(job: dict[str, Any], project: PreparedProject, source: Job
     if project.spec.strategy is not None:
         entrypoints["strategy"] = project.spec.strategy.entrypoint
     for field, entrypoint in entrypoints.items():
-        is_built_in = entrypoint.startswith("fedcore.")
-        if is_built_in or has_entrypoint(project.archive.names, entrypoint):
+        if is_own_code(entrypoint) or has_entrypoint(project.archive.names, entrypoint):
             continue
         # Code that was never shipped is in the image.
         if has_entrypoint(_read_shipped_names(job, source.kubectl), entrypoint):

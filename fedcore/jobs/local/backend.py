@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Final
 
+from fedcore._util.installation import is_analysis
 from fedcore.jobs.directory_job import DirectoryJob
 from fedcore.jobs.errors import JobError, as_job_error
 from fedcore.jobs.local.download import download
@@ -28,7 +29,6 @@ from fedcore.runs.event_tail import EventTail
 from fedcore.runs.locks import find_process
 from fedcore.runs.stored_job import has_intact_job
 from fedcore.spec.loading import InvalidJobError, load_job
-from fedcore.tasks.job_disclosure_level import ANALYSES
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -172,7 +172,7 @@ class LocalJob(DirectoryJob):
         if Path(folder).is_dir():
             return Path(folder).resolve()
         # A built-in analysis needs no code, and the folder of its validation was temporary.
-        if project is None and self.definition().spec.task.worker_entrypoint.startswith(ANALYSES):
+        if project is None and is_analysis(self.definition().spec.task.worker_entrypoint):
             return None
         raise JobError(f"{folder} is not a folder; name the project that has the code")
 

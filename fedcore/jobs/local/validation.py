@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fedcore.jobs.local.codebook import add_codebook
+from fedcore.extension import extension_for
 from fedcore.spec.loading import InvalidJobError, Problem, check_draft
 from fedcore.tasks.context import Context
 from fedcore.tasks.entrypoint_check import check_entrypoint
@@ -53,7 +53,7 @@ def check_draft_and_entrypoint(
     InvalidJobError
         The job is invalid, or its task cannot be created.
     """
-    add_codebook(draft, search_dir, data_directory())
+    _add_codebook(draft, search_dir)
     entrypoint = _read_entrypoint(draft)
     try:
         job = check_draft(draft)
@@ -98,6 +98,13 @@ def check_draft_and_entrypoint(
             message = failure.describe(within="strategy")
             raise InvalidJobError([Problem.at(location, "spec.strategy", message)])
     return job.model_copy(update={"spec": spec})
+
+
+def _add_codebook(draft: Draft, job_dir: Path | None) -> None:
+    """Give the job of a study its codebook. Raise `InvalidJobError` without the studies."""
+    extension = extension_for(draft, job_dir)
+    if extension is not None:
+        extension.add_codebook(draft, job_dir, data_directory())
 
 
 def data_directory() -> Path | None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.project import project_digest, project_files
 from fedcore._util.files.sync import write_atomically
+from fedcore._util.installation import is_own_code
 from fedcore._util.text import printable
 from fedcore.integrations.flower.detection import is_flower_app
 from fedcore.jobs.errors import JobError
@@ -216,7 +217,7 @@ def _is_project_file(name: str, folder: Path) -> bool:
     path = Path(name)
     if path.is_absolute() or ".." in path.parts:
         return False
-    return (folder / path).is_file() and not name.startswith("fedcore/")
+    return (folder / path).is_file() and not is_own_code(name)
 
 
 def _without_file(error: JobError, file: Path) -> JobError:

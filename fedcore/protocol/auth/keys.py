@@ -9,7 +9,7 @@ cannot replay a site's signature to join another coordinator's job.
 
 The attempt is always 1. A higher attempt would replace a connected worker, which would let anyone
 with a copy of the key lock out its owner. A site authenticates to a hub in the same way
-(`fedcore.federation.offers`), with index and attempt 0.
+(see docs/reference/protocol.md), with index and attempt 0.
 
 Signatures are Ed25519 (RFC 8032).
 """

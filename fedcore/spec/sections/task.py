@@ -9,6 +9,7 @@ from typing import Annotated, ClassVar, Literal, Self
 from pydantic import AfterValidator, ConfigDict, Field, model_validator
 
 from fedcore._util.files.strict_model import Model
+from fedcore._util.installation import ExtensionError, load_analyses
 from fedcore.protocol.disclosure import DATASET_NAME
 from fedcore.spec.analyses import BUILT_IN_ANALYSES, AnalysisName
 from fedcore.spec.field_types import WEEK_SECONDS, YEAR_SECONDS, Name, ObjectName
@@ -184,6 +185,11 @@ class TaskSpec(Model):
             raise broken_rule("entrypoint", f"missing; {_ENTRYPOINT_OR_SCRIPT}")
         if len(sources) > 1:
             raise broken_rule("entrypoint", _ENTRYPOINT_OR_SCRIPT)
+        if self.analysis is not None:
+            try:
+                load_analyses()
+            except ExtensionError as error:
+                raise broken_rule("analysis", str(error)) from None
         if self.script is not None and self.parameters:
             raise broken_rule("parameters", _SCRIPT_HAS_ARGS)
         if self.initial_weights_sha256 and not self.initial_weights:

@@ -20,6 +20,7 @@ from aiohttp import web
 from kopf._cogs.structs.references import Insights
 from prometheus_client import CollectorRegistry
 
+from fedcore._util.installation import ExtensionError, load_extension
 from fedcore._util.process.addresses import host_port
 from fedcore._util.process.log import log_event, log_failure
 from fedcore._util.process.options import InvalidOptionsError
@@ -69,9 +70,7 @@ def main(arguments: list[str]) -> int:
     0: stopped, or nothing is missing; 1: failed; 2: usage; 4: something is missing in the cluster.
     """
     if arguments == ["hub"]:
-        from fedcore_operator.runtime.gateway import run_hub
-
-        return run_hub()
+        return _serve_gateway()
     if arguments not in (["run"], ["check"]):
         print("usage: python -m fedcore_operator run | check | hub", file=sys.stderr)
         return EXIT_USAGE
@@ -92,6 +91,16 @@ def main(arguments: list[str]) -> int:
     except (NoClusterError, CredentialsError) as error:
         print(f"error: {error}", file=sys.stderr)
         return EXIT_NOT_READY
+
+
+def _serve_gateway() -> int:
+    try:
+        extension = load_extension("the gateway")
+    except ExtensionError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return EXIT_USAGE
+    exit_code: int = extension.serve_gateway()
+    return exit_code
 
 
 async def _run(settings: OperatorSettings, *, only_check: bool) -> int:

@@ -10,13 +10,13 @@ from unittest.mock import patch
 
 import numpy as np
 
-from fedcore.analyses.base.result import FIT_FILE, RESULT_FILE
-from fedcore.analyses.errors import DataRuleError
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.strategy import in_process
 from fedcore.tasks.client_methods import call_method
 from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore_studies.analyses.base.result import FIT_FILE, RESULT_FILE
+from fedcore_studies.analyses.errors import DataRuleError
 from support.analyses import create_sites
 from tests.analyses.golden.cases import CASES, CODEBOOK, STRATEGY_PARAMETERS, make_table
 

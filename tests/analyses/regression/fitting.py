@@ -5,9 +5,9 @@ import re
 import numpy as np
 import polars as pl
 
-from fedcore.analyses.cohort.drafting import draft_codebook
-from fedcore.analyses.curves import SurvivalCurves
-from fedcore.analyses.regression.analysis import Regression
+from fedcore_studies.analyses.cohort.drafting import draft_codebook
+from fedcore_studies.analyses.curves import SurvivalCurves
+from fedcore_studies.analyses.regression.analysis import Regression
 from support.analyses import analyze
 
 

@@ -9,11 +9,11 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.curves import SurvivalCurves
-from fedcore.analyses.regression.analysis import Regression
-from fedcore.analyses.regression.likelihoods import unpack
 from fedcore.tasks import Context, DatasetRules, DeclinedError, Work
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from fedcore_studies.analyses.curves import SurvivalCurves
+from fedcore_studies.analyses.regression.analysis import Regression
+from fedcore_studies.analyses.regression.likelihoods import unpack
 from support.analyses import create_sites
 from support.ordinary_fits import measure_leverage
 from tests.analyses.regression.fitting import draft, fit_tables

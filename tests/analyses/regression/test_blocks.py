@@ -13,10 +13,10 @@ import polars as pl
 import pytest
 from scipy.linalg import qr
 
-from fedcore.analyses.regression import design
-from fedcore.analyses.regression.formula import FormulaParser
-from fedcore.analyses.regression.leverage import MAX_LEVERAGE, ColumnSpace
 from fedcore.tasks import DatasetRules, DeclinedError
+from fedcore_studies.analyses.regression import design
+from fedcore_studies.analyses.regression.formula import FormulaParser
+from fedcore_studies.analyses.regression.leverage import MAX_LEVERAGE, ColumnSpace
 from tests.analyses.regression.fitting import fit_tables
 
 
@@ -67,7 +67,7 @@ def draw_columns(random):
 @pytest.mark.slow
 @pytest.mark.parametrize("block_rows", [7, 4096])
 def test_a_space_in_blocks_declines_what_an_explicit_basis_declines(block_rows, monkeypatch):
-    monkeypatch.setattr("fedcore.analyses.regression.blocks.BLOCK_ROWS", block_rows)
+    monkeypatch.setattr("fedcore_studies.analyses.regression.blocks.BLOCK_ROWS", block_rows)
     random, outcomes = np.random.default_rng(block_rows), Counter()
     for _ in range(250):
         columns, people = draw_columns(random)
@@ -107,7 +107,7 @@ def test_a_space_in_blocks_declines_what_an_explicit_basis_declines(block_rows, 
     ids=["logistic", "cox"],
 )
 def test_memory_does_not_grow_with_rows_times_parameters(job, has_policy, monkeypatch, tmp_path):
-    monkeypatch.setattr("fedcore.analyses.regression.blocks.BLOCK_ROWS", 512)
+    monkeypatch.setattr("fedcore_studies.analyses.regression.blocks.BLOCK_ROWS", 512)
     random, rows, parameters = np.random.default_rng(0), 12_000, job | {"person": "id"}
     values = {
         "x": random.normal(size=rows),

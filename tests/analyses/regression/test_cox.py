@@ -4,9 +4,9 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.regression.analysis import Regression
 from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.errors import DeclinedError, InvalidParameterError
+from fedcore_studies.analyses.regression.analysis import Regression
 from support.analyses import create_sites
 from tests.analyses.regression.fitting import fit_tables, read_estimates
 

@@ -14,10 +14,10 @@ import statsmodels.formula.api as smf
 import yaml
 
 import fedcore.cli
-from fedcore.analyses.base.site import AnalysisTask
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks.client_methods import client_method
+from fedcore_studies.analyses.base.site import AnalysisTask
 from tests.reference.harness import Cluster, Killed, run_job
 from tests.reference.jobs import Faults, Scenario
 
@@ -25,8 +25,8 @@ TEMPLATES = Path(fedcore.cli.__file__).parent / "templates"
 LONG_FORM = {
     "rounds": 50,
     "quorum.percent": 100,
-    "task.entrypoint": "fedcore.analyses.regression.analysis:Regression.task",
-    "strategy.entrypoint": "fedcore.analyses.regression.analysis:Regression.strategy",
+    "task.entrypoint": "fedcore_studies.analyses.regression.analysis:Regression.task",
+    "strategy.entrypoint": "fedcore_studies.analyses.regression.analysis:Regression.strategy",
     "strategy.methods": ["sums"],
 }
 """What ``task.analysis`` stands for."""

@@ -6,11 +6,11 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from fedcore.analyses.prediction.export import export_model
-from fedcore.analyses.study_report.results import read_result
-from fedcore.jobs.study.results import StudyFit
 from fedcore.protocol.run_files import MODEL
 from fedcore.reporting.strategy_files import result_files
+from fedcore_studies.analyses.prediction.export import export_model
+from fedcore_studies.analyses.study_report.results import read_result
+from fedcore_studies.jobs.study.results import StudyFit
 from support.received import run_and_record
 
 ROWS = 120

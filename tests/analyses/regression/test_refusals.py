@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
-from fedcore.analyses.errors import DataRule, DataRuleError, name_pair
-from fedcore.analyses.regression.analysis import Regression
-from fedcore.federation.offers import MAX_REASON_CHARS
 from fedcore.tasks import DatasetRules
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore_studies.analyses.errors import DataRule, DataRuleError, name_pair
+from fedcore_studies.analyses.regression.analysis import Regression
+from fedcore_studies.federation.offers import MAX_REASON_CHARS
 from support.analyses import analyze, create_sites
 
 RANDOM = np.random.default_rng(0)

@@ -14,11 +14,11 @@ from lifelines import CoxPHFitter, KaplanMeierFitter
 from lifelines.statistics import multivariate_logrank_test
 from sklearn.linear_model import LogisticRegression, Ridge
 
-from fedcore.analyses.regression.analysis import Regression
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.strategy import StrategyError, run_in_process
 from fedcore.tasks import DatasetRules, Work
 from fedcore.tasks.errors import DeclinedError, InvalidParameterError
+from fedcore_studies.analyses.regression.analysis import Regression
 from support.analyses import create_sites
 from tests.analyses.regression.fitting import fit_tables
 

@@ -12,16 +12,16 @@ from polars.testing import assert_frame_equal
 from sklearn.metrics import brier_score_loss, roc_auc_score
 
 from fedcore.aggregation.tensors.weights_file import WeightsFile
-from fedcore.analyses.cohort.mapping import map_table
-from fedcore.analyses.curves import SurvivalCurves
-from fedcore.analyses.regression.diagnostics import blank_sums, plan_rounds
-from fedcore.analyses.regression.prediction import predict
-from fedcore.analyses.validation.analysis import Validation
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat
 from fedcore.protocol.messages import FixedPointEncoding
 from fedcore.strategy import StrategyError
 from fedcore.tasks import DatasetRules, DeclinedError
 from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError
+from fedcore_studies.analyses.cohort.mapping import map_table
+from fedcore_studies.analyses.curves import SurvivalCurves
+from fedcore_studies.analyses.regression.diagnostics import blank_sums, plan_rounds
+from fedcore_studies.analyses.regression.prediction import predict
+from fedcore_studies.analyses.validation.analysis import Validation
 from support.analyses import analyze
 from tests.analyses.regression.against_r.cases import SAMPLE, draw_case
 from tests.analyses.regression.against_r.comparison import FIGURES, compare, fit_case
@@ -200,7 +200,7 @@ def test_sites_with_policies_give_the_same_diagnostics(job):
 def test_diagnostics_that_need_several_rounds_are_the_same(monkeypatch):
     job = COX | {"standardErrors": "robust", "heterogeneity": "true"}
     together = fit(**job)
-    monkeypatch.setattr("fedcore.analyses.regression.diagnostics._MAX_VALUES", 0)
+    monkeypatch.setattr("fedcore_studies.analyses.regression.diagnostics._MAX_VALUES", 0)
     assert fit(**job).tables == together.tables
 
 
@@ -379,7 +379,7 @@ def test_a_site_evaluates_only_within_its_thresholds():
 )
 def test_the_size_of_the_blocks_of_rows_changes_only_the_rounding(job, has_policy, monkeypatch):
     whole = fit(rules=DatasetRules(person="id") if has_policy else None, person="id", **job)
-    monkeypatch.setattr("fedcore.analyses.regression.blocks.BLOCK_ROWS", 7)
+    monkeypatch.setattr("fedcore_studies.analyses.regression.blocks.BLOCK_ROWS", 7)
     in_blocks = fit(rules=DatasetRules(person="id") if has_policy else None, person="id", **job)
     for found, expected in zip(read_estimates(in_blocks), read_estimates(whole), strict=True):
         np.testing.assert_allclose(found, expected, rtol=1e-12, atol=1e-12 * np.abs(expected).max())

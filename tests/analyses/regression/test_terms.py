@@ -9,12 +9,12 @@ import polars as pl
 import pytest
 from safetensors.numpy import save_file
 
-from fedcore.analyses.prediction import load_model
-from fedcore.analyses.prediction.export import export_model
-from fedcore.analyses.regression.analysis import Regression
-from fedcore.analyses.statistics.analysis import TableOne
 from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.errors import DeclinedError, InvalidParameterError
+from fedcore_studies.analyses.prediction import load_model
+from fedcore_studies.analyses.prediction.export import export_model
+from fedcore_studies.analyses.regression.analysis import Regression
+from fedcore_studies.analyses.statistics.analysis import TableOne
 from support.analyses import analyze, create_sites
 from tests.analyses.regression.against_r.comparison import FIGURES
 from tests.analyses.regression.fitting import fit_tables, read_result

@@ -6,10 +6,10 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.base.analysis import NO_THRESHOLDS
-from fedcore.analyses.statistics.analysis import TableOne
-from fedcore.analyses.statistics.quartiles import QUARTILES
-from fedcore.analyses.study_report.results import read_result
+from fedcore_studies.analyses.base.analysis import NO_THRESHOLDS
+from fedcore_studies.analyses.statistics.analysis import TableOne
+from fedcore_studies.analyses.statistics.quartiles import QUARTILES
+from fedcore_studies.analyses.study_report.results import read_result
 from support.analyses import analyze
 from support.printed_quartiles import measure_quartiles
 from support.received import run_and_record
@@ -109,7 +109,7 @@ def test_masks_change_no_quartile(tmp_path, monkeypatch):
 
     # These workers have no policy that could set the threshold.
     rules = replace(NO_THRESHOLDS, min_count=RULES.min_count)
-    monkeypatch.setattr("fedcore.analyses.base.analysis.NO_THRESHOLDS", rules)
+    monkeypatch.setattr("fedcore_studies.analyses.base.analysis.NO_THRESHOLDS", rules)
     masks = {"security.secureAggregation.mode": "required"}
     received = run_and_record(tmp_path, "statistics", tables, codebook, {}, masks)
     masked = numbers(read_result(received.run_dir))

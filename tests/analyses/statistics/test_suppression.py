@@ -5,10 +5,10 @@ import polars as pl
 import pytest
 from scipy.optimize import linprog
 
-from fedcore.analyses.statistics.analysis import TableOne
-from fedcore.analyses.statistics.clusters import FIRST_EDGES, form_clusters, from_histogram
 from fedcore.tasks import DatasetRules
 from fedcore.tasks.errors import DeclinedError, TaskSetupError
+from fedcore_studies.analyses.statistics.analysis import TableOne
+from fedcore_studies.analyses.statistics.clusters import FIRST_EDGES, form_clusters, from_histogram
 from tests.analyses.statistics.test_table_one import RULES, numbers, printed
 from tests.support.analyses import analyze, create_sites
 

@@ -6,9 +6,9 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.statistics.analysis import TableOne
 from fedcore.tasks import DatasetRules, InvalidParameterError
 from fedcore.tasks.errors import TaskRefusedError
+from fedcore_studies.analyses.statistics.analysis import TableOne
 from tests.support.analyses import analyze, create_sites
 
 RULES = DatasetRules(pooled_thresholds=True)

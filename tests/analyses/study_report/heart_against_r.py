@@ -18,8 +18,8 @@ from pathlib import Path
 import pandas as pd
 import yaml
 
-import fedcore
-from fedcore.federation.site.steward import Steward
+import fedcore_studies
+from fedcore_studies.federation.site.steward import Steward
 
 from .heart_study import COLUMNS, FEDCORE, FILES, HeartStudy, eventually, free_port
 
@@ -127,7 +127,7 @@ def ask_sites(folder, data):
         federation.set_up(data)
         federation.enter_context(chdir(folder / "organizer"))
         Path("study.yaml").write_text(STUDY)
-        study = fedcore.Study(on="hub")
+        study = fedcore_studies.Study(on="hub")
         waiting = threading.Thread(target=study.wait_for_approval, daemon=True)
         waiting.start()
         for site in FILES:

@@ -17,7 +17,7 @@ import yaml
 ROOT = Path(__file__).parents[3]
 sys.path[:0] = [str(ROOT / "tests"), str(ROOT)]  # as pytest does
 
-from fedcore.federation.site.steward import Steward  # noqa: E402
+from fedcore_studies.federation.site.steward import Steward  # noqa: E402
 from support.browser import PRINT_MARGINS, Tab  # noqa: E402
 from support.coordinator import FEDCORE  # noqa: E402
 from support.limits import HANG_SECONDS  # noqa: E402

@@ -8,6 +8,7 @@ import pandas as pd
 import pytest
 
 import fedcore
+import fedcore_studies
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
 
@@ -38,7 +39,7 @@ def test_it_has_cohorts_models_side_by_side_calibration_and_refusals(tmp_path, m
     tables = {site: f"{site}.csv" for site in ("north", "south", "west")}
     for seed, file in enumerate(tables.values()):
         write_visits(file, seed)
-    study = fedcore.Study(data=tables, person="id")
+    study = fedcore_studies.Study(data=tables, person="id")
     options = {"family": "binomial", "sites": ["north", "south"]}
     older = study.glm("ill ~ smoker", subset="age > 50", title="Over 50", **options)
     adjusted = study.glm("ill ~ smoker + age", title="Adjusted", **options)

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from fedcore.analyses.study_report.jobs import read_job
 from fedcore.cli.main import app
 from fedcore.protocol.auth.keys import public_text
-from fedcore.reporting.disclosure_wording import list_protections
 from fedcore.reporting.write_report import read_summary
 from fedcore.spec import Spec
+from fedcore_studies.analyses.study_report.jobs import read_job
+from fedcore_studies.disclosure_wording import list_protections
 from support.coordinator import FEDCORE
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, site_key

@@ -4,13 +4,13 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses.cohort.mapping import map_table
-from fedcore.analyses.tables.categories import (
+from fedcore.spec.sections.codebook import MeasuredVariable
+from fedcore_studies.analyses.cohort.mapping import map_table
+from fedcore_studies.analyses.tables.categories import (
     as_categories,
     find_lookalikes,
     sort_categories,
 )
-from fedcore.spec.sections.codebook import MeasuredVariable
 
 
 def test_random_numbers_have_the_same_names_in_all_dtypes():

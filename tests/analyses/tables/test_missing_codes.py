@@ -7,10 +7,10 @@ from pathlib import Path
 import polars as pl
 import pytest
 
-from fedcore.analyses import read_table
-from fedcore.analyses.cohort.mapping import ColumnMapping, MismatchError, map_table
 from fedcore.spec.sections.codebook import MeasuredVariable
 from fedcore.tasks.errors import TableError
+from fedcore_studies.analyses import read_table
+from fedcore_studies.analyses.cohort.mapping import ColumnMapping, MismatchError, map_table
 
 
 def times(text):

@@ -2,11 +2,11 @@
 
 import pytest
 
-from fedcore.analyses import read_table
-from fedcore.analyses.cohort.loading import read_cohort
-from fedcore.analyses.cohort.mapping import MismatchError
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks.errors import TableError
+from fedcore_studies.analyses import read_table
+from fedcore_studies.analyses.cohort.loading import read_cohort
+from fedcore_studies.analyses.cohort.mapping import MismatchError
 
 
 def export(file, patients, year=2024):

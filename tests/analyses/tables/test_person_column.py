@@ -7,16 +7,16 @@ import polars as pl
 import pytest
 from typer.testing import CliRunner
 
-from fedcore.analyses import read_table
-from fedcore.analyses.cohort.loading import read_cohort
-from fedcore.analyses.holdout import hold_out
-from fedcore.analyses.regression.analysis import Regression
-from fedcore.analyses.statistics.analysis import TableOne
 from fedcore.cli.main import app
-from fedcore.federation.site.rows_per_person import has_one_row_per_person
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks import Context, DatasetRules, InvalidParameterError
 from fedcore.tasks.errors import TableError
+from fedcore_studies.analyses import read_table
+from fedcore_studies.analyses.cohort.loading import read_cohort
+from fedcore_studies.analyses.holdout import hold_out
+from fedcore_studies.analyses.regression.analysis import Regression
+from fedcore_studies.analyses.statistics.analysis import TableOne
+from fedcore_studies.federation.site.rows_per_person import has_one_row_per_person
 from tests.support.analyses import analyze
 
 PEOPLE = [f"3.{number}" for number in range(1, 101)]

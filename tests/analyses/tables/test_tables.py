@@ -6,9 +6,9 @@ import numpy as np
 import polars as pl
 import pytest
 
-from fedcore.analyses import read_table, site_table
 from fedcore.tasks import Context, InvalidParameterError
 from fedcore.tasks.errors import TableError, TaskSetupError
+from fedcore_studies.analyses import read_table, site_table
 
 
 def test_tables_of_other_programs(tmp_path):

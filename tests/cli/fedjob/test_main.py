@@ -96,8 +96,8 @@ def test_a_kubectl_that_does_not_serve_is_an_error(invoke, tmp_path):
 def test_help_imports_nothing_heavy():
     modules = "('numpy', 'pydantic', 'yaml', 'torch', 'kubernetes')"
     code = (
-        f"import sys; from fedcore.cli.fedjob.main import app; print([m for m in {modules} if m "
-        "in sys.modules])"
+        "import sys; from fedcore.cli.fedjob.main import build_app; build_app(); "
+        f"print([m for m in {modules} if m in sys.modules])"
     )
     assert (
         subprocess.run(

@@ -6,17 +6,17 @@ from contextlib import contextmanager
 
 from typer.testing import CliRunner
 
-from fedcore.cli.site import app
-from fedcore.federation.console.server import start_console
-from fedcore.federation.offers import CohortTerms, Offer, OfferedProject, Partner
-from fedcore.federation.site.gate.audit import AUDIT, write_audit
-from fedcore.federation.site.store.job_rows import write_job
 from fedcore.protocol.auth.keys import coordinator_key, public_text, read_site_key
 from fedcore.shipping.archive import pack_files
 from fedcore.spec.analyses import BUILT_IN_ANALYSES, find_protocol
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.spec.sections.study import StudySpec
 from fedcore.supervision.supervisor import Exited
+from fedcore_studies.cli.site import app
+from fedcore_studies.federation.console.server import start_console
+from fedcore_studies.federation.offers import CohortTerms, Offer, OfferedProject, Partner
+from fedcore_studies.federation.site.gate.audit import AUDIT, write_audit
+from fedcore_studies.federation.site.store.job_rows import write_job
 from support.console import fetch
 from tests.federation.site.conftest import HUB, SteppedSite
 

@@ -11,15 +11,15 @@ import psutil
 import pytest
 from pydantic import BaseModel, ValidationError
 
-from fedcore.federation.console import server
-from fedcore.federation.console.pages import Pages
-from fedcore.federation.console.receipt import receipt_text, write_receipt
-from fedcore.federation.console.server import start_console
-from fedcore.federation.offers import Offer
-from fedcore.federation.site.causes import CauseKind, VerdictCause
-from fedcore.federation.site.records import RecordedEnd, TrialOutcome
-from fedcore.federation.site.verdicts import Finding
 from fedcore.protocol.messages import MetricBounds, PrivacyPlan
+from fedcore_studies.federation.console import server
+from fedcore_studies.federation.console.pages import Pages
+from fedcore_studies.federation.console.receipt import receipt_text, write_receipt
+from fedcore_studies.federation.console.server import start_console
+from fedcore_studies.federation.offers import Offer
+from fedcore_studies.federation.site.causes import CauseKind, VerdictCause
+from fedcore_studies.federation.site.records import RecordedEnd, TrialOutcome
+from fedcore_studies.federation.site.verdicts import Finding
 from support.console import fetch
 from tests.federation.console.served import RECEIPT, REQUEST
 

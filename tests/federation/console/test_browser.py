@@ -8,11 +8,11 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from fedcore.federation.console.receipt import write_receipt
-from fedcore.federation.console.server import start_console
-from fedcore.federation.site.causes import CauseKind, VerdictCause
-from fedcore.federation.site.verdicts import Finding
 from fedcore.spec.sections.codebook import Codebook
+from fedcore_studies.federation.console.receipt import write_receipt
+from fedcore_studies.federation.console.server import start_console
+from fedcore_studies.federation.site.causes import CauseKind, VerdictCause
+from fedcore_studies.federation.site.verdicts import Finding
 from tests.federation.console.browsing import ConsoleTab
 from tests.federation.console.served import RECEIPT, REQUEST
 from tests.federation.console.test_mapping import CODEBOOK, EXPORT, MAPPING

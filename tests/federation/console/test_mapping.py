@@ -5,9 +5,9 @@ import re
 
 import pytest
 
-from fedcore.analyses import read_table
-from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.spec.sections.codebook import Codebook
+from fedcore_studies.analyses import read_table
+from fedcore_studies.federation.site.worker_policy import WorkerPolicy
 from tests.federation.console.served import REQUEST, ROWS
 from tests.federation.console.test_study import MODEL, ask, states, terms
 from tests.federation.site.test_consent import TASK

@@ -5,12 +5,12 @@ from datetime import UTC, datetime
 
 import pytest
 
-from fedcore.federation.console.request import read_request
-from fedcore.federation.site.verdicts import Sharing
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.messages import PrivacyPlan
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
+from fedcore_studies.federation.console.request import read_request
+from fedcore_studies.federation.site.verdicts import Sharing
 from support.console import approve
 from tests.federation.console.served import RECEIPT, REQUEST, ROWS
 
@@ -323,7 +323,7 @@ def test_a_review_does_not_cover_other_parameters(site):
 
 
 def test_the_request_and_the_receipt_say_whether_the_code_is_confined(site, monkeypatch):
-    monkeypatch.setattr("fedcore.federation.site.runner.find_sandbox_problem", lambda _: "")
+    monkeypatch.setattr("fedcore_studies.federation.site.runner.find_sandbox_problem", lambda _: "")
     site.set_policy(sandbox={})
     site.ask_with_code()
     for text in site.get(REQUEST).text, site.run("review", "study", "--by=Code Reviewer")[1]:

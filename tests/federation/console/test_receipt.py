@@ -8,11 +8,11 @@ import re
 import pytest
 from markupsafe import Markup
 
-from fedcore.federation.site.gate.audit import AUDIT
-from fedcore.federation.site.policy import Reveal
-from fedcore.federation.site.steward_warnings import describe_withheld
 from fedcore.metrics import mean, roc_auc
 from fedcore.reporting.baseline_comparison import SiteComparison
+from fedcore_studies.federation.site.gate.audit import AUDIT
+from fedcore_studies.federation.site.policy import Reveal
+from fedcore_studies.federation.site.steward_warnings import describe_withheld
 from tests.federation.console.served import RECEIPT, REQUEST
 
 

@@ -5,10 +5,10 @@ import re
 import pytest
 from typer.testing import CliRunner
 
-from fedcore.cli.site import app
-from fedcore.federation.site.withdrawal import WHAT_GOES
 from fedcore.protocol.messages import PrivacyPlan
 from fedcore.spec.sections.study import StudyTerms
+from fedcore_studies.cli.site import app
+from fedcore_studies.federation.site.withdrawal import WHAT_GOES
 from support.console import approve
 from tests.federation.console.served import CODEBOOK, RECEIPT, REQUEST, ROWS
 
@@ -180,7 +180,7 @@ def test_a_study_is_paused_resumed_and_left(site, study):
 def test_the_steward_reads_what_a_withdrawal_deletes_before_it_counts(site, study, monkeypatch):
     assert WHAT_GOES in site.get(study).text
     with monkeypatch.context() as terminal:
-        terminal.setattr("fedcore.cli.site._is_at_terminal", lambda: True)
+        terminal.setattr("fedcore_studies.cli.site._is_at_terminal", lambda: True)
         words = ["decline", "heart", "--state-dir", str(site.state_dir)]
         refused = CliRunner().invoke(app, words, input="n\n")
     assert refused.output.startswith(f"{WHAT_GOES}\nWithdraw?")

@@ -6,12 +6,12 @@ import re
 import pytest
 from typer.testing import CliRunner
 
-from fedcore.analyses.validation.measures import MEASURES
-from fedcore.cli.site import app
-from fedcore.federation.offers import StudyRequest, UnreadableOffer
 from fedcore.protocol.auth.keys import coordinator_key, public_text, read_site_key
 from fedcore.spec import StudySpec
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
+from fedcore_studies.analyses.validation.measures import MEASURES
+from fedcore_studies.cli.site import app
+from fedcore_studies.federation.offers import StudyRequest, UnreadableOffer
 from support.console import approve
 from tests.federation.console import test_mapping
 from tests.federation.console.served import CODEBOOK, ROWS

@@ -7,8 +7,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import make_mocked_request
 
-from fedcore.federation.hub.page import only_local
 from fedcore.http_server.connection import ClientConnection
+from fedcore_studies.federation.hub.page import only_local
 
 HERE = "127.0.0.1"
 ELSEWHERE = "10.0.0.7"

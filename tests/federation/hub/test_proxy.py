@@ -3,9 +3,9 @@
 import pytest
 from aiohttp import web
 
-from fedcore.federation.hub.proxy import forward, open_session
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.xmlrpc import encode_call
+from fedcore_studies.federation.hub.proxy import forward, open_session
 from support.http_app import OTHERS, SESSION, Running, patient_limits
 from support.waiting import eventually
 

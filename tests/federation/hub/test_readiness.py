@@ -1,10 +1,10 @@
 import pytest
 
-from fedcore.federation.hub.jobs import HubJobStatus
-from fedcore.federation.hub.readiness import Readiness
-from fedcore.federation.standing import SiteAnswer
-from fedcore.jobs.preparation import assign_sites
 from fedcore.spec.loading import check_draft, read_job
+from fedcore_studies.federation.hub.jobs import HubJobStatus
+from fedcore_studies.federation.hub.readiness import Readiness
+from fedcore_studies.federation.standing import SiteAnswer
+from fedcore_studies.jobs.preparation import assign_sites
 from support.local_federation import write_project
 
 PLAIN = {"security": {"secureAggregation": {"mode": "off"}}}

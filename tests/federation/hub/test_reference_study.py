@@ -16,12 +16,13 @@ import polars as pl
 import pytest
 
 import fedcore
+import fedcore_studies
 from fedcore._util.files.secret import lasting_secret
-from fedcore.analyses.prediction import load_model
-from fedcore.federation.site.joining import add_dataset
 from fedcore.protocol.events import VersionEvaluated
 from fedcore.protocol.run_files import EVENTS, MODEL
 from fedcore.runs.event_reader import read_events
+from fedcore_studies.analyses.prediction import load_model
+from fedcore_studies.federation.site.joining import add_dataset
 from support.federation import WarmFederation
 from support.local_federation import write_project
 from support.programs import program
@@ -57,7 +58,7 @@ TERMS = {
     "until": "2999-01-01",
 }
 NETWORK = """
-from fedcore.analyses.network import TableNetwork
+from fedcore_studies.analyses.network import TableNetwork
 
 def task(context):
     return TableNetwork(context, target="score", features=["age", "marker"])
@@ -103,7 +104,7 @@ def find_held_out(rows, secret=b""):
 
 
 class Session(NamedTuple):
-    study: fedcore.Study
+    study: fedcore_studies.Study
     network_dir: Path
     held_out: set
 
@@ -119,7 +120,7 @@ def run_locally(folder):
     network = fedcore.run(job=job, run_dir=folder / "network-run", report=False)
 
     (folder / "study.yaml").write_text(json.dumps(STUDY))
-    study = fedcore.Study(folder / "study.yaml", data=tables, person="id", rehearse=True)
+    study = fedcore_studies.Study(folder / "study.yaml", data=tables, person="id", rehearse=True)
     yield Session(study, network.run_dir, find_held_out(ELIGIBLE))
 
 
@@ -149,7 +150,9 @@ def run_at_sites(folder):
             held_out |= find_held_out(pd.read_csv(copy), lasting_secret(secret_file))
         assert held_out != find_held_out(ELIGIBLE)
         (folder / "study.yaml").write_text(json.dumps(study))
-        yield Session(fedcore.Study(folder / "study.yaml", on="hub"), network.path, held_out)
+        yield Session(
+            fedcore_studies.Study(folder / "study.yaml", on="hub"), network.path, held_out
+        )
 
 
 @pytest.fixture(scope="module", params=[run_locally, run_at_sites])

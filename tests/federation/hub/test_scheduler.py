@@ -5,24 +5,24 @@ import shutil
 
 import pytest
 
-from fedcore.federation.hub.jobs import HubJobStatus
-from fedcore.federation.hub.scheduler import (
-    AWAY_SECONDS,
-    BLOCKED_SECONDS,
-    STALLED_SECONDS,
-    CoordinatorProcess,
-    HubRunner,
-)
-from fedcore.federation.offers import SiteReport
 from fedcore.jobs.errors import JobError
-from fedcore.jobs.hub.backend import HubJobHandle
-from fedcore.jobs.study.calls import _wait
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.summary import End, end_event
 from fedcore.spec.needed_sites import OTHER_SITES_SECONDS
 from fedcore.supervision.restart_backoff import STABLE_SECONDS, Record
 from fedcore.supervision.supervisor import Exited
+from fedcore_studies.federation.hub.jobs import HubJobStatus
+from fedcore_studies.federation.hub.scheduler import (
+    AWAY_SECONDS,
+    BLOCKED_SECONDS,
+    STALLED_SECONDS,
+    CoordinatorProcess,
+    HubRunner,
+)
+from fedcore_studies.federation.offers import SiteReport
+from fedcore_studies.jobs.hub.backend import HubJobHandle
+from fedcore_studies.jobs.study.calls import _wait
 from support.local_federation import write_project
 from support.messenger import Transcript
 from support.waiting import eventually

@@ -13,24 +13,24 @@ import pytest
 
 from fedcore.client.transport.errors import HttpStatusError, TransientError
 from fedcore.client.transport.http import HttpClient
-from fedcore.federation.console.receipt import write_receipt
-from fedcore.federation.hub import scheduler as runner_module
-from fedcore.federation.hub.server import open_hub
-from fedcore.federation.hub_signatures import read_offers
-from fedcore.federation.offers import SiteReport
-from fedcore.federation.site.gate.hub_watcher import HubWatcher
-from fedcore.federation.site.identity import prove_identity
-from fedcore.federation.site.joining import join_federation
-from fedcore.federation.site.policy import SitePolicy
-from fedcore.federation.site.runner import SiteRunner
-from fedcore.federation.site.settings import SiteSettings
-from fedcore.federation.site_endpoint import MAX_CALL_BYTES
 from fedcore.http_server import limits
-from fedcore.jobs.hub.backend import HubJobHandle
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.protocol.errors import RpcFaultError
 from fedcore.protocol.xmlrpc import encode_call, parse_response
 from fedcore.version import build_version
+from fedcore_studies.federation.console.receipt import write_receipt
+from fedcore_studies.federation.hub import scheduler as runner_module
+from fedcore_studies.federation.hub.server import open_hub
+from fedcore_studies.federation.hub_signatures import read_offers
+from fedcore_studies.federation.offers import SiteReport
+from fedcore_studies.federation.site.gate.hub_watcher import HubWatcher
+from fedcore_studies.federation.site.identity import prove_identity
+from fedcore_studies.federation.site.joining import join_federation
+from fedcore_studies.federation.site.policy import SitePolicy
+from fedcore_studies.federation.site.runner import SiteRunner
+from fedcore_studies.federation.site.settings import SiteSettings
+from fedcore_studies.federation.site_endpoint import MAX_CALL_BYTES
+from fedcore_studies.jobs.hub.backend import HubJobHandle
 from support.http_app import Client
 from support.limits import HANG_SECONDS
 from support.local_federation import write_project
@@ -302,8 +302,8 @@ def watcher(hub):
 
 
 def test_news_gets_through_a_long_poll_in_both_directions(hub, watcher, fedcore, monkeypatch):
-    monkeypatch.setattr("fedcore.federation.offering._HOLD_SECONDS", 3600)
-    monkeypatch.setattr("fedcore.federation.site.gate.hub_watcher.POLL_SECONDS", 3600)
+    monkeypatch.setattr("fedcore_studies.federation.offering._HOLD_SECONDS", 3600)
+    monkeypatch.setattr("fedcore_studies.federation.site.gate.hub_watcher.POLL_SECONDS", 3600)
 
     def is_held():
         return hub.runner.polls._changed._waiters
@@ -341,8 +341,10 @@ def test_a_hub_that_a_site_has_removed_is_not_contacted(hub, federation):
 
 
 def test_a_hub_that_always_has_news_cannot_make_a_site_spin(hub, watcher, monkeypatch):
-    monkeypatch.setattr("fedcore.federation.site.gate.hub_watcher._POLLS_PER_SECOND", 1 / 3600)
-    monkeypatch.setattr("fedcore.federation.site.gate.hub_watcher._BURST_SECONDS", 0)
+    monkeypatch.setattr(
+        "fedcore_studies.federation.site.gate.hub_watcher._POLLS_PER_SECOND", 1 / 3600
+    )
+    monkeypatch.setattr("fedcore_studies.federation.site.gate.hub_watcher._BURST_SECONDS", 0)
     (offer,) = hub.poll("a")
     hub.runner.offers = lambda _: [offer.model_copy(update={"restarts": len(watcher.answers)})]
     watcher._stopped.wait = lambda seconds: seconds > 0  # end at the first pause

@@ -6,15 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from fedcore import RunError, Study
-from fedcore.federation.hub.directory import HubDirectory
-from fedcore.federation.hub.jobs import list_jobs
-from fedcore.federation.hub.page import HubPage
-from fedcore.federation.hub.scheduler import HubRunner
-from fedcore.federation.hub.studies import HubStudy
-from fedcore.federation.offers import SiteReport, StudyRequest
+from fedcore import RunError
 from fedcore.spec import StudySpec
 from fedcore.spec.loading import load_settings
+from fedcore_studies import Study
+from fedcore_studies.federation.hub.directory import HubDirectory
+from fedcore_studies.federation.hub.jobs import list_jobs
+from fedcore_studies.federation.hub.page import HubPage
+from fedcore_studies.federation.hub.scheduler import HubRunner
+from fedcore_studies.federation.hub.studies import HubStudy
+from fedcore_studies.federation.offers import SiteReport, StudyRequest
 from support.local_federation import write_project
 
 STUDY = """
@@ -74,7 +75,7 @@ def hub(federation, fedcore, monkeypatch):
     FILE.parent.mkdir()
     FILE.write_text(STUDY)
     monkeypatch.setattr(HubDirectory, "read_server", lambda _: hub.runner.state)
-    monkeypatch.setattr("fedcore.jobs.study.approval._pause", hub.pause)
+    monkeypatch.setattr("fedcore_studies.jobs.study.approval._pause", hub.pause)
     yield hub
     hub.runner.close()
 

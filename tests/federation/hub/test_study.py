@@ -13,10 +13,11 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from fedcore import RunError, Study
-from fedcore.federation.hub.jobs import list_jobs
+from fedcore import RunError
 from fedcore.jobs.messenger import TerminalMessenger
 from fedcore.version import build_version
+from fedcore_studies import Study
+from fedcore_studies.federation.hub.jobs import list_jobs
 from support.federation import WarmFederation
 from support.links import BreakingLink
 from support.local_federation import HUB, STEWARD, LocalFederation, write_project

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from fedcore.aggregation.tensors.weights_file import WeightsFile
-from fedcore.federation.hub.jobs import list_jobs
 from fedcore.spec import API_VERSION, KIND
+from fedcore_studies.federation.hub.jobs import list_jobs
 
 STUDY = """
 purpose: Testing

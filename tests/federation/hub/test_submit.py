@@ -9,9 +9,9 @@ from safetensors.numpy import save_file
 
 from fedcore import RunError, list_runs, run
 from fedcore.coordinator.input_files import StartupError, open_initial
-from fedcore.federation.hub.jobs import list_jobs
 from fedcore.jobs.python_api import runs
 from fedcore.shipping.archive import read_archive
+from fedcore_studies.federation.hub.jobs import list_jobs
 from support.local_federation import write_project
 
 TASK = {"task.py": "raise SystemExit('only a site may import this')\ntask = None\n"}

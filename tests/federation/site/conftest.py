@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from fedcore.federation.console.receipt import write_receipt
-from fedcore.federation.site.gate.hub_watcher import HubWatcher
-from fedcore.federation.site.inspection import inspect_offer
-from fedcore.federation.site.policy import HubAddress
-from fedcore.federation.site.runner import SiteRunner
-from fedcore.federation.site.settings import SiteSettings
-from fedcore.federation.site.steward import Steward
-from fedcore.federation.site.trial_process import try_offer
 from fedcore.protocol.auth.keys import create_site_key
 from fedcore.supervision.monitor import Happened, ProcessMonitor
 from fedcore.supervision.supervisor import Exited
+from fedcore_studies.federation.console.receipt import write_receipt
+from fedcore_studies.federation.site.gate.hub_watcher import HubWatcher
+from fedcore_studies.federation.site.inspection import inspect_offer
+from fedcore_studies.federation.site.policy import HubAddress
+from fedcore_studies.federation.site.runner import SiteRunner
+from fedcore_studies.federation.site.settings import SiteSettings
+from fedcore_studies.federation.site.steward import Steward
+from fedcore_studies.federation.site.trial_process import try_offer
 from support.limits import HANG_SECONDS
 
 HUB = HubAddress(

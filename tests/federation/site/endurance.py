@@ -18,14 +18,14 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from fedcore.federation.offers import Offer
-from fedcore.federation.site import runner
-from fedcore.federation.site.agent import lifecycle
-from fedcore.federation.site.gate.audit import AUDIT, write_audit
-from fedcore.federation.site.inspection import InspectionProcess, inspect_offer
 from fedcore.shipping.archive import pack_files
 from fedcore.spec import StudySpec
 from fedcore.spec.sections.codebook import Codebook
+from fedcore_studies.federation.offers import Offer
+from fedcore_studies.federation.site import runner
+from fedcore_studies.federation.site.agent import lifecycle
+from fedcore_studies.federation.site.gate.audit import AUDIT, write_audit
+from fedcore_studies.federation.site.inspection import InspectionProcess, inspect_offer
 from support.waiting import eventually
 from tests.federation.console.test_study import terms
 from tests.federation.site.conftest import SteppedSite

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from fedcore._util.files.lock import lock_file
-from fedcore.federation.site.gate import audit
-from fedcore.federation.site.gate.audit import (
+from fedcore_studies.federation.site.gate import audit
+from fedcore_studies.federation.site.gate.audit import (
     find_last_sequence,
     read_audit,
     read_chain,

@@ -12,18 +12,18 @@ import tarfile
 
 import pytest
 
-from fedcore.federation.offers import CohortTerms, Offer, OfferedProject, Partner
-from fedcore.federation.site.admission import admit_inspected
-from fedcore.federation.site.gate.audit import read_audit
-from fedcore.federation.site.policy import Reveal
-from fedcore.federation.site.steward_warnings import describe_withheld
-from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.protocol.auth.keys import public_text, read_site_key
 from fedcore.shipping.archive import MAX_BYTES, MAX_UNPACKED_BYTES, pack_files
 from fedcore.spec import StudySpec
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.supervision.supervisor import Exited
+from fedcore_studies.federation.offers import CohortTerms, Offer, OfferedProject, Partner
+from fedcore_studies.federation.site.admission import admit_inspected
+from fedcore_studies.federation.site.gate.audit import read_audit
+from fedcore_studies.federation.site.policy import Reveal
+from fedcore_studies.federation.site.steward_warnings import describe_withheld
+from fedcore_studies.federation.site.worker_policy import WorkerPolicy
 
 BASE = Offer(
     uid="u",
@@ -88,7 +88,7 @@ def marking_archive(marker, more=""):
         "sitecustomize.py",
         "usercustomize.py",
         "fedcore/__init__.py",
-        "fedcore/analyses/regression/__init__.py",
+        "studies/fedcore_studies/analyses/regression/__init__.py",
     ]
     return pack_files(
         dict.fromkeys(names, mark.encode())
@@ -812,7 +812,7 @@ def test_an_offer_that_breaks_the_checks_does_not_prevent_a_withdrawal(site, mon
             raise RecursionError
         return admit_inspected(policy, hub, offer, disclosure)
 
-    monkeypatch.setattr("fedcore.federation.site.agent.job_verdict.admit_inspected", admit)
+    monkeypatch.setattr("fedcore_studies.federation.site.agent.job_verdict.admit_inspected", admit)
     site.offer(regression(uid="v", name="other"), regression())
     job = site.approve()
     site.steward.decline("study", "Data Steward")

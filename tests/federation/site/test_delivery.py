@@ -3,8 +3,8 @@
 import pytest
 
 from fedcore.client.exit_status import ExitReason
-from fedcore.federation.offers import DELIVERING
 from fedcore.supervision.supervisor import Exited
+from fedcore_studies.federation.offers import DELIVERING
 from tests.federation.site.test_pauses import offer, site  # noqa: F401 - a fixture
 
 

@@ -10,12 +10,12 @@ import polars as pl
 import pytest
 from polars.testing import assert_frame_equal
 
-from fedcore.analyses import read_table
-from fedcore.analyses.cohort.loading import read_frozen_cohort
-from fedcore.federation.site.frozen_data import DataVault, FrozenCopy
-from fedcore.federation.site.policy_datasets import SiteDataset
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.sections.codebook import Codebook
+from fedcore_studies.analyses import read_table
+from fedcore_studies.analyses.cohort.loading import read_frozen_cohort
+from fedcore_studies.federation.site.frozen_data import DataVault, FrozenCopy
+from fedcore_studies.federation.site.policy_datasets import SiteDataset
 
 REGRESSION = BUILT_IN_ANALYSES["regression"].task
 NAMES = ["id", "age", "dose", "day", "note"]

@@ -9,9 +9,9 @@ import pytest
 
 from fedcore.client import task_runner
 from fedcore.client.exit_status import PublicCause
-from fedcore.federation.offers import list_settings
 from fedcore.protocol.messages import UpdateReport, Welcome
 from fedcore.worker import allowlist
+from fedcore_studies.federation.offers import list_settings
 from tests.federation.site.organizer import (
     DECLINES,
     DIVERGES,

@@ -2,7 +2,7 @@
 
 import threading
 
-from fedcore.federation.site.gate.hub_watcher import HubWatcher
+from fedcore_studies.federation.site.gate.hub_watcher import HubWatcher
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
 from tests.federation.site.conftest import HUB

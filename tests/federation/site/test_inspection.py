@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from fedcore.federation.site.causes import CauseKind
-from fedcore.federation.site.inspection import (
+from fedcore_studies.federation.site.causes import CauseKind
+from fedcore_studies.federation.site.inspection import (
     InspectionProcess,
     Inspector,
     WantedInspection,

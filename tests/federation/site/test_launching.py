@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 from fedcore._util.files.guarded_path import GuardedPath
-from fedcore.federation.site.launching import SiteProcesses
+from fedcore_studies.federation.site.launching import SiteProcesses
 
 folder = Path.cwd()
 processes = SiteProcesses(SimpleNamespace(folder=folder))

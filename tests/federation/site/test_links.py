@@ -13,11 +13,11 @@ from contextlib import closing
 import pytest
 
 from fedcore._util.files.guarded_path import GuardedPath
-from fedcore.federation.site.launching import SiteProcesses
-from fedcore.federation.site.systemd_unit import make_unit
 from fedcore.shipping.archive import pack_files
 from fedcore.supervision.monitor import ProcessMonitor
 from fedcore.supervision.supervisor import Exited
+from fedcore_studies.federation.site.launching import SiteProcesses
+from fedcore_studies.federation.site.systemd_unit import make_unit
 from support.limits import HANG_SECONDS
 from tests.federation.site.test_consent import (
     ENDED,

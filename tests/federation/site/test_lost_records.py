@@ -4,9 +4,9 @@ import shutil
 
 import pytest
 
-from fedcore.federation.site.causes import CauseKind
-from fedcore.federation.site.store.site_store import STORE
 from fedcore.spec import StudySpec
+from fedcore_studies.federation.site.causes import CauseKind
+from fedcore_studies.federation.site.store.site_store import STORE
 from tests.federation.console.served import ServedSite
 
 TERMS = {

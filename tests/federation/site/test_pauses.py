@@ -10,8 +10,6 @@ import pytest
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import ExitReason, ExitStatus, PublicCause
 from fedcore.client.options import WorkerOptions
-from fedcore.federation.site.causes import CauseKind
-from fedcore.federation.site.gate.audit import read_audit, write_audit
 from fedcore.privacy.ledger import Charge, open_ledger
 from fedcore.protocol.errors import AccountingError
 from fedcore.protocol.messages import PrivacyPlan
@@ -19,6 +17,8 @@ from fedcore.shipping.archive import pack_files
 from fedcore.supervision.supervisor import Exited
 from fedcore.tasks.errors import EntrypointError
 from fedcore.worker.diagnosis import diagnose
+from fedcore_studies.federation.site.causes import CauseKind
+from fedcore_studies.federation.site.gate.audit import read_audit, write_audit
 from support import private_task
 from tests.federation.site.test_consent import BASE, REVIEWER, regression, review, with_archive
 

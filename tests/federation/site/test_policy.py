@@ -11,14 +11,14 @@ import pytest
 from fedcore.aggregation.tensors.request import RequestFile
 from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.options import WorkerOptions
-from fedcore.federation.offers import Offer
-from fedcore.federation.site.admission import admit_offer
-from fedcore.federation.site.policy import SitePolicy
-from fedcore.federation.site.worker_policy import WorkerPolicy, narrow
 from fedcore.protocol.auth.keys import Challenger
 from fedcore.protocol.messages import Order, PrivacyPlan, Welcome
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.tasks import DatasetRules
+from fedcore_studies.federation.offers import Offer
+from fedcore_studies.federation.site.admission import admit_offer
+from fedcore_studies.federation.site.policy import SitePolicy
+from fedcore_studies.federation.site.worker_policy import WorkerPolicy, narrow
 from tests.federation.site.organizer import SECURE
 
 PLAN = PrivacyPlan(epsilon=1, delta=1e-5, clip=1, rounds=1, epochs=1)

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from fedcore.federation.site.admission import grant_data
-from fedcore.federation.site.policy_datasets import SiteDataset
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
+from fedcore_studies.federation.site.admission import grant_data
+from fedcore_studies.federation.site.policy_datasets import SiteDataset
 from tests.federation.site.test_policy import welcome
 
 CODEBOOK = {"variables": {"days": {}, "died": {"categories": ["no", "yes"]}}}

@@ -3,10 +3,10 @@
 import pytest
 
 from fedcore._util.files.guarded_path import GuardedPath
-from fedcore.federation.site.job_code import check_reviewable
-from fedcore.federation.site.job_folder import store_results
 from fedcore.shipping.archive import pack_files
 from fedcore.shipping.errors import ProjectError
+from fedcore_studies.federation.site.job_code import check_reviewable
+from fedcore_studies.federation.site.job_folder import store_results
 
 RESULTS = dict.fromkeys(["report.html", "summary.json", "fit.csv", "forest_plot.svg"], b"text")
 

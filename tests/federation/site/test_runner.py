@@ -7,12 +7,12 @@ import json
 import pytest
 
 from fedcore.engine.welcome import make_welcome
-from fedcore.federation.offers import CohortTerms, Offer, Partner
-from fedcore.federation.site.admission import admit_offer
-from fedcore.federation.site.policy import Reveal, SitePolicy
-from fedcore.federation.site.worker_policy import WorkerPolicy, narrow
 from fedcore.protocol.auth.keys import public_text, read_site_key
 from fedcore.spec import Spec, StudySpec
+from fedcore_studies.federation.offers import CohortTerms, Offer, Partner
+from fedcore_studies.federation.site.admission import admit_offer
+from fedcore_studies.federation.site.policy import Reveal, SitePolicy
+from fedcore_studies.federation.site.worker_policy import WorkerPolicy, narrow
 from tests.federation.site.test_consent import BASE, regression, site  # noqa: F401 - a fixture
 
 OFFER = BASE.model_copy(update={"parameters": {"rate": "any"}, "rounds": 10, "epochs": 2.0})

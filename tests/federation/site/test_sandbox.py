@@ -6,10 +6,10 @@ import shlex
 import pytest
 
 from fedcore.client.exit_status import PublicCause
-from fedcore.federation.offers import DELIVERING
-from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.shipping.archive import pack_files
 from fedcore.spec import StudySpec
+from fedcore_studies.federation.offers import DELIVERING
+from fedcore_studies.federation.site.worker_policy import WorkerPolicy
 from support.programs import program
 from tests.federation.site.test_consent import (
     REVIEWER,
@@ -78,7 +78,7 @@ def test_people_can_decide_while_the_launcher_does_not_work(site):
 
 
 def test_a_review_does_not_outlast_the_sandbox(site, monkeypatch):
-    monkeypatch.setattr("fedcore.federation.site.runner.find_sandbox_problem", lambda _: "")
+    monkeypatch.setattr("fedcore_studies.federation.site.runner.find_sandbox_problem", lambda _: "")
     site.set_policy(**site.rules, sandbox={})
     shown = offer_code(site)
     assert "only in a sandbox" in dict(shown.verdict.terms)["sandbox"]
@@ -136,7 +136,7 @@ def test_confined_code_loads_the_cohort_without_mapping_it_again(site):
     codebook = {"variables": {"years": {}, "dose": {}}, "include": ["years > 50"]}
     code = f"""{TASK}
     def __init__(self, context):
-        from fedcore.analyses.cohort.loading import load_cohort
+        from fedcore_studies.analyses.cohort.loading import load_cohort
         from fedcore.spec.sections.codebook import Codebook
         cohort = load_cohort(context, Codebook(**{codebook}), "id")
         assert cohort.table["years"].min() > 50 and cohort.account.excluded == [0]

@@ -5,8 +5,8 @@
 import polars as pl
 import pytest
 
-from fedcore.federation.site.worker_policy import WorkerPolicy
 from fedcore.shipping.archive import pack_files
+from fedcore_studies.federation.site.worker_policy import WorkerPolicy
 from support.waiting import eventually
 from tests.federation.site.conftest import HUB
 from tests.federation.site.test_consent import (
@@ -33,7 +33,7 @@ def test_a_hub_cannot_use_or_detect_a_dataset_that_is_not_offered_to_it(site):
 
 def test_offers_that_nobody_has_approved_take_limited_space(site, monkeypatch):
     """security-unapproved-offers-fill-the-disk."""
-    monkeypatch.setattr("fedcore.federation.site.agent.lifecycle.MAX_OPEN_OFFERS", 2)
+    monkeypatch.setattr("fedcore_studies.federation.site.agent.lifecycle.MAX_OPEN_OFFERS", 2)
     site.look()
     before = set(site.state_dir.rglob("*"))
 

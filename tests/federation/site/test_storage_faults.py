@@ -8,8 +8,8 @@ import os
 import pytest
 
 from fedcore.client.exit_status import PublicCause
-from fedcore.federation.site import job_folder
 from fedcore.shipping.archive import pack_files
+from fedcore_studies.federation.site import job_folder
 from support.waiting import eventually
 from tests.federation.site.test_consent import ENDED, regression, site  # noqa: F401 - a fixture
 
@@ -35,7 +35,7 @@ def test_a_job_goes_on_by_itself_once_the_disk_works(site, monkeypatch, writer, 
     job = site.offer(regression())
     site.steward.approve(job.id, job.version, "Data Steward")
     with monkeypatch.context() as patch:
-        patch.setattr(f"fedcore.federation.site.{writer}", fail)
+        patch.setattr(f"fedcore_studies.federation.site.{writer}", fail)
         eventually(is_paused)
     assert site.hub.report.refused == {"u": told}
     eventually(lambda: site.look().state == "approved")

@@ -10,10 +10,10 @@ from itertools import count
 
 import pytest
 
-from fedcore.federation.errors import SiteStoreError
-from fedcore.federation.site.causes import CauseKind, VerdictCause
-from fedcore.federation.site.pauses import PauseReason, StorageFaults
-from fedcore.federation.site.store.database import FORMAT
+from fedcore_studies.federation.errors import SiteStoreError
+from fedcore_studies.federation.site.causes import CauseKind, VerdictCause
+from fedcore_studies.federation.site.pauses import PauseReason, StorageFaults
+from fedcore_studies.federation.site.store.database import FORMAT
 from tests.federation.site.agent.model import Job, Terms
 from tests.federation.site.agent.test_studies import FIRST, approved
 from tests.federation.site.agent.world import DAY, World, id_of, offer_of
@@ -68,7 +68,7 @@ def test_damage_that_keeps_a_steward_from_withdrawing_stops_the_workers():
 def test_the_largest_offer_can_be_stored_with_what_the_site_adds(monkeypatch):
     offer = offer_of(FIRST)
     size = len(offer.model_dump_json(exclude_defaults=True))
-    monkeypatch.setattr("fedcore.federation.offers.MAX_OFFER_BYTES", size)
+    monkeypatch.setattr("fedcore_studies.federation.offers.MAX_OFFER_BYTES", size)
     world = approved()
     world.lies = {"contested": 1000}
     world.settle()

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from fedcore.analyses.errors import DataRule
-from fedcore.tasks.job_disclosure_level import find_disclosure
+from fedcore_studies.analyses.errors import DataRule
+from fedcore_studies.disclosure_level import find_disclosure
 from tests.federation.site.test_consent import VARIABLES, analysis, regression, site  # noqa: F401 - a fixture
 
 FIT = {

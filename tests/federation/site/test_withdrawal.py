@@ -7,11 +7,11 @@ import pytest
 
 from fedcore._util.files.lock import lock_file
 from fedcore.client.lifecycle import Contribution
-from fedcore.federation.site.causes import CauseKind
-from fedcore.federation.site.gate.request_record import RequestRecord, Ticket
 from fedcore.privacy.ledger import read_ledger
 from fedcore.protocol.messages import OrderKind, UpdateReport
 from fedcore.supervision.supervisor import Exited
+from fedcore_studies.federation.site.causes import CauseKind
+from fedcore_studies.federation.site.gate.request_record import RequestRecord, Ticket
 from support import withdrawal
 from support.programs import program
 from support.waiting import eventually

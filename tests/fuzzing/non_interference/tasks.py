@@ -8,10 +8,10 @@ from functools import cache
 import numpy as np
 
 from fedcore import metrics
-from fedcore.analyses.cohort.loading import load_cohort
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks import Evaluated, Trained, client_method
 from fedcore.tasks.errors import DeclinedError
+from fedcore_studies.analyses.cohort.loading import load_cohort
 from tests.fuzzing.task import site
 
 ROWS = 60

@@ -11,9 +11,7 @@ from unittest.mock import patch
 
 from fedcore.aggregation.tensors.request import RequestFile
 from fedcore.aggregation.tensors.weights_file import WeightsFile
-from fedcore.analyses.tables import reading
 from fedcore.client.transport.errors import HttpStatusError, TransientError
-from fedcore.federation.site.gate.audit import AUDIT
 from fedcore.integrations.scripts.script_side import handover, loop
 from fedcore.privacy.secure_aggregation.encoding import UploadFormat
 from fedcore.privacy.secure_aggregation.member import Member, MemberState
@@ -32,6 +30,8 @@ from fedcore.protocol.messages import (
 from fedcore.protocol.sums import dump_totals
 from fedcore.reporting.baseline_comparison import SiteComparison
 from fedcore.spec import loading
+from fedcore_studies.analyses.tables import reading
+from fedcore_studies.federation.site.gate.audit import AUDIT
 from tests.fuzzing.coordinator import fast_folder
 from tests.fuzzing.non_interference.sums import Loading, make_summed_table
 from tests.fuzzing.non_interference.tasks import SCRIPT, make_study_table, make_table

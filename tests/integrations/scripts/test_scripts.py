@@ -15,12 +15,12 @@ import pytest
 from pydantic import ValidationError
 
 from fedcore.engine.welcome import make_welcome
-from fedcore.federation.site.worker_policy import ApprovedJob, WorkerPolicy
 from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.spec import Spec
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import EntrypointError, TaskSetupError
 from fedcore.tasks.seeds import SeedSecret, seeded
+from fedcore_studies.federation.site.worker_policy import ApprovedJob, WorkerPolicy
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, expand
 

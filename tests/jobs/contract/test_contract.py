@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from fedcore.federation.hub.jobs import list_jobs
+from fedcore_studies.federation.hub.jobs import list_jobs
 from support.federation import WarmFederation
 from tests.jobs.contract.story import (
     USERS,

@@ -3,11 +3,11 @@
 import json
 from datetime import UTC, datetime
 
-from fedcore.federation.standing import Standing
-from fedcore.jobs.kubernetes.sites import NamespaceSites
-from fedcore.jobs.kubernetes.studies import amend_request, read_study, request_study
 from fedcore.spec import StudySpec
 from fedcore.spec.federated_site import SiteStatus, StudyAnswer
+from fedcore_studies.federation.standing import Standing
+from fedcore_studies.jobs.kubernetes.sites import NamespaceSites
+from fedcore_studies.jobs.kubernetes.studies import amend_request, read_study, request_study
 
 TERMS = {"name": "heart", "dataset": "stays", "sites": ["a", "b"], "kinds": ["code"], "jobs": 5}
 STUDY = StudySpec.model_validate({"terms": TERMS | {"until": "2999-01-01"}})

@@ -1,4 +1,4 @@
-"""`fedcore.Study` on this machine. tests/federation/hub/test_study.py has real sites."""
+"""`fedcore_studies.Study` on this machine. tests/federation/hub/test_study.py has real sites."""
 
 import inspect
 
@@ -7,10 +7,11 @@ import pandas as pd
 import pytest
 
 import fedcore
-from fedcore.analyses.errors import DataRule
-from fedcore.jobs.local.codebook import add_codebook
+import fedcore_studies
 from fedcore.spec import API_VERSION, KIND
 from fedcore.spec.loading import Draft, InvalidJobError, check_draft
+from fedcore_studies.analyses.errors import DataRule
+from fedcore_studies.jobs.codebook import add_codebook
 
 STUDY = """
 codebook:
@@ -48,7 +49,7 @@ def rows(tmp_path, monkeypatch):
 def test_a_fit_is_that_of_statsmodels_and_is_stored_until_a_mapping_changes(rows, tmp_path):
     from statsmodels.formula.api import logit
 
-    study = fedcore.Study(data="tables")
+    study = fedcore_studies.Study(data="tables")
     fit = study.glm("ill ~ sex + age", family="binomial")
     pooled = logit("ill ~ sex + age", rows).fit(disp=False, tol=1e-12)
     for name in "params", "bse", "pvalues", "nobs":
@@ -64,7 +65,9 @@ def test_a_fit_is_that_of_statsmodels_and_is_stored_until_a_mapping_changes(rows
     # Only a study that has measured a model lists its predictors.
     assert "<td>Sex: female, male</td>" in study.report().read_text()
 
-    again = fedcore.Study(data={name: f"tables/{name}.csv" for name in ("site-1", "site-0")})
+    again = fedcore_studies.Study(
+        data={name: f"tables/{name}.csv" for name in ("site-1", "site-0")}
+    )
     assert again.glm("ill ~ sex + age", family="binomial").run_dir == fit.run_dir
     (tmp_path / "tables/site-1.mapping.yaml").unlink()
     with pytest.raises(fedcore.RunError, match="sex"):
@@ -84,13 +87,13 @@ def test_a_fit_is_that_of_statsmodels_and_is_stored_until_a_mapping_changes(rows
         (lambda study: study.table_one(["age", "height"]), "height"),
         (lambda study: study.table_one("age", sites="bern"), "no table for bern"),
         (lambda study: study.analyze("anova"), "choose from statistics"),
-        (lambda _: fedcore.Study(on="hub", rehearse=True), "leave out rehearse"),
+        (lambda _: fedcore_studies.Study(on="hub", rehearse=True), "leave out rehearse"),
         (lambda study: study.report(), "nothing to report"),
     ],
 )
 def test_a_mistake_raises_before_there_is_a_job(rows, tmp_path, call, words):
     with pytest.raises(fedcore.RunError, match=words):
-        call(fedcore.Study(data="tables"))
+        call(fedcore_studies.Study(data="tables"))
     assert not (tmp_path / "runs").exists()
 
 
@@ -119,7 +122,7 @@ def test_a_job_gets_the_codebook_of_its_study_or_else_a_draft(rows, tmp_path):
 
 @pytest.mark.slow
 def test_a_cross_validation_is_pooled_and_reported(rows):
-    study = fedcore.Study(data="tables")
+    study = fedcore_studies.Study(data="tables")
     pooled = study.cross_validate(study.glm("days ~ age"))
     sizes = pooled.to_pandas().groupby("site").rows.first()
     assert sizes["all sites"] == sizes["site-0"] + sizes["site-1"] == len(rows)
@@ -139,7 +142,7 @@ def test_a_cross_validation_is_pooled_and_reported(rows):
     ],
 )
 def test_every_keyword_reaches_its_analysis(rows, method, valid):
-    call = getattr(fedcore.Study(data="tables"), method)
+    call = getattr(fedcore_studies.Study(data="tables"), method)
     for name in inspect.signature(call).parameters.keys() - {"title"}:
         with pytest.raises(fedcore.RunError, match="nonsense"):
             call(**valid | {name: "nonsense"})
@@ -153,9 +156,9 @@ def test_a_rehearsal_names_every_site_that_would_refuse(rows, tmp_path):
     for site, men in {"bern": 1, "chur": 20, "sion": 2}.items():
         pd.concat([common, rows[-men:].assign(sex="male")]).to_csv(f"{site}.csv", index=False)
     data = {path.stem: path for path in tmp_path.glob("*.csv")}
-    unchecked = fedcore.Study(data=data).glm("days ~ sex")
+    unchecked = fedcore_studies.Study(data=data).glm("days ~ sex")
 
-    study = fedcore.Study(data=data, rehearse=True)
+    study = fedcore_studies.Study(data=data, rehearse=True)
     with pytest.raises(fedcore.RunError) as raised:
         study.glm("days ~ sex")
     reason = DataRule.CATEGORY.explain("sex")
@@ -166,7 +169,7 @@ def test_a_rehearsal_names_every_site_that_would_refuse(rows, tmp_path):
 
 
 def test_waiting_for_approval_checks_every_table_without_a_job(rows, tmp_path):
-    study = fedcore.Study(data="tables")
+    study = fedcore_studies.Study(data="tables")
     study.wait_for_approval()
     (tmp_path / "tables/site-1.mapping.yaml").unlink()
     rows.drop(columns="days").to_csv("tables/site-2.csv", index=False)

@@ -1,6 +1,6 @@
-from fedcore.jobs.study.calls import StudyCall
 from fedcore.spec import StudySpec
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
+from fedcore_studies.jobs.study.calls import StudyCall
 
 
 def test_a_new_protocol_outdates_only_the_results_of_its_analysis(tmp_path, monkeypatch):

@@ -13,8 +13,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from fedcore.client.transport.http import HttpClient
-from fedcore.federation.hub_signatures import digest_offers, encode_offers, read_offers
-from fedcore.federation.offers import MAX_OPEN_OFFERS, MAX_RESULTS_BYTES
 from fedcore.protocol.auth.keys import (
     Challenger,
     check_challenge,
@@ -25,7 +23,9 @@ from fedcore.protocol.auth.keys import (
 )
 from fedcore.protocol.errors import RpcFaultError
 from fedcore_operator.clients.kubernetes_api import ApiResponse
-from fedcore_operator.runtime.gateway import GatewayServer
+from fedcore_studies.federation.hub_signatures import digest_offers, encode_offers, read_offers
+from fedcore_studies.federation.offers import MAX_OPEN_OFFERS, MAX_RESULTS_BYTES
+from fedcore_studies.gateway import GatewayServer
 from support.waiting import eventually_async
 
 HUB_KEY = "a key for this test, and for no other"
@@ -383,7 +383,7 @@ def test_a_site_learns_how_a_job_that_it_knows_has_ended(keys):
 
 
 def test_a_poll_is_held_until_the_offers_change(keys, monkeypatch):
-    monkeypatch.setattr("fedcore.federation.offering._HOLD_SECONDS", 3600)
+    monkeypatch.setattr("fedcore_studies.federation.offering._HOLD_SECONDS", 3600)
     hospital, _ = keys
 
     async def scenario():

@@ -19,13 +19,13 @@ from fedcore.coordinator import main, serving
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.job_file import read_job_input
 from fedcore.coordinator.storage import bucket_storage, bucket_wait
-from fedcore.federation.coordinator_api import SiteApi
 from fedcore.http_server.server import HttpServer
 from fedcore.protocol.progress_response import Progress
 from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.manifest import MANIFEST, PARTS, Manifest
 from fedcore.runs.object_storage.working_copy import WorkingCopy
+from fedcore_studies.federation.coordinator_api import SiteApi
 from support.coordinator import KEY, Coordinator, Worker, model
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS

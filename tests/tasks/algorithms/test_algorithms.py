@@ -11,13 +11,13 @@ from safetensors.numpy import save_file
 
 from fedcore.coordinator.assembly import build_engine
 from fedcore.engine import inputs_and_effects as msg
-from fedcore.federation.site.policy import WorkLimits
 from fedcore.privacy.ledger import read_ledger
 from fedcore.protocol.messages import PROTOCOL, Hello
 from fedcore.protocol.seeds import task_seed
 from fedcore.simulation.assignment import sample_clients
 from fedcore.spec import Spec
 from fedcore.tasks import Context, TorchTask, Work
+from fedcore_studies.federation.site.policy import WorkLimits
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.task import process

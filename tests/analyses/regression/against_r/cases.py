@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 import polars as pl
 
-from fedcore.analyses.cohort.drafting import draft_codebook
+from fedcore_studies.analyses.cohort.drafting import draft_codebook
 
 SAMPLE = range(29)
 """The seeds in figures.json."""

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 import polars as pl
 
-from fedcore.analyses.cohort.mapping import map_table
-from fedcore.analyses.regression.prediction import predict
+from fedcore_studies.analyses.cohort.mapping import map_table
+from fedcore_studies.analyses.regression.prediction import predict
 from tests.analyses.regression.fitting import fit_tables, read_result
 from tests.support.conda import install_from_conda_forge
 

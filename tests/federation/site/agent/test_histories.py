@@ -6,14 +6,14 @@ from textwrap import dedent
 
 import pytest
 
-from fedcore.federation.site.agent import consent, reconcile
-from fedcore.federation.site.agent.consent import JobConsent, StudyConsent
-from fedcore.federation.site.agent.job_verdict import _AdmittedJob
-from fedcore.federation.site.durable_agent import DurableAgent
-from fedcore.federation.site.policy import SitePolicy
-from fedcore.federation.site.records import JobRecord, SiteRecord
-from fedcore.federation.site.steward import Steward
 from fedcore.spec.sections.study import StudyTerms
+from fedcore_studies.federation.site.agent import consent, reconcile
+from fedcore_studies.federation.site.agent.consent import JobConsent, StudyConsent
+from fedcore_studies.federation.site.agent.job_verdict import _AdmittedJob
+from fedcore_studies.federation.site.durable_agent import DurableAgent
+from fedcore_studies.federation.site.policy import SitePolicy
+from fedcore_studies.federation.site.records import JobRecord, SiteRecord
+from fedcore_studies.federation.site.steward import Steward
 from tests.federation.site.agent.histories import play
 from tests.federation.site.agent.model import Job
 from tests.federation.site.agent.world import World

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from fedcore.federation.site.agent import lifecycle
-from fedcore.federation.site.agent.reconcile import reconcile
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
+from fedcore_studies.federation.site.agent import lifecycle
+from fedcore_studies.federation.site.agent.reconcile import reconcile
 from tests.federation.site.agent.model import Job, Terms
 from tests.federation.site.agent.world import CAUSE, DAY, World, id_of, offer_of
 
@@ -345,14 +345,14 @@ def with_parameters(**changes):
     [
         (
             {
-                "entrypoint": "fedcore.analyses.curves:SurvivalCurves.task.__call__",
+                "entrypoint": "fedcore_studies.analyses.curves:SurvivalCurves.task.__call__",
                 "analysis_protocol": None,
             },
             "brings no code",
         ),
         (
             {
-                "entrypoint": "fedcore.analyses.boosting.task:BoostingTask",
+                "entrypoint": "fedcore_studies.analyses.boosting.task:BoostingTask",
                 "analysis_protocol": None,
             },
             "brings no code",

@@ -13,23 +13,27 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from fedcore.federation.offers import Offer, StudyRequest
-from fedcore.federation.site.agent.lifecycle import job_id
-from fedcore.federation.site.agent.observation import DataPrepared, SiteObservation, TrialEnded
-from fedcore.federation.site.durable_agent import DurableAgent
-from fedcore.federation.site.frozen_data import FrozenCopy, PeopleSet
-from fedcore.federation.site.gate.audit import read_audit
-from fedcore.federation.site.inspection import inspect_offer
-from fedcore.federation.site.pauses import StorageFaults
-from fedcore.federation.site.policy import HubAddress, SitePolicy
-from fedcore.federation.site.policy_datasets import SiteDataset
-from fedcore.federation.site.records import JobData, TrialOutcome
-from fedcore.federation.site.steward import Steward
-from fedcore.federation.site.store.database import SiteDatabase
-from fedcore.federation.site.store.site_store import SiteStore
 from fedcore.protocol.auth.keys import public_text
 from fedcore.spec import StudySpec
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
+from fedcore_studies.federation.offers import Offer, StudyRequest
+from fedcore_studies.federation.site.agent.lifecycle import job_id
+from fedcore_studies.federation.site.agent.observation import (
+    DataPrepared,
+    SiteObservation,
+    TrialEnded,
+)
+from fedcore_studies.federation.site.durable_agent import DurableAgent
+from fedcore_studies.federation.site.frozen_data import FrozenCopy, PeopleSet
+from fedcore_studies.federation.site.gate.audit import read_audit
+from fedcore_studies.federation.site.inspection import inspect_offer
+from fedcore_studies.federation.site.pauses import StorageFaults
+from fedcore_studies.federation.site.policy import HubAddress, SitePolicy
+from fedcore_studies.federation.site.policy_datasets import SiteDataset
+from fedcore_studies.federation.site.records import JobData, TrialOutcome
+from fedcore_studies.federation.site.steward import Steward
+from fedcore_studies.federation.site.store.database import SiteDatabase
+from fedcore_studies.federation.site.store.site_store import SiteStore
 
 DAY = 86_400
 START = datetime(2030, 1, 1, 12, tzinfo=UTC).timestamp()

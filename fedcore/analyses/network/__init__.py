@@ -1,8 +1,0 @@
-"""A neural network on tables, whose weights include its preprocessing.
-
-See docs/reference/analyses.md.
-"""
-
-from fedcore.analyses.network.task import TableNetwork
-
-__all__ = ["TableNetwork"]

@@ -1,0 +1,1 @@
+"""The commands and templates that studies add to ``fedcore``."""

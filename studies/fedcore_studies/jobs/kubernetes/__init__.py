@@ -1,0 +1,1 @@
+"""The sites and studies of a namespace, which a gateway serves."""
