@@ -190,7 +190,7 @@ cli: $(VENV)/.dev ## Generate docs/reference/cli.md from the help texts
 	$(BIN)/python docs/site/cli_page.py > docs/reference/cli.md
 
 golden: $(VENV)/.dev ## Record the messages and results that guard the wire protocol and those of the analyses
-	PYTHONPATH=tests $(BIN)/python -m tests.analyses.golden
+	PYTHONPATH=tests $(BIN)/python -m tests.studies.analyses.golden
 	PYTHONPATH=tests $(BIN)/python -m tests.protocol.exchanges $(if $(SAME_MEANING),--same-meaning)
 
 events: $(VENV)/.base ## Generate docs/reference/events.md from the event classes
@@ -217,13 +217,13 @@ report-pictures: $(VENV)/.dev $(EXAMPLES)/.done ## Draw the report of examples/t
 	$(BIN)/python -m tests.reporting.pictures examples/trial/network/job.yaml --set 'spec.task.script.args=["$(CURDIR)/build/trial/{index}.csv"]'
 
 study-report: $(VENV)/.dev ## Run the heart study at four sites and write its report for docs/guides/study-report.md; needs HEART=folder
-	$(BIN)/python -m tests.analyses.study_report.heart_study $(or $(HEART),$(error set HEART to the folder with the UCI heart disease data))
+	$(BIN)/python -m tests.studies.analyses.study_report.heart_study $(or $(HEART),$(error set HEART to the folder with the UCI heart disease data))
 
 heart-against-r: $(VENV)/.dev ## Compare a study of four differently coded hospitals with R; needs HEART=folder
-	$(BIN)/python -m tests.analyses.study_report.heart_against_r $(or $(HEART),$(error set HEART to the folder with the UCI heart disease data))
+	$(BIN)/python -m tests.studies.analyses.study_report.heart_against_r $(or $(HEART),$(error set HEART to the folder with the UCI heart disease data))
 
 console-pictures: $(VENV)/.dev ## Draw the pictures of docs/guides/approve.md from a real run of the study in docs/guides/federation.md
-	PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m tests.federation.console.pictures
+	PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m tests.studies.federation.console.pictures
 
 lock: $(BIN)/uv ## Update requirements.lock
 	$(BIN)/uv pip compile pyproject.toml $(TEMPLATES) tests/examples/requirements.txt --universal --extra $(EXTRAS) --group dev --group images --group release --generate-hashes --no-header --no-emit-index-url --quiet --upgrade -o requirements.lock

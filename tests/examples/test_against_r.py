@@ -12,11 +12,11 @@ from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.tasks.disclosure_thresholds import DatasetRules
 from fedcore.tasks.errors import InvalidParameterError
 from fedcore_studies.analyses.base.result import RESULT_FILE, AnalysisResult
-from tests.analyses.regression.against_r.cases import Case, draw_case
-from tests.analyses.regression.against_r.comparison import ask_r, compare, find_r, fit_case
-from tests.analyses.regression.fitting import fit_tables
 from tests.reference.harness import Cluster, run_job
 from tests.reference.jobs import Faults, Scenario
+from tests.studies.analyses.regression.against_r.cases import Case, draw_case
+from tests.studies.analyses.regression.against_r.comparison import ask_r, compare, find_r, fit_case
+from tests.studies.analyses.regression.fitting import fit_tables
 
 pytestmark = pytest.mark.examples
 

@@ -9,7 +9,7 @@ import pytest
 
 from fedcore_studies.analyses.expressions.evaluation import evaluate
 from fedcore_studies.analyses.expressions.parser import parse_expression
-from tests.analyses.regression.against_r.comparison import find_r
+from tests.studies.analyses.regression.against_r.comparison import find_r
 
 pytestmark = pytest.mark.examples
 

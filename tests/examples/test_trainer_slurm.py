@@ -6,7 +6,7 @@ import pytest
 
 from fedcore_studies.federation.offers import IN_QUEUE
 from support.waiting import eventually
-from tests.slurm.conftest import federate, slurm  # noqa: F401 - fixtures
+from tests.studies.slurm.conftest import federate, slurm  # noqa: F401 - fixtures
 
 pytestmark = [pytest.mark.examples, pytest.mark.linux]
 

@@ -250,8 +250,8 @@ QUICK_POLICY_HISTORIES += (11_001, 11_005, 11_006, 11_008, 11_012)
 """Like `QUICK_HISTORIES`, for the holes of the policy."""
 _FIRST_PROBLEM = """
 import re
-from tests.fuzzing.non_interference.checks import check_seeds
-from tests.fuzzing.non_interference.jobs import kind_of
+from tests.studies.fuzzing.non_interference.checks import check_seeds
+from tests.studies.fuzzing.non_interference.jobs import kind_of
 for seed in {seeds}:
     if kind_of(seed) != {hole.kind!r}:
         continue

@@ -113,11 +113,11 @@ NOT_DRAWN = {
     "task.analysis": "it stands for a task and a strategy; see tests/spec/test_analyses.py",
     **dict.fromkeys(
         ["task.dataset", "task.initialWeightsSha256"],
-        "they decide whether a job is admitted; see tests/federation/site",
+        "they decide whether a job is admitted; see tests/studies/federation/site",
     ),
     **dict.fromkeys(
         ["project.forSites"],
-        "they decide whether a site starts its workers; see tests/federation/site",
+        "they decide whether a site starts its workers; see tests/studies/federation/site",
     ),
     "workers.maxInitialBytes": "a size limit: it can fail a job, but changes no result",
     "security.tls": "it encrypts connections",
@@ -145,13 +145,13 @@ NOT_DRAWN = {
         _KUBERNETES,
     ),
     **{
-        f"study.{name}": "it is shown to stewards; see tests/federation/site"
+        f"study.{name}": "it is shown to stewards; see tests/studies/federation/site"
         for name in ("title", "purpose", "contact", "ethicsReference", "metrics")
     },
-    "study.codebook": "only analyses of tables use it; see tests/analyses/test_random_studies.py",
-    "study.pretrainedModels": "only a site's sandbox uses them; see tests/sandbox",
+    "study.codebook": "only analyses of tables use it; see tests/studies/analyses/test_random_studies.py",
+    "study.pretrainedModels": "only a site's sandbox uses them; see tests/studies/sandbox",
     "study.sums": "only a site's gate enforces it; see tests/sums",
-    "study.terms": "they decide whether a job is admitted; see tests/federation/site",
+    "study.terms": "they decide whether a job is admitted; see tests/studies/federation/site",
     **dict.fromkeys(["project.configMaps", "project.sha256", "project.requirements"], _KUBERNETES),
     **dict.fromkeys(["profile", "coordinator.image", "coordinator.template"], _KUBERNETES),
     **dict.fromkeys(

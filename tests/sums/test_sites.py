@@ -17,9 +17,9 @@ from support.federation import WarmFederation
 from support.json_lines import read_json_lines
 from support.local_federation import write_project
 from support.programs import program
-from tests.federation.site.conftest import stepped_site  # noqa: F401 - a fixture
-from tests.federation.site.organizer import SECURE, Clinic, Organizer
-from tests.federation.site.test_consent import TASK, review, site, with_archive  # noqa: F401
+from tests.studies.federation.site.conftest import stepped_site  # noqa: F401 - a fixture
+from tests.studies.federation.site.organizer import SECURE, Clinic, Organizer
+from tests.studies.federation.site.test_consent import TASK, review, site, with_archive  # noqa: F401
 
 # ruff: noqa: F811 - tests name those fixtures
 

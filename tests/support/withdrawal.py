@@ -4,7 +4,7 @@ import re
 
 from support.local_federation import STEWARD
 from support.waiting import eventually
-from tests.slurm.federation import HOSPITAL
+from tests.studies.slurm.federation import HOSPITAL
 
 MARK = b"77.123456789"
 

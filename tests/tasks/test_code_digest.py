@@ -1,4 +1,4 @@
-"""Which files identify a project's code. tests/federation/site/test_same_code.py compares the ways
+"""Which files identify a project's code. tests/studies/federation/site/test_same_code.py compares the ways
 to install it.
 """
 
