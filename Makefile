@@ -35,10 +35,17 @@ PROGRESS := $(subst --quiet ,,$(INSTALL))
 export UV_LINK_MODE ?= copy
 export VIRTUAL_ENV := $(CURDIR)/$(VENV)
 
+# What a user needs. `make help` lists these first, in this order.
+FOR_USERS := run numpy demo demo-down images test
+
 .PHONY: help run numpy demo demo-down bench test test-all lane-fast lane-installations lane-processes lane-cluster sample shards list-shards examples devices flower e2e cluster cluster-down programs images lint types imports format cli crd events golden metrics dashboards docs docs-serve lock release clean optional bytecode dashboards-pictures report-pictures study-report heart-against-r console-pictures
 
 help: ## Show the targets
-	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-19s %s\n", $$1, $$2 }'
+	@awk -F ':.*## ' -v first='$(FOR_USERS)' ' \
+		/^[a-z0-9-]+:.*##/ { text[$$1] = $$2; names[++count] = $$1 } \
+		function show(name) { if (name in text) printf "  %-19s %s\n", name, text[name]; delete text[name] } \
+		END { print "To use FedCore:"; n = split(first, wanted, " "); for (i = 1; i <= n; i++) show(wanted[i]); \
+			print "\nTo develop it (CONTRIBUTING.md):"; for (i = 1; i <= count; i++) show(names[i]) }' $(MAKEFILE_LIST)
 
 $(BIN)/uv:
 	$(PYTHON) -m venv $(VENV)
@@ -68,7 +75,7 @@ $(FLOWER)/.done: pyproject.toml requirements.lock | $(BIN)/uv
 	grep -E '^(numpy|scikit-learn|scipy|torch|torchvision)==' requirements.lock | tr -d '\\' > $(FLOWER)/constraints.txt
 	$(FLOWER_INSTALL) --editable '.[torch]' $(WITH_STUDIES) formulaic hypothesis polars pytest pytest-timeout scikit-learn "flwr[simulation]==$(lastword $(FLWR_VERSIONS)).*" && touch $@
 
-run: $(VENV)/.torch ## Install FedCore and train examples/mnist.yaml on this machine
+run: $(VENV)/.torch ## Install FedCore's core and train examples/mnist.yaml on this machine
 	$(BIN)/fedcore run examples/mnist.yaml
 
 numpy: $(VENV)/.report ## Same without PyTorch: examples/numpy.yaml
@@ -87,7 +94,7 @@ test: $(VENV)/.dev bytecode ## Run the linter, the import rules and the fast lan
 lane-fast: $(VENV)/.dev ## Run the quick tests, and one real job for each kind of process
 	@$(PYTEST) $(GROUP) --numprocesses $(CORES) $(BY_FILE)
 
-lane-installations: $(VENV)/.dev ## Run the built wheel on conda-forge's Pythons, with the newest and the oldest dependencies
+lane-installations: $(VENV)/.dev ## Run the built wheels on conda-forge's Pythons, with the newest and the oldest dependencies, and a checkout without studies/
 	$(PYTEST) $(GROUP)
 
 lane-processes: $(VENV)/.dev optional bytecode ## Run the slower tests of privacy and consent, and the main stories with real processes
