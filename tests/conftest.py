@@ -28,11 +28,12 @@ pytest_plugins = [
     "support.short_runs",
     "support.tiers",
     "support.environment",
+    "support.extension",
     "support.fresh_process",
     "tests.lanes.plugin",
 ]
 # Its control, xgboost-cpu, is installed only on Linux.
-collect_ignore = [] if ON_LINUX else ["analyses/test_boosting.py"]
+collect_ignore = [] if ON_LINUX else ["studies/analyses/test_boosting.py"]
 
 settings.register_profile("fedcore", deadline=None)  # a busy machine is no error
 settings.load_profile("fedcore")
@@ -69,6 +70,7 @@ def _is_ours(file):
 
 SLOW_FILES = (
     "fuzzing/",
+    "studies/fuzzing/",
     "faults/test_sites.py",
     "docs/test_commands.py",
     "reference/",

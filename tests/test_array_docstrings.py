@@ -3,15 +3,14 @@
 import ast
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
-import fedcore
+from fedcore._util.installation import list_own_packages
 
-PACKAGE = Path(fedcore.__file__).parent
 SOURCES = {
     path: path.read_text()
-    for path in sorted(PACKAGE.rglob("*.py"))
-    if "templates" not in path.relative_to(PACKAGE).parts
+    for package in list_own_packages().values()
+    for path in sorted(package.rglob("*.py"))
+    if "templates" not in path.relative_to(package).parts
 }
 ALIASES = re.findall(
     r'^(\w+)(?:: TypeAlias)? = "?(?:dict\[str, )?NDArray', "\n".join(SOURCES.values()), re.MULTILINE
@@ -62,7 +61,7 @@ class Model:
 
 def test_public_array_functions_document_shape_and_dtype() -> None:
     missing = [
-        f"{path.relative_to(PACKAGE.parent)}:{function.lineno}: {function.name}"
+        f"{path}:{function.lineno}: {function.name}"
         for path, source in SOURCES.items()
         for function in undocumented(source)
     ]

@@ -4,12 +4,14 @@ import ast
 from collections import defaultdict
 from pathlib import Path
 
+from support.extension import list_sources
+
 REPOSITORY = Path(__file__).parents[1]
 
 
 def test_class_names_are_unique() -> None:
     files = defaultdict(list)
-    for path in sorted([*REPOSITORY.glob("fedcore/**/*.py"), *REPOSITORY.glob("operator/**/*.py")]):
+    for path in list_sources():
         file = path.relative_to(REPOSITORY)
         if "templates" in file.parts:  # each template is a project of its own
             continue

@@ -13,14 +13,17 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
-import fedcore
+from fedcore._util.installation import list_own_packages
 from fedcore.tasks.entrypoint import CHECK
 
 REPOSITORY = Path(__file__).parents[1]
-PUBLIC_MODULES = ["fedcore", *re.findall(r"^- `(fedcore\.[\w.]+)`", fedcore.__doc__, re.MULTILINE)]
+PACKAGES = list_own_packages()
+OVERVIEWS = "".join(import_module(name).__doc__ for name in PACKAGES)
+PUBLIC_MODULES = [*PACKAGES, *re.findall(r"^- `(fedcore\w*\.[\w.]+)`", OVERVIEWS, re.MULTILINE)]
 MODULES_WITH_EXAMPLES = [
-    ".".join(path.relative_to(REPOSITORY).with_suffix("").parts).removesuffix(".__init__")
-    for path in sorted(REPOSITORY.glob("fedcore/**/*.py"))
+    ".".join(path.relative_to(package.parent).with_suffix("").parts).removesuffix(".__init__")
+    for package in PACKAGES.values()
+    for path in sorted(package.rglob("*.py"))
     if ">>> " in path.read_text()
 ]
 
@@ -120,7 +123,7 @@ def test_public_callables_document_their_parameters_and_results(module):
     assert {name: parts for name, parts in missing.items() if parts} == {}
 
 
-@pytest.mark.parametrize("module", ["fedcore", "fedcore.tasks", "fedcore.strategy"])
+@pytest.mark.parametrize("module", [*PACKAGES, "fedcore.tasks", "fedcore.strategy"])
 def test_the_overview_of_a_module_lists_its_names(module):
     module = import_module(module)
     assert [name for name in module.__all__ if f"`{name}`" not in module.__doc__] == []
@@ -141,6 +144,7 @@ def test_examples_in_docstrings(module, tmp_path, monkeypatch):
     assert runner.failures == 0
 
 
+@pytest.mark.studies
 def test_documentation_and_examples_import_only_public_names():
     patterns = [
         "README.md",
@@ -148,6 +152,7 @@ def test_documentation_and_examples_import_only_public_names():
         "examples/**/*.py",
         "examples/*.ipynb",
         "fedcore/cli/templates/**/*.py",
+        "studies/*/cli/templates/**/*.py",
     ]
     imported = {
         f"{module}.{name.strip()}"

@@ -5,18 +5,19 @@ import runpy
 import shutil
 import subprocess
 import sys
+import tomllib
 import zipfile
 
 import pytest
 from packaging.version import Version
 
 import fedcore
-from fedcore.version import RELEASE, build_version, distribution_version
+from fedcore.version import RELEASE, build_version, compute_version, distribution_version
 from tests.cluster.places import REPOSITORY
 
 
 def version_in(folder):
-    return runpy.run_path(str(folder / "fedcore/version.py"))["build_version"]()
+    return runpy.run_path(str(folder / "fedcore/version.py"))["compute_version"]()
 
 
 def test_the_version_is_normalized_and_starts_with_the_release(monkeypatch):
@@ -25,6 +26,25 @@ def test_the_version_is_normalized_and_starts_with_the_release(monkeypatch):
     assert version.local
     monkeypatch.setenv("FEDCORE_RELEASE", "1")
     assert distribution_version() == RELEASE
+
+
+@pytest.mark.studies
+def test_the_version_covers_the_studies_too(tmp_path):
+    source = REPOSITORY / "studies/fedcore_studies"
+    copy = shutil.copytree(source, tmp_path / source.name)
+    assert build_version() == compute_version(copy) != compute_version()
+    assert build_version().startswith(distribution_version())
+    with (copy / "federation/site/gate/gate.py").open("a") as file:
+        file.write("\n")
+    assert compute_version(copy) != build_version()
+
+
+@pytest.mark.studies
+def test_each_distribution_requires_the_other_at_this_release():
+    core = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
+    studies = tomllib.loads((REPOSITORY / "studies/pyproject.toml").read_text())["project"]
+    assert core["optional-dependencies"]["studies"] == [f"{studies['name']}=={RELEASE}"]
+    assert studies["dependencies"] == [f"{core['name']}=={RELEASE}"]
 
 
 def test_an_installed_copy_has_the_same_version_until_a_source_changes(tmp_path):

@@ -35,14 +35,14 @@ EXEMPT = {
     "it sets the pace of a simulated party or a measurement": [
         "e2e/kubelet.py:wait",
         "e2e/scale.py:_until",
-        "federation/site/conftest.py:settle",
+        "studies/federation/site/conftest.py:settle",
         "jobs/contract/test_contract.py",
     ],
     "a pause would miss the moment": ["support/runs.py:wait_for_file"],
     "time is the subject of the test": [
         "coordinator/metrics/test_last_scrape.py:test_wait_ends_when_nobody_comes",
         "faults/test_transfers.py:test_who_sends_a_byte_a_second",
-        "federation/hub/test_server.py:test_unauthenticated_clients_cannot_lock_a_site_out",
+        "studies/federation/hub/test_server.py:test_unauthenticated_clients_cannot_lock_a_site_out",
         "operator/runtime/test_work_queue.py:is_blocked",
         "tasks/test_entrypoint.py:test_check_entrypoint_survives",
         "worker/test_proxies.py:test_a_proxy_may_take_longer",

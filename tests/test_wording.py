@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from fedcore._util.text import count
+from support.extension import list_sources
 
 ROOT = Path(__file__).parents[1]
 MISTAKES = {
@@ -43,7 +44,7 @@ def strings(node):
 def test_messages_avoid_known_mistakes():
     found = [
         f"{path.relative_to(ROOT)}: {advice}: {text}"
-        for path in [*ROOT.glob("fedcore/**/*.py"), *ROOT.glob("operator/**/*.py")]
+        for path in list_sources()
         for text in strings(ast.parse(path.read_bytes()))
         if " " in text and not any(known in text for known in NEVER_ONE)
         for advice, pattern in MISTAKES.items()

@@ -36,6 +36,18 @@ def surface() -> None:
 
 
 @app.command()
+def imports(
+    checkout: Annotated[
+        Path | None, typer.Option(exists=True, file_okay=False, help="Another checkout to compare.")
+    ] = None,
+) -> None:
+    """Count the lines of FedCore that each process of a plain NumPy job imports."""
+    from bench.project.imported_lines import measure_imports
+
+    report(measure_imports(checkout))
+
+
+@app.command()
 def coverage(command: Annotated[list[str], typer.Argument(help="The command, after --.")]) -> None:
     """List the statements that a command such as .ci/run never reaches."""
     from bench.harness.job import ROOT

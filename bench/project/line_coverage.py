@@ -25,9 +25,14 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-PRODUCT = ("fedcore", "operator")
+PRODUCT = ("fedcore", "operator", "studies")
 # A test checks what the first two import.
-_NOT_PROBED = ("fedcore/__init__.py", "fedcore/version.py", "fedcore/cli/templates/")
+_NOT_PROBED = (
+    "fedcore/__init__.py",
+    "fedcore/version.py",
+    "fedcore/cli/templates/",
+    "studies/fedcore_studies/cli/templates/",
+)
 CAPACITY = 1 << 17  # statements
 # Runs first in each module. Unlike Python's mmap, that of libc keeps no file descriptor open, which
 # tests for leaks would find.

@@ -51,7 +51,8 @@ def validate(
         extension = extension_for(draft, job_dir)
         disclosure = [] if extension is None else extension.describe_disclosure(job.spec)
         print(f"{path}: valid", *disclosure, sep="\n  ", file=stream)
-        _warn_of_max_norm(job)
+        if extension is not None:
+            _warn_of_max_norm(job)
         if resolved:
             if len(paths) > 1:
                 print("---")

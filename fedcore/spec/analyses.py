@@ -25,7 +25,7 @@ class BuiltInAnalysis(NamedTuple):
     """Returns an upper limit, given the parameters of the task and of the strategy."""
     protocol: int
     """The version of its requests, replies, refusals and results. A hub and its sites must have the
-    same. `tests/studies/analyses/golden` fails if one of these changes while this number does not."""
+    same. The golden tests fail if one of these changes while this number does not."""
     methods: tuple[str, ...] = ("sums",)
     has_evaluators: bool = False
     """Whether workers can evaluate its model without training it."""

@@ -3,6 +3,7 @@
 import json
 import re
 import subprocess
+from pathlib import Path
 
 import numpy as np
 import polars as pl
@@ -10,12 +11,9 @@ import pytest
 from typer.testing import CliRunner
 
 from fedcore.cli.main import app
+from fedcore.extension import require_extension
 from fedcore.jobs.evaluation_project import evaluation_job, evaluation_project
 from fedcore.spec.loading import Draft, check_draft, parse_job
-from fedcore_studies.analyses.prediction import load_model
-from fedcore_studies.analyses.prediction.model_card import model_card
-from fedcore_studies.analyses.tables import read_table
-from fedcore_studies.jobs.preparation import assign_sites, find_site_objections
 from support.coordinator import FEDCORE
 from support.messenger import Transcript
 
@@ -31,7 +29,16 @@ def trained(task, **spec):
     )
 
 
+def validation_at_sites(job, sites):
+    data = evaluation_job(job, "model", "0" * 64, ships=True)
+    require_extension("a validation").adapt_evaluation(data["spec"], job, Path("run"), sites)
+    return data
+
+
+@pytest.mark.studies
 def test_the_job_keeps_the_task_and_asks_only_the_named_sites():
+    from fedcore_studies.jobs.preparation import assign_sites, find_site_objections
+
     job = trained(
         {
             "analysis": "boosting",
@@ -42,11 +49,8 @@ def test_the_job_keeps_the_task_and_asks_only_the_named_sites():
         evaluation={"metric": "f1", "patience": 2},
         security={"secureAggregation": {"mode": "required"}},
     )
-    assign_sites(
-        draft := Draft("job.yaml", evaluation_job(job, "model", "0" * 64, ships=True)),
-        "abcd",
-        ["d"],
-    )
+    draft = Draft("job.yaml", validation_at_sites(job, ["d"]))
+    assign_sites(draft, "abcd", ["d"])
     spec = check_draft(draft).spec
     assert not list(find_site_objections(spec))
     assert (spec.only_evaluates, spec.masking, [site.name for site in spec.workers.sites]) == (
@@ -62,6 +66,7 @@ def test_the_job_keeps_the_task_and_asks_only_the_named_sites():
     assert {"f1", "roc_auc", "calibration_slope"} <= set(spec.study.metrics)
 
 
+@pytest.mark.studies
 def test_a_warning_names_the_sites_that_have_trained_the_model(tmp_path, monkeypatch):
     sites = [{"name": name, "indexes": str(index)} for index, name in enumerate("abc")]
     workers, security = (
@@ -86,6 +91,7 @@ def test_a_warning_names_the_sites_that_have_trained_the_model(tmp_path, monkeyp
             assert "".join(notes).partition(",")[0] == warning
 
 
+@pytest.mark.studies
 def test_statistics_have_no_model():
     with pytest.raises(ValueError, match="no model to evaluate"):
         evaluation_job(trained({"analysis": "statistics"}), "model", "0" * 64, ships=False)
@@ -112,7 +118,12 @@ def fedcore(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.studies
 def test_the_metrics_are_those_of_the_predictions_and_the_model_card_says_whose(fedcore, tmp_path):
+    from fedcore_studies.analyses.prediction import load_model
+    from fedcore_studies.analyses.prediction.model_card import model_card
+    from fedcore_studies.analyses.tables import read_table
+
     fedcore("init study --template boosting")
     fedcore("run study --run-dir fit --no-report --set spec.strategy.parameters.trees=3")
     table = read_table(tmp_path / "study/site-2.csv")
@@ -141,6 +152,7 @@ def test_the_metrics_are_those_of_the_predictions_and_the_model_card_says_whose(
 
 
 @pytest.mark.slow
+@pytest.mark.studies
 def test_sites_get_the_code_and_the_model_but_not_the_training_tables(fedcore, tmp_path):
     fedcore("init study --template network")
     fedcore("run study --run-dir fit --no-report")
@@ -155,12 +167,13 @@ def test_sites_get_the_code_and_the_model_but_not_the_training_tables(fedcore, t
 
 
 @pytest.mark.parametrize(("name", "sites"), [("heart", ["d"]), ("another", [])])
+@pytest.mark.studies
 def test_a_validation_carries_the_amendments_of_its_own_study(tmp_path, monkeypatch, name, sites):
     terms = {"name": "heart", "dataset": "stays", "sites": ["a"], "kinds": ["regression"]}
     terms |= {"jobs": 9, "until": "2999-01-01"}
-    job = trained({"analysis": "regression"}, study={"terms": terms})
+    job = trained({"analysis": "boosting"}, study={"terms": terms})
     amended = {"terms": terms | {"name": name, "validationSites": ["d"]}}
     (tmp_path / "study.yaml").write_text(json.dumps(amended))
     monkeypatch.chdir(tmp_path)
-    validation = evaluation_job(job, "model", "0" * 64, ships=True)
+    validation = validation_at_sites(job, ["d"])
     assert validation["spec"]["study"]["terms"]["validationSites"] == sites

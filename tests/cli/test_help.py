@@ -8,6 +8,9 @@ from typer.testing import CliRunner
 
 from fedcore.cli.fedjob.main import build_app as build_fedjob
 from fedcore.cli.main import app as fedcore
+from support.extension import HAS_STUDIES
+
+OF_STUDIES = ["Studies at several organizations"] if HAS_STUDIES else []
 
 
 def show_help(app, *words):
@@ -42,19 +45,18 @@ def test_options_show_no_python_types(app):
         pytest.param(
             fedcore,
             (),
-            ["Train", "Inspect", "Use a model", "Several organizations", "Advanced"],
+            ["Train", "Inspect", "Use a model", "Advanced", *OF_STUDIES],
             id="fedcore",
         ),
-        pytest.param(fedcore, ("hub",), ["Commands"], id="fedcore hub"),
+        pytest.param(fedcore, ("hub",), ["Commands"], id="fedcore hub", marks=pytest.mark.studies),
         pytest.param(
             fedcore,
             ("site",),
             ["Set up a site", "Decide without the console", "Advanced"],
             id="fedcore site",
+            marks=pytest.mark.studies,
         ),
-        pytest.param(
-            build_fedjob(), (), ["Train", "Inspect", "Several organizations"], id="fedjob"
-        ),
+        pytest.param(build_fedjob(), (), ["Train", "Inspect", *OF_STUDIES], id="fedjob"),
     ],
 )
 def test_every_command_is_in_a_section(app, words, titles):
@@ -65,4 +67,4 @@ def test_every_command_is_in_a_section(app, words, titles):
 
 
 def test_paragraphs_are_wrapped_to_the_terminal_only():
-    assert "and Ctrl-C stops it. A hub or a cluster gets a snapshot" in show_help(fedcore, "run")
+    assert "and Ctrl-C stops it. Elsewhere, the job gets a snapshot" in show_help(fedcore, "run")

@@ -245,12 +245,16 @@ def test_initial_weights_are_looked_for_beside_the_job_file(folder, capsys):
         ),
     ],
 )
+@pytest.mark.studies
 def test_the_disclosure_level_and_the_limits_that_sites_refuse(
     folder, capsys, monkeypatch, fields, level, warning
 ):
     # It would start a process.
     monkeypatch.setattr("fedcore.jobs.local.validation.check_entrypoint", lambda *_, **__: None)
-    assert check(JOB, overrides=[(f"spec.{name}", value) for name, value in fields.items()]) == 0
+    overrides = [(f"spec.{name}", value) for name, value in fields.items()]
+    assert check(JOB, overrides=overrides) == 0
+    assert "".join(capsys.readouterr()).count("\n") == 1, "only a study's job has a level"
+    assert check(JOB, overrides=[*overrides, ("spec.study.purpose", "Count.")]) == 0
     out, err = capsys.readouterr()
     assert level in out
     assert err.startswith(f"warning: sites refuse spec.{warning} ") if warning else not err

@@ -13,7 +13,6 @@ from fedcore.client.exit_status import (
 )
 from fedcore.supervision.processes import Process
 from fedcore.worker.diagnosis import diagnose
-from fedcore_studies.federation.site.pauses import PauseReason
 from support.clients import options
 
 CRASH = ExitStatus(ExitReason.CRASHED, "training failed", detail="patient 7 has no age")
@@ -44,7 +43,10 @@ def test_the_text_of_an_exception_is_written_only_on_request(tmp_path):
     assert exit_with(CRASH, tmp_path, with_detail=True).detail == CRASH.detail
 
 
+@pytest.mark.studies
 def test_a_pause_names_its_cause_once_and_has_no_detail(tmp_path):
+    from fedcore_studies.federation.site.pauses import PauseReason
+
     status = diagnose(CRASH, OSError(28, "full"), options(tmp_path), loading=False)
     pause = PauseReason.of_exit(exit_with(status, tmp_path, with_detail=True), "its log")
     assert str(pause) == "its disk is full: (No space left on device): training failed; see its log"

@@ -2,6 +2,7 @@ import shutil
 
 import pytest
 
+from support.extension import HAS_STUDIES
 from tests.cluster import images
 
 
@@ -46,7 +47,8 @@ def test_an_image_is_the_same_when_something_else_changes(checkout):
 
 def test_the_build_context_matches_dockerignore():
     seen = {path.relative_to(images.ROOT).parts[0] for path in images.context()}
-    assert seen == {
+    assert ("studies" in seen) == HAS_STUDIES
+    assert seen - {"studies"} == {
         "fedcore",
         "operator",
         "images",

@@ -22,6 +22,7 @@ from safetensors.numpy import load, save
 
 from fedcore.aggregation.tensors.roles import TensorRole
 from fedcore.aggregation.tensors.safetensors_header import Layout, Tensor, header_size
+from fedcore.cli.process_command import make_site_service
 from fedcore.coordinator import serving
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.main import run
@@ -38,7 +39,6 @@ from fedcore.runs.event_reader import read_events
 from fedcore.runs.locks import lock_run_dir
 from fedcore.version import build_version
 from fedcore_operator.controller.observation import _parse_result
-from fedcore_studies.federation.coordinator_api import SiteApi
 from support.checksum import sum64
 from support.coordinator import Worker, model, start_coordinator, stop_coordinator
 from support.events import make_event
@@ -103,7 +103,7 @@ def refused(tmp_path, capsys):
             **options,
         }
         end = tmp_path / "end.json"
-        assert run(CoordinatorOptions(**given, termination_file=end), SiteApi) == 2
+        assert run(CoordinatorOptions(**given, termination_file=end), make_site_service) == 2
         errors = [
             line for line in capsys.readouterr().err.splitlines() if line.startswith("error: ")
         ]
@@ -784,7 +784,7 @@ def test_change_while_the_coordinator_starts_is_not_missed(tmp_path):
     path = tmp_path / "job.yaml"
     path.write_text(job(rounds=2))
     coordinator = serving.Coordinator(
-        CoordinatorOptions(job=path, run_dir=tmp_path / "run", host="127.0.0.1"), SiteApi
+        CoordinatorOptions(job=path, run_dir=tmp_path / "run", host="127.0.0.1"), make_site_service
     )
     path.write_text(job(rounds=30))
     handled = []
@@ -894,7 +894,7 @@ def test_an_end_that_was_not_told_is_told_by_the_next_attempt(tmp_path, told):
         termination_file=end_file,
     )
     for _ in range(2):
-        assert run(options, SiteApi) == 3
+        assert run(options, make_site_service) == 3
         message = json.loads(end_file.read_text())
         assert (message["final"], message["phase"], message["reason"]) == (
             True,

@@ -61,8 +61,8 @@ REHEARSED = {
     "fedcore site run": "as a worker; tests/faults/test_hub_and_sites.py runs it",
     "pip": "changes the environment",
     "ssh": (
-        "needs another machine; tests/studies/federation/console/test_access.py sends what a port forward "
-        "would"
+        "needs another machine; tests/studies/federation/console/test_access.py sends what a "
+        "port forward would"
     ),
     "fedcore hub serve": "needs the replies of all sites; tests/docs/test_study.py runs it",
     "fedcore admit": "as fedcore hub serve",

@@ -9,6 +9,8 @@ from fedcore.spec.models import FederatedJob
 from fedcore_studies.analyses.study_report.results import create_analysis
 from tests.cluster.places import REPOSITORY
 
+pytestmark = pytest.mark.studies
+
 
 @pytest.mark.parametrize("page", ["hub.md", "statistics.md"])
 def test_a_site_can_create_the_analysis(page):

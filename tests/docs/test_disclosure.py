@@ -13,6 +13,8 @@ from fedcore.protocol.run_files import MODEL
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from support.received import run_and_record
 
+pytestmark = pytest.mark.studies
+
 PAGE = Path(__file__).parents[2] / "docs/explanation/disclosure.md"
 CODEBOOK = {"variables": {"age": {}, "days": {}, "died": {}, "arm": {"categories": ["a", "b"]}}}
 FIT = json.dumps(

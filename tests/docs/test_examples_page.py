@@ -5,7 +5,7 @@ import runpy
 
 import pytest
 
-from fedcore.cli.init import templates
+from fedcore.cli.init import find_templates, templates
 from tests.cluster.places import REPOSITORY
 
 PAGE = (REPOSITORY / "docs/reference/templates.md").read_text(encoding="utf-8")
@@ -22,7 +22,7 @@ def test_the_table_has_the_lines_of_each_template(template):
     code_lines = runpy.run_path(str(REPOSITORY / "docs/site/code_lines.py"))["code_lines"]
     source = "".join(
         path.read_text(encoding="utf-8")
-        for path in (REPOSITORY / "fedcore/cli/templates" / template).glob("*.py")
+        for path in find_templates()[template].glob("*.py")
         if not path.name.startswith("test_")
     )
     _, _, _, lines, _, _, bound = ROWS[f"`{template}`"]

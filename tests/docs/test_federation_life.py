@@ -25,6 +25,8 @@ from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page
 from tests.docs.session import transcript
 
+pytestmark = pytest.mark.studies
+
 SITES = ("hospital-a", "hospital-b", "hospital-c")
 TERMS = {
     "name": "heart",

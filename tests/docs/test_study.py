@@ -23,6 +23,8 @@ from tests.docs.pages import Page
 from tests.docs.study import PROJECTS, SITES, TEXT, VALIDATOR, TutorialStudy, commands
 from tests.e2e.figures import record_figure
 
+pytestmark = pytest.mark.studies
+
 JOBS = ("statistics", "regression", "network")
 NUMBERS = ["age", "trestbps", "chol", "thalach", "oldpeak"]
 

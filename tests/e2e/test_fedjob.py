@@ -13,7 +13,6 @@ import pytest
 
 from fedcore.protocol.auth.keys import coordinator_key, public_text
 from fedcore.spec.crd import definition_yaml
-from fedcore_studies.federation.invitation import Invitation, Reply
 from support.fedjob_objects import pod, running
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
@@ -439,7 +438,10 @@ def test_sites_are_listed_with_their_workers_and_what_they_refuse(job, fedjob):
     )
 
 
+@pytest.mark.studies
 def test_a_reply_cannot_replace_a_key_or_lift_a_suspension_unnoticed(fedjob, tmp_path):
+    from fedcore_studies.federation.invitation import Invitation, Reply
+
     hub = {
         "address": "https://fl.example.org",
         "hub_key": public_text(coordinator_key("hub")),

@@ -42,7 +42,7 @@ from tests.e2e.jobs import ENDLESS_ROUNDS, Job, apply_slow_job
 from tests.e2e.nodes import kill_container
 from tests.e2e.runs import CLAIM, read_run
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.studies, pytest.mark.e2e]
 
 SITES = ("hospital", "bank")
 STEWARD = "Data Steward"

@@ -18,6 +18,7 @@ from fedcore.jobs.kubernetes.backend import KubernetesBackend
 from fedcore.jobs.kubernetes.kubectl import Target
 from fedcore.protocol.auth.certificates import authority
 from fedcore_operator.api.names import CERTIFICATES_ANNOTATION
+from support.imports import FEATURES, TASKS, read_imports
 from support.ipv6 import has_ipv6
 from support.kubelet_volume import write_volume
 from support.limits import HANG_SECONDS
@@ -83,6 +84,14 @@ def test_one_leads_and_one_follows_and_both_log_as_they_are_told(place, namespac
     assert "logger=kopf" in two.log()
     assert " first_pass_over jobs=1 " in two.log()
     place.cluster.kubectl("delete", "fj", "logged", f"--namespace={namespace}")
+
+
+def test_the_operator_of_a_plain_job_loads_no_feature_and_no_task(place, namespace, monkeypatch):
+    monkeypatch.setenv("PYTHONVERBOSE", "1")
+    serve_first_job(place, namespace, "lean")
+    imports = read_imports((place.folder / "lean.log").read_text())
+    assert "fedcore_operator.controller.reconcile" in imports
+    assert [module for module in imports if module.startswith((*FEATURES, TASKS))] == []
 
 
 @contextmanager

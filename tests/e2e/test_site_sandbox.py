@@ -8,7 +8,7 @@ import pytest
 from fedcore.protocol.auth.keys import create_site_key, public_text, read_site_key
 from support.limits import HANG_SECONDS
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.studies, pytest.mark.e2e, pytest.mark.long]
 
 CHART = Path(__file__).parents[2] / "charts/fedcore-site"
 PRIVILEGED = f"--values={CHART}/sandbox-privileged.yaml"

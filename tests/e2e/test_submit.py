@@ -292,6 +292,7 @@ def index(cluster, namespace, numpy_worker_image):
 
 
 @pytest.mark.long
+@pytest.mark.studies
 def test_the_yaml_of_a_large_project_with_a_strategy_tables_and_a_package_can_be_applied(
     fedjob, index, cluster, namespace, tmp_path
 ):

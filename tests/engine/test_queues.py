@@ -6,13 +6,15 @@ from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.features.balancing import Balancing
 from fedcore.engine.state import Stage
 from fedcore.protocol.messages import OrderKind
-from fedcore_studies.federation.offers import IN_QUEUE
 from tests.engine.conftest import ALL_KINDS
 
 DAY = 86_400
 HOSPITAL = 0
 KEY = "ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw="
 WORKERS = {"replicas": 3, "sites": [{"name": "hospital", "indexes": "0", "publicKey": KEY}]}
+
+
+IN_QUEUE = "it is waiting in its queue"
 
 
 @pytest.fixture

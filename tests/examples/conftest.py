@@ -2,13 +2,11 @@
 
 import importlib.util
 import sys
-from pathlib import Path
 
 import numpy as np
 import pytest
 
-import fedcore.cli
-from fedcore.cli.init import init
+from fedcore.cli.init import find_templates, init
 from fedcore.protocol.seeds import init_seed, task_seed
 from fedcore.spec.loading import load_job
 from fedcore.tasks import Context, Work
@@ -16,7 +14,7 @@ from fedcore.tasks.context import creating_task
 from support import warm
 from support.delivered import assert_reported, evaluate_delivered
 
-TEMPLATES = Path(fedcore.cli.__file__).parent / "templates"
+TEMPLATES = find_templates()
 
 
 @pytest.fixture
@@ -65,7 +63,7 @@ def load_template():
 
     def load(name):
         spec = importlib.util.spec_from_file_location(
-            name.replace("-", "_"), TEMPLATES / name / "task.py"
+            name.replace("-", "_"), TEMPLATES[name] / "task.py"
         )
         module = importlib.util.module_from_spec(spec)
         spec.loader.exec_module(module)
@@ -83,7 +81,7 @@ def train_by_hand():
     """
 
     def train(module):
-        spec = load_job(TEMPLATES / module.__name__.replace("_", "-") / "job.yaml").spec
+        spec = load_job(TEMPLATES[module.__name__.replace("_", "-")] / "job.yaml").spec
         sites = []
         for index in range(spec.workers.replicas):
             context = Context(index, spec.workers.replicas, spec.seed, spec.task.parameters)

@@ -18,7 +18,7 @@ from tests.studies.analyses.regression.against_r.cases import Case, draw_case
 from tests.studies.analyses.regression.against_r.comparison import ask_r, compare, find_r, fit_case
 from tests.studies.analyses.regression.fitting import fit_tables
 
-pytestmark = pytest.mark.examples
+pytestmark = [pytest.mark.studies, pytest.mark.examples]
 
 STUDIES = [
     (

@@ -27,7 +27,7 @@ JOB = {
 
 
 def run(folder, faults):
-    text = (TEMPLATES / "diloco/train.py").read_text()
+    text = (TEMPLATES["diloco"] / "train.py").read_text()
     with patch.object(sys, "path", [str(folder), *sys.path]), script_threads(text, folder):
         return run_job(Scenario(0, JOB, faults), folder)
 

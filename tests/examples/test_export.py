@@ -16,7 +16,7 @@ from fedcore_studies.analyses.prediction import load_model
 from fedcore_studies.analyses.prediction.export import export_model
 from support.table_models import MODELS, draw_table, train, write_sites
 
-pytestmark = pytest.mark.examples
+pytestmark = [pytest.mark.studies, pytest.mark.examples]
 
 
 @pytest.mark.parametrize("kind", ["regression", "boosting", "network"])

@@ -11,7 +11,7 @@ from fedcore_studies.analyses.expressions.evaluation import evaluate
 from fedcore_studies.analyses.expressions.parser import parse_expression
 from tests.studies.analyses.regression.against_r.comparison import find_r
 
-pytestmark = pytest.mark.examples
+pytestmark = [pytest.mark.studies, pytest.mark.examples]
 
 # Few forms have parentheses, so that precedence is compared too.
 FORMS = {

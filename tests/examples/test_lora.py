@@ -9,7 +9,6 @@ import runpy
 import pytest
 from safetensors.numpy import load_file
 
-from support.isolated import assert_same_result
 from tests.examples.conftest import TEMPLATES
 
 pytestmark = [pytest.mark.examples, pytest.mark.filterwarnings("default")]
@@ -67,10 +66,13 @@ def test_the_saved_adapter_has_the_validation_loss_that_the_sites_report(run_tem
 
 
 @pytest.mark.linux
+@pytest.mark.studies
 def test_the_sandbox_gives_the_same_adapter_from_the_model_cache(tmp_path):
     from huggingface_hub import snapshot_download
 
+    from support.isolated import assert_same_result
+
     # The sandbox has no network, so the model must be in the cache.
     snapshot_download("distilbert/distilgpt2", allow_patterns=_MODEL_FILES)
-    script = (TEMPLATES / "lora/train.py").read_text()
+    script = (TEMPLATES["lora"] / "train.py").read_text()
     assert_same_result(tmp_path, "train.py", script, models=["distilbert/distilgpt2"])

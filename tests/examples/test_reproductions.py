@@ -24,7 +24,7 @@ from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page
 from tests.examples.reproductions.cohorts import HEART, SITES, load_cohorts
 
-pytestmark = pytest.mark.examples
+pytestmark = [pytest.mark.studies, pytest.mark.examples]
 
 FILES = Path(__file__).with_name("reproductions")
 CODEBOOKS = yaml.safe_load((FILES / "codebooks.yaml").read_text())

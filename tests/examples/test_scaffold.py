@@ -160,8 +160,8 @@ def test_it_reaches_the_optimum_of_the_remaining_clients(tmp_path):
 
 @pytest.mark.long
 def test_processes_that_are_killed_reach_the_optimum_with_the_bytes_of_a_simulation(tmp_path):
-    runs = Runs(tmp_path, job=yaml.safe_load((TEMPLATES / "scaffold/job.yaml").read_text()))
-    (tmp_path / "task.py").write_text((TEMPLATES / "scaffold/task.py").read_text())
+    runs = Runs(tmp_path, job=yaml.safe_load((TEMPLATES["scaffold"] / "job.yaml").read_text()))
+    (tmp_path / "task.py").write_text((TEMPLATES["scaffold"] / "task.py").read_text())
     (tmp_path / "unreliable.py").write_text(
         f"import numpy as np\nfrom task import Logistic\n\n\n{inspect.getsource(Unreliable)}"
     )

@@ -32,7 +32,7 @@ def set_up(tmp_path, monkeypatch):
 
     def run(site):
         monkeypatch.setattr(sys, "argv", ["train.py", f"--site={site}"])
-        return runpy.run_path(str(TEMPLATES / "script/train.py")) | {"random": states.pop()}
+        return runpy.run_path(str(TEMPLATES["script"] / "train.py")) | {"random": states.pop()}
 
     return run
 
@@ -90,7 +90,7 @@ def test_each_baseline_is_the_script_alone_and_the_saved_models_stay(
         saved = dict(torch.load(tmp_path / f"project/model-{index}.pt"))
         torch.testing.assert_close(saved, load_file(run_dir / "model.safetensors"), rtol=0, atol=0)
         monkeypatch.setattr(sys, "argv", ["train.py", f"--site={index}"])
-        alone = runpy.run_path(str(TEMPLATES / "script/train.py"))["evaluate"]()
+        alone = runpy.run_path(str(TEMPLATES["script"] / "train.py"))["evaluate"]()
         _, baseline = json.loads((run_dir / f"state/worker-{index}/comparison.json").read_text())[
             "scores"
         ]

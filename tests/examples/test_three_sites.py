@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 JOBS = {
     path.parent.name: yaml.safe_load(path.read_text())["spec"]
-    for path in sorted(TEMPLATES.glob("*/job.yaml"))
+    for path in sorted(folder / "job.yaml" for folder in TEMPLATES.values())
 }
 ADDITIVE = [
     name

@@ -8,7 +8,7 @@ from fedcore_studies.federation.offers import IN_QUEUE
 from support.waiting import eventually
 from tests.studies.slurm.conftest import federate, slurm  # noqa: F401 - fixtures
 
-pytestmark = [pytest.mark.examples, pytest.mark.linux]
+pytestmark = [pytest.mark.studies, pytest.mark.examples, pytest.mark.linux]
 
 _SCRIPT = (Path(__file__).parents[2] / "bench/outages/train_lightning.py").read_text()
 _STEPS = 120

@@ -24,6 +24,8 @@ from support.local_federation import HUB, write_project
 from support.programs import program
 from support.waiting import eventually
 
+pytestmark = pytest.mark.studies
+
 SUPPORT = Path(__file__).parents[1] / "support"
 THREE = ("hospital", "insurer", "lab")
 MASKED = {"secureAggregation": {"mode": "required"}}

@@ -1,4 +1,4 @@
-"""The built wheel works on other people's Pythons, and without the lock."""
+"""The built wheels work on other people's Pythons, and without the lock."""
 
 import json
 import os
@@ -6,15 +6,19 @@ import re
 import subprocess
 import sys
 import tomllib
+from contextlib import closing
 
 import numpy as np
 import pandas as pd
 import pytest
 from packaging.requirements import Requirement
+from safetensors.numpy import load_file
 from statsmodels.formula.api import logit
 
 from support.conda import install_from_conda_forge
-from support.programs import leave_out
+from support.extension import HAS_STUDIES
+from support.programs import leave_out, program
+from support.waiting import eventually
 from tests.cluster.places import REPOSITORY
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]  # the first run downloads everything
@@ -23,6 +27,17 @@ PROJECT = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["classifiers"]))
 OLDEST, NEWEST = PYTHONS[0], PYTHONS[-1]
 MASKED = "--set=spec.security.secureAggregation.mode=required"
+CONFINED_SCRIPT = f"""
+import os, socket
+import fedcore, fedcore_studies, numpy as np
+
+assert "site-packages" in fedcore.__file__ and "site-packages" in fedcore_studies.__file__
+assert not os.path.exists({str(REPOSITORY / "fedcore")!r})
+assert [name for _, name in socket.if_nameindex()] == ["lo"]
+model = {{"w": np.zeros(1)}}
+for epoch in fedcore.epochs(2, model, samples=100):
+    model["w"] += 1
+"""
 
 
 def uv(*arguments):
@@ -44,16 +59,18 @@ def floors(parts):
 
 
 class Installation:
-    """The wheel in a new virtual environment of conda-forge's Python."""
+    """Wheels in a new virtual environment of conda-forge's Python."""
 
-    def __init__(self, folder, wheel, version, extras, pins=()):
+    def __init__(self, folder, wheels, version, extras, pins=()):
         conda = install_from_conda_forge(f"python-{version}", [f"python={version}"])
         if conda is None:
             leave_out("conda-forge's Python needs micromamba")
         self.folder = folder
         self.venv = folder / "venv"
         uv("venv", f"--python={conda}/bin/python", self.venv)
-        uv("pip", "install", f"--python={self.venv}", f"{wheel}[{','.join(extras)}]", *pins)
+        core, *others = wheels
+        wanted = [f"{core}[{','.join(extras)}]", *others, *pins]
+        uv("pip", "install", f"--python={self.venv}", *wanted)
 
     def run(self, program, *arguments):
         """Run an installed program outside the checkout, and return its standard output."""
@@ -87,11 +104,13 @@ class Installation:
 
 
 @pytest.fixture(scope="module")
-def wheel(tmp_path_factory):
+def wheels(tmp_path_factory):
+    """The core's wheel, followed by that of the studies if the checkout has them."""
     folder = tmp_path_factory.mktemp("dist")
-    uv("build", "--wheel", f"--out-dir={folder}", REPOSITORY)
-    [built] = folder.glob("*.whl")
-    return built
+    sources = [REPOSITORY, REPOSITORY / "studies"] if HAS_STUDIES else [REPOSITORY]
+    for source in sources:
+        uv("build", "--wheel", f"--out-dir={folder}", source)
+    return sorted(folder.glob("*.whl"))
 
 
 def check_masked_job(installation):
@@ -120,18 +139,52 @@ def check_analysis(installation):
         pytest.param(OLDEST, floors(["base", "tables"]), id="floors"),
     ],
 )
-def test_a_masked_job_and_an_analysis_succeed(version, pins, wheel, tmp_path):
-    installation = Installation(tmp_path, wheel, version, ["tables"], pins)
+def test_a_masked_job_and_an_analysis_succeed(version, pins, wheels, tmp_path):
+    installation = Installation(tmp_path, wheels, version, ["tables"], pins)
     assert "Usage" in installation.run("fedcore", "--help")
     assert "Usage" in installation.run("kubectl-fedjob", "--help")
     check_masked_job(installation)
-    check_analysis(installation)
+    if HAS_STUDIES:
+        check_analysis(installation)
+
+
+@pytest.mark.studies
+@pytest.mark.linux
+def test_a_hub_and_a_sandboxed_site_train_a_script(wheels, tmp_path, monkeypatch):
+    from support.local_federation import HUB, LocalFederation, write_project
+
+    program("bwrap")
+    installation = Installation(tmp_path, wheels, OLDEST, ["tables"])
+    # Only the steward and the organizer are played from the checkout.
+    monkeypatch.setattr("support.local_federation.COMMAND", [installation.venv / "bin/fedcore"])
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    spec = {"task": {"script": {"path": "train.py"}}, "rounds": 2, "workers": {"replicas": 1}}
+    project = write_project(tmp_path / "script", spec, {"train.py": CONFINED_SCRIPT})
+    (tmp_path / "federation").mkdir()
+    with closing(LocalFederation(tmp_path / "federation", ["a"])) as federation:
+        federation.start(HUB)
+        federation.start("a")
+        job = federation.add_job(project)
+        eventually(lambda: federation.approve("a", job))
+        eventually(lambda: job.current_status().has_ended)
+    assert load_file(job.path / "model.safetensors")["w"].tolist() == [2.0]
+
+
+@pytest.mark.studies
+def test_wheels_of_different_builds_are_refused(wheels, tmp_path):
+    installation = Installation(tmp_path, wheels, OLDEST, ["report"])
+    [file] = installation.venv.glob("lib/*/site-packages/fedcore_fl_studies-*/METADATA")
+    other = re.sub(r"(?m)^(Version: .*)\+.*", r"\1+h0", file.read_text())
+    file.unlink()  # it may be a hard link into uv's cache
+    file.write_text(other)
+    with pytest.raises(AssertionError, match=r"but its studies have \S+\+h0; run `pip install"):
+        installation.run("fedcore", "site", "run")
 
 
 @pytest.mark.long
 @pytest.mark.linux
-def test_a_name_that_only_condas_python_lacks_is_noticed(wheel, tmp_path):
-    installation = Installation(tmp_path, wheel, OLDEST, ["report"])
+def test_a_name_that_only_condas_python_lacks_is_noticed(wheels, tmp_path):
+    installation = Installation(tmp_path, wheels, OLDEST, ["report"])
     [file] = installation.venv.glob("lib/*/site-packages/fedcore/http_server/connection.py")
     faulty = file.read_text().replace(", _TCP_NOTSENT_LOWAT,", ", socket.TCP_NOTSENT_LOWAT,")
     file.unlink()  # it may be a hard link into uv's cache
@@ -141,9 +194,9 @@ def test_a_name_that_only_condas_python_lacks_is_noticed(wheel, tmp_path):
 
 
 @pytest.mark.long
-def test_pytorch_and_privacy_work_with_all_extras_at_their_floors(wheel, tmp_path):
-    extras = list(PROJECT["optional-dependencies"])
-    installation = Installation(tmp_path, wheel, OLDEST, extras, floors(extras))
+def test_pytorch_and_privacy_work_with_all_extras_at_their_floors(wheels, tmp_path):
+    extras = [extra for extra in PROJECT["optional-dependencies"] if extra != "studies"]
+    installation = Installation(tmp_path, wheels, OLDEST, extras, floors(extras))
     examples = REPOSITORY / "examples"
     summary = installation.run_job("mnist", examples / "mnist.yaml", "--rounds=1", "--workers=2")
     assert summary["metrics"]["accuracy"] > 0.9
@@ -158,14 +211,19 @@ def test_pytorch_and_privacy_work_with_all_extras_at_their_floors(wheel, tmp_pat
     [
         (["operator"], "operator/runtime"),
         (["s3"], "runs/object_storage/test_working_copy.py"),
-        (["tables"], "analyses/tables analyses/test_cohort.py analyses/test_holdout.py"),
+        pytest.param(
+            ["tables"],
+            "studies/analyses/tables studies/analyses/test_cohort.py "
+            "studies/analyses/test_holdout.py",
+            marks=pytest.mark.studies,
+        ),
         (["mlflow", "tensorboard"], "runs/trackers/test_backends.py"),
     ],
     ids=["operator", "s3", "tables", "trackers"],
 )
-def test_the_tests_of_an_extra_pass_at_its_floors(extras, tests, wheel, tmp_path):
+def test_the_tests_of_an_extra_pass_at_its_floors(extras, tests, wheels, tmp_path):
     tools = ["hypothesis", "pytest", "pytest-timeout", "pandas"]
-    installation = Installation(tmp_path, wheel, OLDEST, extras, floors(extras) + tools)
+    installation = Installation(tmp_path, wheels, OLDEST, extras, floors(extras) + tools)
     # Old libraries use what their own, newer dependencies have deprecated.
     options = ["--quiet", "--tb=short", "-Wignore::DeprecationWarning"]
     paths = [REPOSITORY / "tests" / path for path in tests.split()]

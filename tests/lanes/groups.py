@@ -63,5 +63,9 @@ class Group:
         watched = self.covers.split()
         for prefix in self.tests.split():
             package = prefix.partition("/")[0]
-            watched += [f"tests/{package}/", f"fedcore/{package}/", f"{package}/"]
+            if package == "studies":
+                package = prefix.removeprefix("studies/").partition("/")[0]
+                watched += [f"tests/studies/{package}/", f"studies/fedcore_studies/{package}"]
+            else:
+                watched += [f"tests/{package}/", f"fedcore/{package}/", f"{package}/"]
         return path.startswith(tuple(watched))

@@ -6,12 +6,13 @@ A shard should take about ten minutes on two cores. build/lanes/ has the time of
 from tests.lanes.groups import Group
 
 _PRIVACY_AND_CONSENT = """
-    privacy/ fuzzing/ sandbox/ federation/ devices/
+    privacy/ fuzzing/ devices/ studies/fuzzing/ studies/sandbox/ studies/federation/
     aggregation/test_masked_mean.py engine/test_masked_sum.py client/test_seeds.py
-    analyses/regression/test_attacks.py
-    analyses/regression/test_blocks.py::test_a_space_in_blocks_declines
-    analyses/regression/test_private_covariance.py analyses/statistics/test_suppression.py
-    cli/test_site.py docs/test_disclosure.py reporting/test_results_by_site.py
+    studies/analyses/regression/test_attacks.py
+    studies/analyses/regression/test_blocks.py::test_a_space_in_blocks_declines
+    studies/analyses/regression/test_private_covariance.py
+    studies/analyses/statistics/test_suppression.py
+    studies/cli/test_site.py docs/test_disclosure.py reporting/test_results_by_site.py
     faults/hostile/ faults/test_masked_sums.py faults/test_sites.py faults/test_hub_and_sites.py
     integrations/scripts/test_opacus.py jobs/local/test_privacy.py
     tasks/test_poisson_sampling.py tasks/test_private_steps.py tasks/torch/test_private_task.py
@@ -25,7 +26,7 @@ _PRIVACY_AND_CONSENT = """
 """
 _STORIES_WITH_PROCESSES = """
     faults/test_coordinator.py faults/test_workers.py jobs/contract/test_contract.py::test_on_this
-    integrations/scripts/test_without_posix.py
+    integrations/scripts/test_without_posix.py test_loaded_modules.py
 """
 _STORIES_ON_A_CLUSTER = """
     e2e/test_operator.py::test_a_job_is_applied_and_trained
@@ -48,9 +49,10 @@ _TRAINING = """
     fedcore/sums/ fedcore/tasks/ fedcore/worker/
 """
 _PROCESSES = "fedcore/_util/ fedcore/http_server/ fedcore/runs/ fedcore/supervision/"
-_SITES = "studies/ fedcore/privacy/ fedcore/worker/"
+_STUDIES = "studies/fedcore_studies/"
+_SITES = f"{_STUDIES}analyses/ {_STUDIES}federation/ fedcore/privacy/ fedcore/worker/"
 _SCRIPTS = "fedcore/integrations/scripts/"
-_FRAMEWORKS = f"{_SCRIPTS} fedcore/tasks/ fedcore/cli/templates/"
+_FRAMEWORKS = f"{_SCRIPTS} fedcore/tasks/ fedcore/cli/templates/ {_STUDIES}cli/templates/"
 _KUBERNETES = """
     operator/ charts/ crds/ images/ fedcore/spec/ fedcore/jobs/kubernetes/ fedcore/cli/fedjob/
     tests/cluster/ tests/e2e/
@@ -58,7 +60,12 @@ _KUBERNETES = """
 
 SHARDS = [
     Group("floors", "long", "installations/", "hatch_build.py"),
-    Group("mutations", "long", "reference/ fuzzing/", f"{_TRAINING} {_SITES} {_SCRIPTS}"),
+    Group(
+        "mutations",
+        "long",
+        "reference/ fuzzing/ studies/fuzzing/",
+        f"{_TRAINING} {_SITES} {_SCRIPTS}",
+    ),
     Group(
         "training",
         "slow long",
@@ -69,13 +76,13 @@ SHARDS = [
     Group("devices", "long", "devices/", _FRAMEWORKS),
     Group("faults", "slow long", "faults/ runs/ supervision/", f"{_TRAINING} {_PROCESSES}"),
     Group("jobs", "slow long", "jobs/ cli/ reporting/ shipping/ integrations/", _PROCESSES),
-    Group("studies", "slow long", "analyses/ federation/ sandbox/"),
     Group(
         "slurm",
         "long",
-        "slurm/",
-        "studies/fedcore_studies/sandbox/ studies/fedcore_studies/federation/site/ fedcore/worker/",
+        "studies/slurm/",
+        f"{_STUDIES}sandbox/ {_STUDIES}federation/site/ fedcore/worker/",
     ),
+    Group("studies", "slow long", "studies/", "fedcore/extension.py"),
     Group("docs", "slow long", "docs/ examples/", "README.md fedcore/cli/"),
     Group(
         "tools",
@@ -149,7 +156,7 @@ SHARDS = [
     Group("examples-recipes", "examples", "examples/ integrations/scripts/", _FRAMEWORKS),
     # Random seeds. The Makefile gives these two a time budget.
     Group("random", "seeds", "reference/ operator/", f"{_TRAINING} {_SCRIPTS}"),
-    Group("fuzzing", "seeds", "fuzzing/ analyses/ federation/", _SITES),
+    Group("fuzzing", "seeds", "fuzzing/ studies/", _SITES),
 ]
 GROUPS = {group.name: group for group in LANES + SHARDS}
 

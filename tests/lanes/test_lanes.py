@@ -90,7 +90,7 @@ def test_the_sample_draws_from_all_slow_shards_that_install_no_environment():
 @pytest.mark.slow
 def test_a_commit_decides_the_order_of_a_sample_that_repeats_no_lane(tmp_path):
     source = "@pytest.mark.slow\n@pytest.mark.parametrize('n', range(9))\ndef test_it(n): pass"
-    create_suite(tmp_path, {f"{name}/test_it.py": source for name in ("jobs", "docs", "sandbox")})
+    create_suite(tmp_path, {f"{name}/test_it.py": source for name in ("jobs", "docs", "privacy")})
 
     def order(commit):
         listing = run_pytest(tmp_path, "--group=sample", "--collect-only", f"--commit={commit}")
@@ -184,7 +184,10 @@ def test_every_package_has_a_shard():
 @pytest.mark.parametrize(
     ("path", "names"),
     [
-        ("studies/fedcore_studies/sandbox/child.py", ["studies", "slurm", "cluster-sites"]),
+        (
+            "studies/fedcore_studies/sandbox/child.py",
+            ["slurm", "studies", "cluster-sites", "fuzzing"],
+        ),
         ("tests/faults/test_disk.py", ["faults"]),
         ("tests/faults/test_deleted.py", []),
         ("LICENSE", []),

@@ -8,11 +8,11 @@ import pytest
 from fedcore.protocol import messages
 from fedcore.protocol.weighting import UpdateWeighting
 from fedcore.version import build_version
+from support.golden import ProtocolChangedError
 from tests.protocol.exchanges import files
 from tests.protocol.exchanges.transcript import JOBS
 from tests.reference.compare import run
 from tests.reference.jobs import BASE, Faults, Scenario
-from tests.studies.analyses.golden.files import ProtocolChangedError
 
 REPOSITORY = Path(__file__).parents[2]
 

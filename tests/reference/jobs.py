@@ -148,7 +148,7 @@ NOT_DRAWN = {
         f"study.{name}": "it is shown to stewards; see tests/studies/federation/site"
         for name in ("title", "purpose", "contact", "ethicsReference", "metrics")
     },
-    "study.codebook": "only analyses of tables use it; see tests/studies/analyses/test_random_studies.py",
+    "study.codebook": "only analyses of tables use it; see tests/studies/analyses",
     "study.pretrainedModels": "only a site's sandbox uses them; see tests/studies/sandbox",
     "study.sums": "only a site's gate enforces it; see tests/sums",
     "study.terms": "they decide whether a job is admitted; see tests/studies/federation/site",

@@ -11,6 +11,7 @@ from datetime import timedelta
 
 import pytest
 
+from fedcore.jobs.report import write_job_report
 from fedcore.protocol.run_files import EVENTS
 from fedcore.reporting import plots
 from fedcore.reporting.plots import PLOTS as OPERATIONS
@@ -20,7 +21,6 @@ from fedcore.reporting.write_report import (
     locked,
     read_history,
     rebuild,
-    write_report,
 )
 from fedcore.runs.locks import lock_run_dir
 from support.browser import Tab, references
@@ -36,7 +36,7 @@ def run_of(folder, events):
 
 
 def report(run_dir):
-    return write_report(run_dir, rebuild(run_dir)).read_text()
+    return write_job_report(run_dir, rebuild(run_dir)).read_text()
 
 
 def many(log, workers, rounds, **settings):
@@ -352,11 +352,13 @@ def test_times_of_happenings_are_those_of_the_run(tmp_path, two_rounds):
     assert f"{START + timedelta(seconds=2.3):%H:%M:%S}" in report(run_of(tmp_path, two_rounds))
 
 
+@pytest.mark.studies
 def test_the_report_gives_the_disclosure_level_and_the_resolution(tmp_path, log, monkeypatch):
     monkeypatch.setattr(plots, "draw", lambda _: {})
     spec = {
         "rounds": 1,
         "task": {"entrypoint": "task:Task", "disclosure": "detailed"},
+        "study": {"purpose": "Count."},
         "workers": {"replicas": 2},
     }
     job = {

@@ -10,8 +10,6 @@ from fedcore.spec import Spec
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.sums import Sums, SumThreshold
-from fedcore_studies.sandbox.settings import SandboxSettings
-from fedcore_studies.sandbox.start import start_task
 from support.programs import program
 from tests.integrations.scripts.test_scripts import start
 from tests.reference.harness import run_job
@@ -90,7 +88,11 @@ def test_a_sum_within_the_loop_is_refused(tmp_path):
 
 
 @pytest.mark.linux
+@pytest.mark.studies
 def test_confined_code_gets_totals_and_the_sites_threshold(tmp_path):
+    from fedcore_studies.sandbox.settings import SandboxSettings
+    from fedcore_studies.sandbox.start import start_task
+
     program("bwrap")
     (project := tmp_path / "project").mkdir()
     (project / "task.py").write_text(CONFINED)

@@ -1,4 +1,4 @@
-"""Run a script against a copy of the package that has a bug, to find out whether a test would
+"""Run a script against a copy of the product that has a bug, to find out whether a test would
 notice.
 """
 
@@ -8,31 +8,41 @@ import sys
 import tempfile
 from pathlib import Path
 
+from fedcore._util.installation import list_own_packages
+
 REPOSITORY = Path(__file__).parents[2]
+_SOURCES = list(list_own_packages().values())
+
+
+def _locate(file, packages):
+    """Return a file that is named relative to the one package that has it."""
+    (path,) = [package / file for package in packages if (package / file).exists()]
+    return path
 
 
 def is_applicable(replacements):
     """Return whether each text that `run_mutated` would replace still occurs exactly once."""
     return all(
-        (REPOSITORY / "fedcore" / file).read_text().count(correct) == 1
-        for file, correct, _ in replacements
+        _locate(file, _SOURCES).read_text().count(correct) == 1 for file, correct, _ in replacements
     )
 
 
 def run_mutated(replacements, script):
     """Return what a script prints.
 
-    Each replacement is a file of the package, a text that occurs once in it, and the new text.
+    Each replacement is a file of the core or the studies, a text that occurs once in it, and the
+    new text.
     """
     with tempfile.TemporaryDirectory() as folder:
-        package = shutil.copytree(REPOSITORY / "fedcore", Path(folder, "fedcore"))
+        copies = [shutil.copytree(source, Path(folder, source.name)) for source in _SOURCES]
         Path(folder, "tests").symlink_to(REPOSITORY / "tests")
         for file, correct, wrong in replacements:
-            source = (package / file).read_text()
+            path = _locate(file, copies)
+            source = path.read_text()
             assert source.count(correct) == 1, (
                 f"{file} has changed; update the mutation of {correct!r}"
             )
-            (package / file).write_text(source.replace(correct, wrong))
+            path.write_text(source.replace(correct, wrong))
         return subprocess.run(
             [sys.executable, "-c", script],
             cwd=folder,

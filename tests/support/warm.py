@@ -23,6 +23,7 @@ from functools import cache, partial
 from multiprocessing import connection, util
 from pathlib import Path
 
+from fedcore._util.installation import locate_extension
 from fedcore._util.process.launcher import FORK_SERVER, Command, Launcher
 from fedcore.cli import main as cli
 from fedcore.cli.commands.train import PRELOAD
@@ -46,9 +47,14 @@ def _launcher():
         "fedcore.jobs.places",
         "fedcore.coordinator.main",
         "fedcore.worker.worker",
-        "fedcore_studies.federation.site.runner",
-        "fedcore_studies.federation.site.gate.worker_parts",
     ]
+    if locate_extension() is not None:
+        commands += [
+            "fedcore_studies.cli.commands",
+            "fedcore_studies.federation.coordinator_api",
+            "fedcore_studies.federation.site.runner",
+            "fedcore_studies.federation.site.gate.worker_parts",
+        ]
     return Launcher(
         [*PRELOAD, *commands, "psutil", *(["fedcore.reporting.plots"] if can_draw() else [])]
     )

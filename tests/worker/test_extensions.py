@@ -17,6 +17,8 @@ from fedcore.worker.signals import SignalHandler
 from fedcore.worker.worker import WorkerLoop
 from fedcore_studies.federation.site.gate.gate import PolicyGate
 
+pytestmark = pytest.mark.studies
+
 PLAIN = {"coordinator": "http://localhost:1", "entrypoint": "a:b"}
 
 

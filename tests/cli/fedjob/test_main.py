@@ -18,7 +18,7 @@ from fedcore.cli.fedjob.completion import candidates
 @pytest.fixture
 def invoke():
     return lambda *arguments, **environment: CliRunner().invoke(
-        main.app, arguments, env={"TERM": "dumb", "COLUMNS": "200", **environment}
+        main.build_app(), arguments, env={"TERM": "dumb", "COLUMNS": "200", **environment}
     )
 
 

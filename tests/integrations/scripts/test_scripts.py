@@ -20,7 +20,6 @@ from fedcore.spec import Spec
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import EntrypointError, TaskSetupError
 from fedcore.tasks.seeds import SeedSecret, seeded
-from fedcore_studies.federation.site.worker_policy import ApprovedJob, WorkerPolicy
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, expand
 
@@ -275,7 +274,10 @@ def test_rejects_options_that_scripts_do_not_support(task, more, message):
 @pytest.mark.parametrize(
     "change", [{"args": ["--lr", "2"]}, {"args": ["--lr 1"]}, {"args": []}, {"processes": 1}]
 )
+@pytest.mark.studies
 def test_an_approval_covers_the_arguments(change):
+    from fedcore_studies.federation.site.worker_policy import ApprovedJob, WorkerPolicy
+
     script = {"path": "train.py", "args": ["--lr", "1"]}
     spec = spec_of({"script": script})
     policy = WorkerPolicy(approved=ApprovedJob(parameters=spec.task.worker_parameters))

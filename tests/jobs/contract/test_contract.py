@@ -5,8 +5,6 @@ from contextlib import closing
 
 import pytest
 
-from fedcore_studies.federation.hub.jobs import list_jobs
-from support.federation import WarmFederation
 from tests.jobs.contract.story import (
     USERS,
     CommandLine,
@@ -26,6 +24,9 @@ STUDY = {
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory):
     """A running hub with two sites, whose stewards approve whatever they are asked."""
+    from fedcore_studies.federation.hub.jobs import list_jobs
+    from support.federation import WarmFederation
+
     closed = threading.Event()
 
     def approve_all():
@@ -59,6 +60,7 @@ def test_on_this_machine(user, tmp_path, monkeypatch):
         pytest.param(PythonApi, id="python", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.studies
 def test_at_a_hub(user, federation, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FEDCORE_HUB_DIR", str(federation.hub.path))

@@ -31,7 +31,7 @@ def project(tmp_path):
 
 def dry_run(*arguments, code=0):
     result = CliRunner().invoke(
-        main.app, ["submit", *map(str, arguments), "--dry-run"], env={"PATH": ""}
+        main.build_app(), ["submit", *map(str, arguments), "--dry-run"], env={"PATH": ""}
     )
     assert result.exit_code == code, result.stderr
     assert bool(result.stdout) == (code == 0)

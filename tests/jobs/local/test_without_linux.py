@@ -16,8 +16,6 @@ import pytest
 from fedcore._util.files.sync import sync_file
 from fedcore._util.process.launcher import Command, Launcher
 from fedcore.http_server.limits import raise_file_limit
-from support.federation import WarmFederation
-from support.local_federation import HUB, write_project
 from support.runs import hold, release
 
 ROOT = Path(__file__).parents[3]
@@ -87,7 +85,11 @@ def test_simulated_clients(runs):
 
 
 @pytest.mark.long
+@pytest.mark.studies
 def test_sites_with_secure_aggregation(tmp_path):
+    from support.federation import WarmFederation
+    from support.local_federation import HUB, write_project
+
     sites = ("hospital", "insurer", "lab")
     spec = {
         "task": {"entrypoint": "drift_task:task", "parameters": {"seconds": "0", "values": "10"}},

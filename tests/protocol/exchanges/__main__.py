@@ -2,8 +2,8 @@
 
 import sys
 
+from support.golden import ProtocolChangedError
 from tests.protocol.exchanges.files import record
-from tests.studies.analyses.golden.files import ProtocolChangedError
 
 try:
     record(has_same_meaning="--same-meaning" in sys.argv[1:])

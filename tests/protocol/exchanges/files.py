@@ -7,8 +7,8 @@ import json
 from pathlib import Path
 
 from fedcore.protocol import messages
+from support.golden import ProtocolChangedError, find_differences
 from tests.protocol.exchanges.transcript import JOBS, transcribe
-from tests.studies.analyses.golden.files import ProtocolChangedError, find_differences
 
 FILE = Path(__file__).with_name("exchanges.jsonl")
 

@@ -15,6 +15,7 @@ from obstore.exceptions import GenericError
 from safetensors.numpy import load, save
 
 from fedcore.cli.main import app
+from fedcore.cli.process_command import make_site_service
 from fedcore.coordinator import main, serving
 from fedcore.coordinator.config import CoordinatorOptions
 from fedcore.coordinator.job_file import read_job_input
@@ -25,7 +26,6 @@ from fedcore.protocol.run_files import EVENTS, MODEL, SUMMARY
 from fedcore.runs.object_storage.bucket import Bucket
 from fedcore.runs.object_storage.manifest import MANIFEST, PARTS, Manifest
 from fedcore.runs.object_storage.working_copy import WorkingCopy
-from fedcore_studies.federation.coordinator_api import SiteApi
 from support.coordinator import KEY, Coordinator, Worker, model
 from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
@@ -51,7 +51,7 @@ def _in_a_thread(monkeypatch):
 
 
 def coordinate(options):
-    return main.run(options, SiteApi)
+    return main.run(options, make_site_service)
 
 
 class Pod:

@@ -474,7 +474,7 @@ def test_an_early_stop_leaves_at_least_one_tree(tmp_path):
 
 
 def test_a_site_is_warned_before_it_approves():
-    spec = load_job(TEMPLATES / "boosting/job.yaml").spec
+    spec = load_job(TEMPLATES["boosting"] / "job.yaml").spec
     assert (job_disclosure(spec).level, "single record" in job_disclosure(spec).warning) == (
         "detailed",
         True,

@@ -18,10 +18,10 @@ from tests.support.mutations import REPOSITORY
 pytestmark = pytest.mark.fresh_process
 
 _WORKER_CODE = [
-    "worker/**/*.py",
-    "client/**/*.py",
-    "federation/site/gate/download.py",
-    "federation/site/identity.py",
+    "fedcore/worker/**/*.py",
+    "fedcore/client/**/*.py",
+    "studies/fedcore_studies/federation/site/gate/download.py",
+    "studies/fedcore_studies/federation/site/identity.py",
 ]
 _SEEDS = (9, 10, 14, 15, 11_000, 11_001, 11_003)
 """Histories that together make each call, with and without masks."""
@@ -146,7 +146,7 @@ def find_unrecorded(monkeypatch):
 
 
 def test_every_call_is_listed():
-    files = [file for pattern in _WORKER_CODE for file in (REPOSITORY / "fedcore").glob(pattern)]
+    files = [file for pattern in _WORKER_CODE for file in REPOSITORY.glob(pattern)]
     source = "".join(file.read_text() for file in files)
     methods = set(re.findall(r'call\([^)"]*"fedcore\.(\w+)"', source))
     transfers = {

@@ -1,4 +1,6 @@
-"""Children that a launcher starts on this machine. tests/studies/slurm has whole jobs with a real Slurm."""
+"""Children that a launcher starts on this machine. tests/studies/slurm has whole jobs with a real
+Slurm.
+"""
 
 import sys
 import textwrap

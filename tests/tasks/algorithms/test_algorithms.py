@@ -17,7 +17,6 @@ from fedcore.protocol.seeds import task_seed
 from fedcore.simulation.assignment import sample_clients
 from fedcore.spec import Spec
 from fedcore.tasks import Context, TorchTask, Work
-from fedcore_studies.federation.site.policy import WorkLimits
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.task import process
@@ -238,5 +237,8 @@ def test_a_worker_that_does_not_know_steps_is_refused():
         ({"minEpochs": 0.5, "steps": 100}, False),
     ],
 )
+@pytest.mark.studies
 def test_steps_do_not_get_around_a_sites_limits(limits, is_allowed):
+    from fedcore_studies.federation.site.policy import WorkLimits
+
     assert any(WorkLimits.model_validate(limits).check_steps(100)) != is_allowed

@@ -4,7 +4,6 @@ and lost ones.
 
 import io
 import shutil
-from pathlib import Path
 
 import numpy as np
 import pandas as pd
@@ -13,15 +12,15 @@ import statsmodels.api as sm
 import statsmodels.formula.api as smf
 import yaml
 
-import fedcore.cli
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.sections.codebook import Codebook
 from fedcore.tasks.client_methods import client_method
 from fedcore_studies.analyses.base.site import AnalysisTask
+from fedcore_studies.extension import EXTENSION
 from tests.reference.harness import Cluster, Killed, run_job
 from tests.reference.jobs import Faults, Scenario
 
-TEMPLATES = Path(fedcore.cli.__file__).parent / "templates"
+TEMPLATES = EXTENSION.templates
 LONG_FORM = {
     "rounds": 50,
     "quorum.percent": 100,

@@ -1,8 +1,8 @@
 """Measure how a site bears a long study, and a hub's costly offers.
 
-``python -m tests.studies.federation.site.endurance jobs`` compares the CPU time of job 1,000 with that of
-job 10. ``withdrawal`` measures how soon workers are told to stop while 100 costly offers arrive.
-Both need ``PYTHONPATH=tests``.
+``python -m tests.studies.federation.site.endurance jobs`` compares the CPU time of job 1,000 with
+that of job 10. ``withdrawal`` measures how soon workers are told to stop while 100 costly offers
+arrive. Both need ``PYTHONPATH=tests``.
 
 The runner, store, audit log, inspections, copies, trials and receipts are real. This process plays
 the hub and the workers, whose time does not depend on the site's history and would hide a slowdown.

@@ -1,5 +1,5 @@
-"""``python -m tests.studies.fuzzing.non_interference SEED`` replays a history with its logs and messages,
-and ``START STOP`` runs a range.
+"""``python -m tests.studies.fuzzing.non_interference SEED`` replays a history with its logs and
+messages, and ``START STOP`` runs a range.
 """
 
 import sys

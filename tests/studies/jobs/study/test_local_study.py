@@ -1,4 +1,6 @@
-"""`fedcore_studies.Study` on this machine. tests/studies/federation/hub/test_study.py has real sites."""
+"""`fedcore_studies.Study` on this machine. tests/studies/federation/hub/test_study.py has real
+sites.
+"""
 
 import inspect
 

@@ -1,6 +1,7 @@
 """Play random histories of consent against the agent, and compare each pass with the model.
 
-``python -m tests.studies.federation.site.agent.histories SEED`` replays one, and ``START STOP`` a range.
+``python -m tests.studies.federation.site.agent.histories SEED`` replays one, and ``START STOP`` a
+range.
 """
 
 import random
