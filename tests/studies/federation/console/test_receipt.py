@@ -63,6 +63,15 @@ def test_names_a_sum_even_if_only_its_name_and_shape_have_left(site):
     assert "The name and shape of the total classes [4], unmasked." in rows(site)["What left"]
 
 
+def test_names_each_of_many_sums(site):
+    site.ask_with_code(masked=False, cohort=None)
+    site.log("joined", dataset="stays", disclosure="aggregate", columns=None)
+    names = [f"laboratory scaler {number}" for number in range(32)]
+    for name in names:
+        site.log("announced", name=name, shapes=[[4], [4]])
+    assert all(f"{name} [4], [4]" in rows(site)["What left"] for name in names)
+
+
 def test_a_later_offer_does_not_change_the_receipt(site):
     site.ask()
     site.approve()
