@@ -1,7 +1,10 @@
 """What a resumed epoch feeds to the model or reports to the job is restored, or warned of."""
 
+import random
+
 import pytest
 
+from fedcore.integrations.scripts.script_side.loaders import loader_objects
 from fedcore.protocol.reasons import ModelWarning
 from support.tiers import slow_except
 from tests.integrations.scripts.test_batches import (
@@ -65,6 +68,10 @@ _RESTORED = {
         "rows, 2, sampler=OwnWithState()",
     ),
     "global": ("torch.randperm(14).tolist()", _BY_BATCHES),
+    "chained": (
+        "self.python.sample(range(14), 14)",
+        "torch.utils.data.ChainDataset([OwnStream()]), 2",
+    ),
 }
 _OUT_OF_REACH = {
     "generator elsewhere": ("elsewhere.permutation(14).tolist()", _BY_SAMPLER),
@@ -83,6 +90,23 @@ def test_the_generator_of_a_sampler_or_dataset_is_restored(tmp_path, monkeypatch
     order, loader = _RESTORED[kind]
     setup = _SAMPLER.format(order=order, loader=loader)
     assert_same_rows_despite_faults(tmp_path, monkeypatch, setup)
+
+
+def test_generators_are_found_inside_the_wrappers_of_pytorch():
+    from torch.utils import data
+
+    class Noisy(data.Dataset):
+        def __init__(self):
+            self.generator = random.Random(5)
+
+        def __len__(self):
+            return 2
+
+    parts = [Noisy() for _ in range(4)]
+    joined = data.Subset(data.ConcatDataset(parts[:2]), [0, 3])
+    by_position = data.StackDataset(joined, parts[2])
+    by_name = data.StackDataset(image=by_position, mask=parts[3])
+    assert loader_objects(data.DataLoader(by_name)) == [part.generator for part in parts]
 
 
 @pytest.mark.parametrize(("order", "loader"), _OUT_OF_REACH.values(), ids=_OUT_OF_REACH)

@@ -144,11 +144,19 @@ def _is_generator(value: object) -> bool:
 
 
 def _datasets_of(outer: Any) -> list[Any]:
-    """Return a dataset, followed by those that it wraps, as a ``Subset`` does."""
-    inner = getattr(outer, "__dict__", {}).get("dataset")
-    if inner is None or inner is outer:
-        return [outer]
-    return [outer, *_datasets_of(inner)]
+    """Return a dataset, followed by those that it wraps, as ``Subset`` and ``ConcatDataset`` do."""
+    attributes = getattr(outer, "__dict__", {})
+    parts = attributes.get("datasets")
+    if isinstance(parts, dict):  # a StackDataset with names
+        parts = list(parts.values())
+    # Any other iterable might be used up by looking at it.
+    inner = [attributes.get("dataset"), *(parts if isinstance(parts, list | tuple) else ())]
+
+    found = [outer]
+    for dataset in inner:
+        if dataset is not None and dataset is not outer:
+            found += _datasets_of(dataset)
+    return found
 
 
 class _Iteration:
