@@ -324,6 +324,12 @@ def _about_incidents(summary: RunSummary) -> Iterator[str]:
             "events.jsonl was damaged; the model is not affected, but the counts and the metrics "
             "of earlier rounds may be wrong"
         )
+    if summary.best is not None and summary.best.earlier_code:
+        yield (
+            f"the best model, after {count(summary.best.round, 'round')}, was evaluated before the "
+            "code was changed; if that has changed the metric, this choice and any early stop are "
+            "wrong, so start a new run"
+        )
     if summary.best_damaged:
         yield f"best.safetensors is missing, because {summary.best_damaged}"
     if summary.workers_outweighed:

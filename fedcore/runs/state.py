@@ -113,6 +113,8 @@ class RunState:
     """The last event with the numbers of rounds, workers and required updates."""
     code: str | None = None
     """The code that the run has last used, as `RunStarted` describes it; None if it is unknown."""
+    first_round_of_code: int = 1
+    """The first round that has had that code."""
     checkpointed: int | None = None
     """The newest version that should be on disk."""
     stopped_early: bool = False
@@ -332,6 +334,7 @@ class RunState:
                 self.code = event.code
             case CodeChanged():
                 self.code = event.code
+                self.first_round_of_code = event.round
             case SpecChanged():
                 self.size = event
             case RolledBack():

@@ -72,6 +72,8 @@ class BestModel(_SummaryModel):
     coverage: dict[str, tuple[int, int]] = {}
     """If another evaluation covered more data: the ``samples``, and the ``clients`` or ``workers``,
     of the best evaluation and of the widest one."""
+    earlier_code: bool = False
+    """Whether its metrics were measured before the run's code was changed."""
 
 
 class UnconfirmedTarget(_SummaryModel):
@@ -410,6 +412,10 @@ def _add_model_selection(summary: RunSummary, state: RunState, last: VersionEval
         coverage = _compare_coverage(state, best, last.main_metric or "")
         if coverage:
             summary.best.coverage = coverage
+        # A run whose code changes before its first round has closed starts over.
+        has_changed = state.first_round_of_code > 1
+        if has_changed and best.version < min(state.first_round_of_code, last.version):
+            summary.best.earlier_code = True
 
 
 def _compare_coverage(

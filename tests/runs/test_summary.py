@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.reporting.caveats import describe_caveats
 from fedcore.runs.summary import End, RunSummary, summarize
@@ -172,3 +174,28 @@ def test_an_update_counts_once_unless_a_rollback_has_undone_it(tmp_path):
     assert summarize(events, run_dir=tmp_path).updates == counts
     events.append(make_event("rolled_back", version=1))
     assert summarize(events, run_dir=tmp_path).updates == counts | {"accepted": 1}
+
+
+@pytest.mark.parametrize(("best", "is_warned"), [(1, True), (2, False)])
+def test_a_best_model_that_earlier_code_has_measured_is_warned_of(best, is_warned):
+    def evaluated(version):
+        return make_event(
+            "evaluated",
+            version=version,
+            metrics={"loss": 1.0},
+            main_metric="loss",
+            best_version=min(version, best),
+        )
+
+    events = [
+        make_event("run_started", rounds=2, workers=1, required=1),
+        make_event("round_closed", round=1, outcome="full"),
+        evaluated(1),
+        make_event("code_changed", round=2),
+        make_event("round_closed", round=2, outcome="full"),
+        evaluated(2),
+    ]
+    summary = summarize(events, run_dir=Path("/runs/a"))
+    assert summary.best.round == best
+    warnings = [text for text in describe_caveats(summary) if "before the code was changed" in text]
+    assert len(warnings) == is_warned
