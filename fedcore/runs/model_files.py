@@ -86,20 +86,50 @@ def _publishing(run_dir: Path) -> Iterator[None]:
 
 
 def _publish_newest(run_dir: Path) -> None:
-    for state_file in sorted((run_dir / VERSIONS).glob("*.json"), reverse=True):
-        checkpoint = state_file.with_suffix(".safetensors")
-        if checkpoint.is_file():
-            if not _is_damaged(checkpoint):
-                _publish(checkpoint, run_dir / MODEL)
-            return
+    checkpoint = _find_newest(run_dir)
+    if checkpoint is not None and not _is_damaged(checkpoint):
+        _publish(checkpoint, run_dir / MODEL)
 
 
 def _publish_best(run_dir: Path, summary: RunSummary) -> None:
-    for name in best_checkpoint_paths(summary):
-        if (run_dir / name).is_file():
-            _publish(run_dir / name, run_dir / BEST_MODEL)
-            return
-    (run_dir / BEST_MODEL).unlink(missing_ok=True)
+    checkpoint = _find_best(run_dir, summary)
+    if checkpoint is None:
+        (run_dir / BEST_MODEL).unlink(missing_ok=True)
+    else:
+        _publish(checkpoint, run_dir / BEST_MODEL)
+
+
+def _find_newest(run_dir: Path) -> Path | None:
+    state_files = sorted((run_dir / VERSIONS).glob("*.json"), reverse=True)
+    checkpoints = (file.with_suffix(".safetensors") for file in state_files)
+    return next((checkpoint for checkpoint in checkpoints if checkpoint.is_file()), None)
+
+
+def _find_best(run_dir: Path, summary: RunSummary) -> Path | None:
+    checkpoints = (run_dir / name for name in best_checkpoint_paths(summary))
+    return next((checkpoint for checkpoint in checkpoints if checkpoint.is_file()), None)
+
+
+def check_published(model: Path, summary: RunSummary) -> None:
+    """Raise ValueError if a run's model.safetensors or best.safetensors is not its checkpoint's.
+
+    A copy of a run may have no checkpoints, and is then taken as it is.
+    """
+    run_dir = model.parent
+    is_best = model.name == BEST_MODEL
+    last = run_dir / VERSIONS / checkpoint_name(summary.rounds_completed)
+    checkpoint = _find_best(run_dir, summary) if is_best else last
+    if checkpoint is None or not checkpoint.is_file():
+        return
+    if _has_request(checkpoint):
+        is_same = model.read_bytes() == _without_request(checkpoint).body
+    else:
+        is_same = checksum_file(model) == checksum_file(checkpoint)
+    if not is_same:
+        raise ValueError(
+            f"{model} is damaged, edited or from another run, or else its checkpoint {checkpoint} "
+            "is; restore the model from a backup, or delete the checkpoint to use it as it is"
+        )
 
 
 def best_checkpoint_paths(summary: RunSummary) -> list[str]:
@@ -138,8 +168,7 @@ def _is_damaged(checkpoint: Path) -> bool:
 def _publish(checkpoint: Path, target: Path) -> None:
     """Make a model available under another name, without a strategy's request."""
     if _has_request(checkpoint):
-        weights = WeightsFile(bytearray(checkpoint.read_bytes()))
-        write_atomically(target, model_file(weights).body)
+        write_atomically(target, _without_request(checkpoint).body)
         return
     if target.exists() and filecmp.cmp(checkpoint, target, shallow=False):
         return
@@ -147,6 +176,11 @@ def _publish(checkpoint: Path, target: Path) -> None:
         copy_atomically(checkpoint, target)  # so that a change to one cannot damage the other
     except OSError:  # a link also fits on a full disk
         link_or_copy(checkpoint, target)
+
+
+def _without_request(checkpoint: Path) -> WeightsFile:
+    weights = WeightsFile(bytearray(checkpoint.read_bytes()))
+    return model_file(weights)
 
 
 def _has_request(checkpoint: Path) -> bool:

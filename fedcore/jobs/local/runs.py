@@ -13,6 +13,7 @@ from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, HUB_JOBS, MODEL, SUMMARY
 from fedcore.reporting.write_report import NoRunError, check_run_dir, newest_run, read_summary
 from fedcore.runs.locks import find_process
+from fedcore.runs.model_files import check_published
 
 if TYPE_CHECKING:
     from fedcore.jobs.interface import Messenger, PlaceName
@@ -125,9 +126,10 @@ def is_run_location(name: str) -> bool:
 def find_model(run_dir: Path, *, best: bool) -> Path:
     """Return the file of a run's last or best model.
 
-    Raise ValueError if there is none, or only the checkpoint of an unfinished run.
+    Raise ValueError if there is none, only the checkpoint of an unfinished run, or a damaged one.
     """
-    if read_summary(run_dir).phase != Phase.SUCCEEDED:
+    summary = read_summary(run_dir)
+    if summary.phase != Phase.SUCCEEDED:
         raise ValueError(
             f"{run_dir} has not succeeded, so it has no finished model; see `fedcore why {run_dir}`"
         )
@@ -135,4 +137,5 @@ def find_model(run_dir: Path, *, best: bool) -> Path:
     if not model.is_file():
         advice = "; leave out --best" if best else ""
         raise ValueError(f"{model} does not exist{advice}")
+    check_published(model, summary)
     return model
