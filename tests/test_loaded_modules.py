@@ -43,7 +43,7 @@ def test_a_masked_job_loads_only_its_masks(tmp_path):
 def test_no_file_of_a_project_can_hide_a_library_from_a_feature():
     # A worker imports its features after the project's folder has come first on the path.
     code = """
-import sys, fedcore.worker.worker
+import sys, fedcore.worker.main, fedcore.worker.worker
 before = {name.partition(".")[0] for name in sys.modules}
 import fedcore.privacy.secure_aggregation.client, fedcore.privacy.task_runner
 import fedcore.simulation.baselines.trainer, fedcore.simulation.runner

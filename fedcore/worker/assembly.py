@@ -1,13 +1,16 @@
 """Assemble the parts of a worker for the job that it has joined, or refuse the job.
 
 Privacy and simulation are imported only for a job that asks for them. By then, the job's folder is
-first on the path, so they must need no library that a worker has not imported already.
+first on the path, where a file could hide a library. So their libraries are imported at once.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
+
+import cryptography.hazmat.primitives.hashes  # noqa: F401 - for secure aggregation
+import psutil  # noqa: F401 - for a simulation
 
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.lifecycle import Client, UploadSettings

@@ -12,7 +12,7 @@ from tests.e2e.gateway import STUDY, SYSTEM, Gateway
 from tests.e2e.jobs import apply_slow_job
 from tests.e2e.test_gateway import Outside
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.studies, pytest.mark.e2e, pytest.mark.long]
 
 
 def test_a_job_with_a_site_succeeds(tmp_path):

@@ -159,6 +159,7 @@ def test_a_hub_and_a_sandboxed_site_train_a_script(wheels, tmp_path, monkeypatch
     monkeypatch.setattr("support.local_federation.COMMAND", [installation.venv / "bin/fedcore"])
     monkeypatch.delenv("PYTHONPATH", raising=False)
     spec = {"task": {"script": {"path": "train.py"}}, "rounds": 2, "workers": {"replicas": 1}}
+    spec["security"] = {"secureAggregation": {"mode": "off"}}
     project = write_project(tmp_path / "script", spec, {"train.py": CONFINED_SCRIPT})
     (tmp_path / "federation").mkdir()
     with closing(LocalFederation(tmp_path / "federation", ["a"])) as federation:

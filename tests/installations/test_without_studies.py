@@ -117,7 +117,8 @@ def write_job(folder, **spec):
     return folder / "job.yaml"
 
 
-SITE = {"name": "a", "indexes": "0", "publicKey": "A" * 43 + "="}
+KEY = "ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw="
+SITE = {"name": "a", "indexes": "0", "publicKey": KEY}
 
 
 @pytest.mark.parametrize(
@@ -135,7 +136,7 @@ def test_a_job_of_a_study_stops_wherever_it_is_started(checkout, tmp_path, spec)
         ("validate", job),
         ("run", job, run_dir),
         ("run", job, "--on=kubernetes", "--dry-run"),
-        ("coordinator", f"--job={job}", run_dir, f"--port={free_port()}"),
+        ("coordinator", f"--job={job}", run_dir, "--host=127.0.0.1", f"--port={free_port()}"),
     ):
         exit_code, output = checkout.fedcore(*command)
         assert (exit_code, INSTALL in output) == (2, True), output
