@@ -1,11 +1,11 @@
 # The analyses of study.ipynb, in R. Run prepare.py first, and set RETICULATE_PYTHON to the Python
-# that has FedCore. See docs/guides/study-session.md.
-fedcore <- reticulate::import("fedcore")
+# that has FedCore and its studies. See docs/guides/study-session.md.
+studies <- reticulate::import("fedcore_studies")
 
-# This reads the clinics' tables on this machine. With a hub: fedcore$Study("study.yaml", on = "hub")
+# This reads the clinics' tables on this machine. With a hub: studies$Study("study.yaml", on = "hub")
 clinics <- c("kentucky", "minnesota", "mississippi", "harlem")
 tables <- sapply(clinics, file.path, "patients.csv", simplify = FALSE)
-study <- fedcore$Study("study.yaml", data = tables, person = "patient_id")
+study <- studies$Study("study.yaml", data = tables, person = "patient_id")
 
 table_1 <- study$table_one(c("age", "bleeding", "pocket_depth", "plaque"), by = "arm")
 print(table_1$to_pandas())

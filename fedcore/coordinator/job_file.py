@@ -69,7 +69,7 @@ class JobFile:
         self._path = path
         # Take the fingerprint first, so that a change while the file is read is not missed.
         self._fingerprint = fingerprint(path)
-        self.current = read_job_input(path)
+        self.current = _read_runnable_job(path)
 
     def reload(self) -> bool:
         """Read the file again if it has changed, and return whether ``current`` was replaced."""
@@ -78,11 +78,22 @@ class JobFile:
             return False
         self._fingerprint = latest
         try:
-            self.current = read_job_input(self._path)
+            self.current = _read_runnable_job(self._path)
         except (InvalidJobError, OSError, ValueError) as error:
             log_event("job_file_ignored", error=str(error))
             return False
         return True
+
+
+def _read_runnable_job(path: Path) -> JobInput:
+    """Read the job file, and refuse a job that needs the studies if they are not installed."""
+    job_input = read_job_input(path)
+    if job_input.job.spec.needs_studies:
+        try:
+            load_extension("a job with sites or a study")
+        except ExtensionError as error:
+            raise InvalidJobError([Problem(path.name, None, "spec", str(error))]) from None
+    return job_input
 
 
 def read_job_input(path: Path) -> JobInput:
@@ -93,16 +104,6 @@ def read_job_input(path: Path) -> JobInput:
     InvalidJobError
         The file cannot be read or is invalid.
     """
-    job_input = _read_any_format(path)
-    if job_input.job.spec.needs_studies:
-        try:
-            load_extension("a job with sites or a study")
-        except ExtensionError as error:
-            raise InvalidJobError([Problem(path.name, None, "spec", str(error))]) from None
-    return job_input
-
-
-def _read_any_format(path: Path) -> JobInput:
     data = _read_supervisor_json(path)
     if data is None:
         return JobInput(_load_plain_job(path))

@@ -182,6 +182,7 @@ def test_a_place_that_cannot_be_written_is_an_error(tmp_path, capsys):
     assert "cannot write the project" in capsys.readouterr().err
 
 
+@pytest.mark.studies
 def test_a_project_with_a_built_in_task_does_not_mention_task_py(tmp_path):
     assert init("my-project", tmp_path, "glm") == 0
     assert not any(

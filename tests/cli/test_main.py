@@ -59,8 +59,10 @@ def test_usage_errors_exit_2_and_say_what_is_allowed(invoke, arguments, said):
         ("why mnist -n team", "it needs --on kubernetes"),
         ("run --dry-run", "it needs --on kubernetes"),
         ("run --on hub --kill worker-1@2", "it needs --on local"),
-        ("run --sites a,b,c", "sites need --on hub"),
-        ("sites --on local", "only a hub or a cluster has sites"),
+        pytest.param("run --sites a,b,c", "sites need --on hub", marks=pytest.mark.studies),
+        pytest.param(
+            "sites --on local", "only a hub or a cluster has sites", marks=pytest.mark.studies
+        ),
         ("stop --on kubernetes", "name a job of the cluster"),
         ("report --study all.html --on kubernetes", "name a job of the cluster"),
     ],

@@ -114,6 +114,7 @@ def pages() -> list[Page]:
     """Return every page: docs/, and those outside of it that readers are led to."""
     paths = [
         *map(Path, _OUTSIDE),
+        *(path.relative_to(REPOSITORY) for path in REPOSITORY.glob("studies/README.md")),
         *(path.relative_to(REPOSITORY) for path in sorted((REPOSITORY / "docs").rglob("*.md"))),
     ]
     return [

@@ -6,6 +6,8 @@ import ast
 import re
 from collections import Counter
 
+import pytest
+
 from tests.cluster.places import REPOSITORY
 
 PAGE = REPOSITORY / "docs/development/architecture.md"
@@ -33,6 +35,7 @@ def definitions(path):
             )
 
 
+@pytest.mark.studies
 def test_functions_exist():
     named = list(steps(PAGE.read_text(encoding="utf-8")))
     assert len(named) > 30

@@ -65,6 +65,7 @@ def of(words, *start):
 
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
+@pytest.mark.studies
 def test_blocks_say_what_they_are(page):
     for block in page.blocks:
         assert block.language in LANGUAGES, (
@@ -80,6 +81,7 @@ def test_blocks_say_what_they_are(page):
 
 
 @pytest.mark.slow
+@pytest.mark.studies
 def test_the_command_line_reference_is_current():
     assert (REPOSITORY / "docs/reference/cli.md").read_text(encoding="utf-8") == cli_page.page(), (
         "run `make cli`"
@@ -133,6 +135,7 @@ def sessions(request, tmp_path_factory):
 @pytest.mark.slow
 @pytest.mark.timeout(2 * SECONDS + 60)
 @pytest.mark.parametrize("page", COMMANDS, ids=str)
+@pytest.mark.studies
 def test_commands_run(page, sessions):
     check_session(page.path, sessions[page.path].result())
 
@@ -193,6 +196,7 @@ def check_files(words, folder):
     [block for page in PAGES for block in page.blocks if block.language == CONSOLE],
     ids=str,
 )
+@pytest.mark.studies
 def test_commands_of_transcripts_are_commands(block):
     assert transcript(block)
     for words in transcript(block):
@@ -201,6 +205,7 @@ def test_commands_of_transcripts_are_commands(block):
 
 
 @pytest.mark.parametrize("page", PAGES, ids=str)
+@pytest.mark.studies
 def test_commands_in_running_text_exist(page):
     targets = set(
         re.findall(

@@ -34,6 +34,7 @@ def broken(page):
 
 
 @pytest.mark.parametrize("page", PAGES.values(), ids=str)
+@pytest.mark.studies
 def test_links_lead_somewhere(page):
     assert list(broken(page)) == []
 

@@ -166,6 +166,7 @@ def test_lacks_the_marker(): sys.modules["opacus"] = sys
     }
 
 
+@pytest.mark.studies
 def test_the_table_names_only_tests_and_files_that_exist():
     for group in GROUPS.values():
         for prefix in group.tests.split():

@@ -948,7 +948,13 @@ ROOT = Path(__file__).parents[2]
 SHIPPED = sorted([*ROOT.glob("examples/*.yaml"), *ROOT.glob("fedcore/cli/demos/*.yaml")])
 
 
-@pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.name)
+def needs(path):
+    return [pytest.mark.studies] if "analysis:" in path.read_text() else []
+
+
+@pytest.mark.parametrize(
+    "path", [pytest.param(path, id=path.name, marks=needs(path)) for path in SHIPPED]
+)
 def test_every_shipped_job_is_valid(path):
     load_job(path)
 

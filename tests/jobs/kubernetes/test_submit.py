@@ -222,6 +222,7 @@ HOSPITALS = ["hospital-a", "hospital-b", "hospital-c", "hospital-d"]
         ("network", ("hospital-d",), ["task.py"]),
     ],
 )
+@pytest.mark.studies
 def test_a_study_goes_to_its_sites_which_get_only_the_code_that_they_run(
     folder, validation_sites, files
 ):
@@ -251,11 +252,13 @@ def test_a_study_goes_to_its_sites_which_get_only_the_code_that_they_run(
         ),
     ],
 )
+@pytest.mark.studies
 def test_a_study_is_checked_before_any_site_is_asked(options, members, message):
     with pytest.raises(JobError, match=message):
         prepare(RunRequest(STUDY / "network", **options), lambda _: members, Transcript())
 
 
+@pytest.mark.studies
 def test_a_study_without_terms_goes_to_all_sites_and_needs_a_purpose(tmp_path):
     folder = shutil.copytree(STUDY / "network", tmp_path / "network")
     request = RunRequest(folder, validation_sites=("b",))
@@ -267,6 +270,7 @@ def test_a_study_without_terms_goes_to_all_sites_and_needs_a_purpose(tmp_path):
         prepare(request, lambda _: ["a", "b", "c", "d"], Transcript())
 
 
+@pytest.mark.studies
 def test_a_study_with_only_a_codebook_stays_in_pods(tmp_path):
     folder = shutil.copytree(STUDY / "network", tmp_path / "network")
     (tmp_path / "study.yaml").write_text("codebook: {variables: {age: {}}}")
@@ -275,6 +279,7 @@ def test_a_study_with_only_a_codebook_stays_in_pods(tmp_path):
     assert spec["study"]["codebook"] == {"variables": {"age": {}}}
 
 
+@pytest.mark.studies
 def test_a_dry_run_of_a_study_needs_the_names_of_the_sites():
     assert "name them with --sites" in dry_run(STUDY / "network", code=2).stderr
 
