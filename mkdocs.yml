@@ -22,7 +22,7 @@ theme:
       primary: teal
       toggle: {icon: material/weather-sunny, name: Light}
 
-watch: [CHANGELOG.md, CONTRIBUTING.md, docs/site, examples, fedcore]
+watch: [CHANGELOG.md, CONTRIBUTING.md, docs/site, examples, fedcore, studies]
 
 exclude_docs: |
   /site/
@@ -33,7 +33,6 @@ nav:
       - Run your first job: tutorials/quickstart.md
       - Watch the operator at work: tutorials/demo.md
       - Train your own model: tutorials/your-model.md
-      - A multi-center study, start to finish: tutorials/study.md
   - How-to guides:
       - For researchers:
           - Federate a training script: guides/scripts.md
@@ -57,21 +56,6 @@ nav:
           - Recover from crashes and client dropout: guides/failures.md
           - Limit outliers and poisoned updates: guides/outliers.md
           - Train over a slow link: guides/compression.md
-      - For study organizers:
-          - Invite sites to a federation: guides/federation.md
-          - Run and maintain a hub: guides/hub.md
-          - Compute descriptive statistics: guides/statistics.md
-          - Fit a regression or survival model: guides/regression.md
-          - Train gradient-boosted trees: guides/boosting.md
-          - Validate a model at another site: guides/validation.md
-          - Make predictions and export a model: guides/prediction.md
-          - Analyze a study from a notebook: guides/study-session.md
-          - Write up a study for publication: guides/study-report.md
-      - For data stewards:
-          - Join a study and run your site: guides/join.md
-          - Train on a Slurm cluster: guides/slurm.md
-          - Review and approve a request: guides/approve.md
-          - See what has left your site: guides/history.md
       - For platform engineers:
           - Install on Kubernetes: guides/install.md
           - Install on Amazon EKS: guides/eks.md
@@ -80,7 +64,6 @@ nav:
           - Store checkpoints and models: guides/storage.md
           - Back up jobs and move them to a new cluster: guides/backup.md
           - Offer GPUs and data through profiles: guides/profiles.md
-          - Connect outside sites to a cluster: guides/gateway.md
           - Run on spot and unreliable nodes: guides/spot-nodes.md
           - Queue jobs with Kueue or gang scheduling: guides/queues.md
           - Work with meshes, policies and GitOps: guides/cluster-tools.md
@@ -88,11 +71,8 @@ nav:
       - Troubleshoot a job: guides/troubleshooting.md
   - Explanation:
       - How a job works: explanation/concepts.md
-      - What can the organizer learn?: explanation/disclosure.md
-      - How a site confines code: explanation/sandbox.md
       - How secure aggregation works: explanation/secure-aggregation.md
       - What differential privacy guarantees: explanation/differential-privacy.md
-      - Published analyses, reproduced: explanation/reproductions.md
       - Benchmarks: benchmarks.md
       - Experiments: explanation/experiments.md
       - FAQ: explanation/faq.md
@@ -108,10 +88,6 @@ nav:
       - Known faults of other libraries: reference/known-faults.md
       - Flower support: reference/flower.md
       - Model metrics and baselines: reference/evaluation.md
-      - Built-in analyses: reference/analyses.md
-      - Codebook and mapping: reference/codebook.md
-      - Table formats: reference/tables.md
-      - Site policy: reference/site-policy.md
       - Timeouts, recovery and balancing: reference/timing.md
       - Run directory and exit codes: reference/run-directory.md
       - Helm chart: reference/chart.md
@@ -136,11 +112,40 @@ nav:
       - FedCoreUpdatesRejected: runbooks/FedCoreUpdatesRejected.md
       - FedCoreUnauthorizedRequests: runbooks/FedCoreUnauthorizedRequests.md
       - FedCoreOperatorErrors: runbooks/FedCoreOperatorErrors.md
+  - Studies:
+      - A multi-center study, start to finish: tutorials/study.md
+      - For study organizers:
+          - Invite sites to a federation: guides/federation.md
+          - Run and maintain a hub: guides/hub.md
+          - Compute descriptive statistics: guides/statistics.md
+          - Fit a regression or survival model: guides/regression.md
+          - Train gradient-boosted trees: guides/boosting.md
+          - Validate a model at another site: guides/validation.md
+          - Make predictions and export a model: guides/prediction.md
+          - Analyze a study from a notebook: guides/study-session.md
+          - Write up a study for publication: guides/study-report.md
+      - For data stewards:
+          - Join a study and run your site: guides/join.md
+          - Train on a Slurm cluster: guides/slurm.md
+          - Review and approve a request: guides/approve.md
+          - See what has left your site: guides/history.md
+      - For platform engineers:
+          - Connect outside sites to a cluster: guides/gateway.md
+      - Explanation:
+          - What can the organizer learn?: explanation/disclosure.md
+          - How a site confines code: explanation/sandbox.md
+          - Published analyses, reproduced: explanation/reproductions.md
+      - Reference:
+          - Built-in analyses: reference/analyses.md
+          - Codebook and mapping: reference/codebook.md
+          - Table formats: reference/tables.md
+          - Site policy: reference/site-policy.md
+      - Development:
+          - Add an analysis: development/analyses.md
   - Development:
       - Contributing: checkout/CONTRIBUTING.md
       - Architecture: development/architecture.md
       - Design decisions: development/decisions.md
-      - Add an analysis: development/analyses.md
       - The test cluster: development/cluster.md
       - Write documentation: development/docs.md
       - Publish a release: development/publishing.md
@@ -151,6 +156,7 @@ plugins:
   - mkdocstrings:
       handlers:
         python:
+          paths: [., studies]
           options:
             docstring_style: numpy
             docstring_section_style: list
