@@ -19,6 +19,8 @@ from support.json_lines import read_json_lines
 from support.limits import HANG_SECONDS
 from support.waiting import eventually
 
+pytestmark = pytest.mark.studies
+
 SUPPORT = Path(__file__).parents[1] / "support"
 
 JOB = """\

@@ -25,10 +25,12 @@ from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
+import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from obstore.store import MemoryStore
 from safetensors.numpy import load_file
 
+from fedcore._util.installation import locate_extension
 from fedcore.cli.process_command import load_worker_extensions
 from fedcore.client.activity import Activity
 from fedcore.client.options import WorkerOptions
@@ -698,8 +700,15 @@ def _can_fail(engine):
     )
 
 
+def needs_missing_studies(scenario):
+    """Return whether a job has sites, whose workers cannot start in a checkout without studies/."""
+    return "workers.sites" in scenario.spec and locate_extension() is None
+
+
 def run_job(scenario, folder: Path) -> Record:
     """Run a job in an empty folder, which has its start file if it needs one."""
+    if needs_missing_studies(scenario):
+        pytest.skip("a job with sites needs the studies")
     loop, run_dir, starts = VirtualTimeLoop(), folder / "run", itertools.count()
 
     def add_known_noise(total, *args, **options):
