@@ -12,7 +12,7 @@ ARGUMENTS = "fedcore.arguments"
 """Key in ``Context.meta`` for the arguments of a command, as they were typed."""
 _COMMANDS = {
     **dict.fromkeys(("train", "start", "simulate", "apply"), "run"),
-    "submit": "run --on PLACE",
+    "submit": "run --on kubernetes",
     "continue": "resume",
     "remove": "revoke",
     **dict.fromkeys(("status", "describe", "explain"), "why"),

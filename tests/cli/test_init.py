@@ -144,7 +144,12 @@ def test_any_path_gives_a_valid_job(tmp_path, monkeypatch, path, name):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("template", "modules"),
-    [("numpy", {"task.py"}), ("network", {"task.py"}), ("lora", {"train.py"}), ("glm", set())],
+    [
+        ("numpy", {"task.py"}),
+        pytest.param("network", {"task.py"}, marks=pytest.mark.studies),
+        ("lora", {"train.py"}),
+        pytest.param("glm", set(), marks=pytest.mark.studies),
+    ],
 )
 def test_pip_installs_the_code_of_a_project_and_none_of_its_data(tmp_path, template, modules):
     assert init("my project", tmp_path, template) == 0

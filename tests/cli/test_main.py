@@ -117,8 +117,8 @@ def test_drawing_libraries_are_imported_lazily(module):
     ("arguments", "hint"),
     [
         (["train"], "Use 'fedcore run'"),
-        (["submit"], "Use 'fedcore run --on hub'"),
-        (["hub", "admit"], "Use 'fedcore admit'"),
+        (["submit"], "Use 'fedcore run --on kubernetes'"),
+        pytest.param(["hub", "admit"], "Use 'fedcore admit'", marks=pytest.mark.studies),
         (["status"], "Use 'fedcore why'"),
         (["run", "--epochs", "3"], "Use --set spec.workload.epochs=2"),
         (["run", "examples/nmupy.yaml"], 'did you mean "examples/numpy.yaml"?'),

@@ -6,10 +6,9 @@ from pathlib import Path
 import pytest
 
 from fedcore.cli.validate import validate
-from fedcore.protocol.disclosure import MEANINGS
 from fedcore.spec.loading import load_job
 
-VALID = f"valid\n  Disclosure level: aggregate (declared by the author): {MEANINGS['aggregate']}.\n"
+VALID = "valid\n"
 JOB = """\
 apiVersion: fedcore.dev/v1alpha1
 kind: FederatedJob

@@ -75,6 +75,7 @@ def test_phases_on_this_machine(tmp_path, monkeypatch):
 
 
 @pytest.mark.long
+@pytest.mark.studies
 def test_phases_at_a_hub(federation, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("FEDCORE_HUB_DIR", str(federation.hub.path))

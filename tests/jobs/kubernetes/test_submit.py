@@ -289,6 +289,7 @@ def test_a_dry_run_of_a_study_needs_the_names_of_the_sites():
     ("folder", "change"),
     [("network", "entrypoint=task:tusk"), ("regression", "parameters.model=tusk")],
 )
+@pytest.mark.studies
 def test_a_mistake_in_the_task_of_a_study_is_found_at_once(folder, change):
     assert (
         "tusk"
