@@ -85,6 +85,7 @@ def test_against_another_checkout():
 
 
 @pytest.mark.long
+@pytest.mark.studies
 def test_a_study_survives_random_faults():
     if os.geteuid() != 0:
         leave_out("only root mounts file systems")

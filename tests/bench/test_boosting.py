@@ -5,6 +5,7 @@ import pytest
 
 @pytest.mark.linux
 @pytest.mark.long
+@pytest.mark.studies
 def test_fifty_trees_of_a_job_with_processes_equal_those_of_xgboost():
     from bench.analyses.boosting import measure_boosting  # XGBoost is installed only on Linux
 

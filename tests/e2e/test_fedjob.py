@@ -392,6 +392,7 @@ def children_of(pid):
     return below
 
 
+@pytest.mark.studies
 def test_sites_are_listed_with_their_workers_and_what_they_refuse(job, fedjob):
     cluster, namespace = job.cluster, job.namespace
     assert fedjob("sites").split() == ["SITE", "STATE", "FINGERPRINT"]

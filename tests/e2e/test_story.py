@@ -270,6 +270,7 @@ def train_with_pods(cluster):
     return job
 
 
+@pytest.mark.studies
 def test_three_organisations_train_one_model(tmp_path):
     with ExitStack() as stack:
         organiser = stack.enter_context(own_cluster(1, torch=True))

@@ -23,6 +23,7 @@ from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page
 
 pytestmark = [
+    pytest.mark.studies,
     pytest.mark.examples,
     pytest.mark.timeout(1200),
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),

@@ -101,6 +101,7 @@ def main(grid, context):
 
 @pytest.mark.linux
 @pytest.mark.parametrize("enabled", [True, False])
+@pytest.mark.studies
 def test_an_app_gets_out_only_without_the_sandbox(write_app, run_app, tmp_path, enabled):
     from support.escapes import check_escapes  # it imports the old typer
 
