@@ -15,7 +15,7 @@ from tests.cluster.build import programs
 from tests.cluster.places import REPOSITORY
 from tests.cluster.registry import registry
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long]
+pytestmark = [pytest.mark.studies, pytest.mark.e2e, pytest.mark.long]
 DIST = REPOSITORY / "dist"
 
 
@@ -39,9 +39,9 @@ def dist(operator_image, tmp_path_factory):
     return DIST
 
 
-def test_the_wheel_runs_a_job(dist, tmp_path):
+def test_the_wheel_runs_a_job_and_its_extra_adds_the_studies(dist, tmp_path):
     subprocess.run([sys.executable, "-m", "venv", tmp_path / "environment"], check=True)
-    (wheel,) = dist.glob("*.whl")
+    (wheel,) = dist.glob("fedcore_fl-*.whl")
     assert "manylinux" in wheel.name, "PyPI refuses other Linux wheels"
     program = tmp_path / "environment/bin"
     subprocess.run([program / "python", "-m", "pip", "install", "--quiet", wheel], check=True)
@@ -52,6 +52,12 @@ def test_the_wheel_runs_a_job(dist, tmp_path):
         check=True,
         timeout=HANG_SECONDS,
     )
+
+    hub_help = [program / "fedcore", "hub", "--help"]
+    assert subprocess.run(hub_help, capture_output=True).returncode == 2
+    from_dist = ["--quiet", "--no-index", f"--find-links={dist}", "fedcore-fl[studies]"]
+    subprocess.run([program / "python", "-m", "pip", "install", *from_dist], check=True)
+    subprocess.run(hub_help, check=True)
 
 
 def test_charts_are_pushed_as_oci_artefacts_and_installed_from_there(dist, local_cluster, tmp_path):
@@ -85,6 +91,9 @@ def test_the_plugin_needs_no_python(dist, operator, local_cluster, tmp_path):
         timeout=HANG_SECONDS,
     )
     assert (done.returncode, "nothing" in done.stderr) == (2, True), done.stderr
+    # It has the commands of studies too.
+    sites = [tmp_path / manifest["bin"], "sites"]
+    subprocess.run(sites, env=environment, check=True, timeout=HANG_SECONDS)
 
 
 def test_the_image_can_be_loaded(dist, local_cluster):
