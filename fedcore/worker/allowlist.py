@@ -2,7 +2,8 @@
 
 Any other field stays at the site until it is listed here.
 
-Before you list one, make sure that it does not depend on the records; tests/fuzzing checks that.
+Before you list one, make sure that it does not depend on the records; tests/studies/fuzzing checks
+that.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from pydantic import BaseModel
 from fedcore.client.exit_status import PublicCause
 from fedcore.protocol.causes import REDACTED_PERMANENT_DECLINE, is_permanently_declined
 from fedcore.protocol.messages import BUDGET_SPENT
+from fedcore.protocol.reasons import ModelWarning
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -88,6 +90,14 @@ def only(message: _Message, fields: Collection[str]) -> _Message:
     return type(message)(
         **{name: getattr(message, name) for name in message.model_fields_set if name in fields}
     )
+
+
+def without_idle_rounds(report: UpdateReport) -> UpdateReport:
+    """Return a report that does not say whether a round has left the model unchanged."""
+    if ModelWarning.IDLE_ROUND not in report.warnings:
+        return report
+    warnings = tuple(other for other in report.warnings if other != ModelWarning.IDLE_ROUND)
+    return report.model_copy(update={"warnings": warnings})
 
 
 def without_free_text(report: UpdateReport) -> UpdateReport:

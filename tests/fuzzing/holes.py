@@ -193,6 +193,11 @@ POLICY_HOLES = {
         "the records change.*samples",
         [(_ANALYSIS, "len(self.rows)", "len(self.rows) + len(self.rows.warnings)")],
     ),
+    "a site says in which round it has trained nothing": PolicyHole(
+        "script",
+        "the records change.*warnings",
+        [(_GATE, "report = allowlist.without_idle_rounds(report)", "pass")],
+    ),
     "a sum without thresholds lacks a site": PolicyHole(
         "pooled regression",
         "updates has too few members",
@@ -245,7 +250,7 @@ POLICY_HOLES = {
         [(_GATE, "if first.basis != addend.basis:", "if False:")],
     ),
 }
-QUICK_POLICY_HISTORIES = (9, 10, 14, 15, 29, 42, 48, 52, 63, 90, 144, 229, 378, 744)
+QUICK_POLICY_HISTORIES = (9, 10, 14, 15, 29, 42, 48, 52, 63, 90, 144, 229, 378, 744, 4196)
 QUICK_POLICY_HISTORIES += (11_001, 11_005, 11_006, 11_008, 11_012)
 """Like `QUICK_HISTORIES`, for the holes of the policy."""
 _FIRST_PROBLEM = """
