@@ -78,8 +78,14 @@ def scale(
 
 
 @app.command()
-def start(workers: Workers = 4, repeats: Repeats = 5) -> None:
+def start(
+    workers: Workers = 4,
+    repeats: Repeats = 5,
+    checkout: Annotated[
+        Path | None, typer.Option(exists=True, file_okay=False, help="Another checkout to compare.")
+    ] = None,
+) -> None:
     """Time the start of a job against the start of as many Python interpreters."""
     from bench.rounds.start import measure_start
 
-    report(measure_start(workers, repeats=repeats))
+    report(measure_start(workers, repeats=repeats, other=checkout))
