@@ -11,7 +11,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import yaml
-from analyses.regression.against_r.comparison import find_r
 
 import fedcore_studies
 from fedcore.protocol.run_files import JOB
@@ -23,6 +22,7 @@ from support.waiting import eventually
 from tests.cluster.places import REPOSITORY
 from tests.docs.pages import Page
 from tests.examples.reproductions.cohorts import HEART, SITES, load_cohorts
+from tests.studies.analyses.regression.against_r.comparison import find_r
 
 pytestmark = [pytest.mark.studies, pytest.mark.examples]
 
