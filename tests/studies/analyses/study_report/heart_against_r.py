@@ -147,7 +147,8 @@ def ask_sites(folder, data):
 
 
 def ask_r(data):
-    from analyses.regression.against_r.comparison import find_r  # heart_study sets the path
+    # heart_study has set the path that this needs.
+    from tests.studies.analyses.regression.against_r.comparison import find_r
 
     command = [find_r(), Path(__file__).with_suffix(".R")]
     output = subprocess.check_output(command, cwd=data, text=True)
