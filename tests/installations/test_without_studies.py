@@ -119,12 +119,13 @@ def write_job(folder, **spec):
 
 KEY = "ed25519:PUAXw+hDiVqStwqnTRt+vJyYLM8uxJaMwM1V8Sr0Zgw="
 SITE = {"name": "a", "indexes": "0", "publicKey": KEY}
+UNMASKED = {"security": {"secureAggregation": {"mode": "off"}}}
 
 
 @pytest.mark.parametrize(
     "spec",
     [
-        pytest.param({"workers": {"replicas": 1, "sites": [SITE]}}, id="sites"),
+        pytest.param({"workers": {"replicas": 1, "sites": [SITE]}} | UNMASKED, id="sites"),
         pytest.param({"study": {"purpose": "Count."}}, id="study"),
         pytest.param({"task": {"analysis": "statistics"}}, id="analysis"),
     ],

@@ -110,7 +110,7 @@ NOT_DRAWN = {
         "it selects the bins of an AUC; tests/privacy/secure_aggregation/test_coarse_bins.py has "
         "both values"
     ),
-    "task.analysis": "it stands for a task and a strategy; see tests/spec/test_analyses.py",
+    "task.analysis": "it stands for a task and a strategy; see tests/studies/analyses",
     **dict.fromkeys(
         ["task.dataset", "task.initialWeightsSha256"],
         "they decide whether a job is admitted; see tests/studies/federation/site",
