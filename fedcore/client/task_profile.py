@@ -40,7 +40,7 @@ class TaskProfile:
     """Whether the task can stop early; None if it does not say."""
     counts_steps: bool = False
     adds_proximal_term: bool = False
-    """Whether the task heeds `Work.steps` and `Context.proximal_mu`."""
+    """Whether the task heeds `Work.steps` and `WorkTerms.proximal_mu`."""
     batch_size: Annotated[int, Field(ge=1)] = 1
     """Samples in a step; 1 if the task does not say."""
     relays_weights: bool = False

@@ -47,7 +47,7 @@ from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, Order, Orde
 from fedcore.tasks.batches import scale_steps
 from fedcore.tasks.checkpoints import Checkpoints
 from fedcore.tasks.client_methods import call_method, find_methods, prefer_in_place
-from fedcore.tasks.context import Context, creating_task, planned_work
+from fedcore.tasks.context import Context, context_arguments, creating_task
 from fedcore.tasks.errors import (
     DeclinedError,
     InvalidParameterError,
@@ -71,6 +71,7 @@ if TYPE_CHECKING:
     from fedcore.client.activity import Activity
     from fedcore.client.options import WorkerOptions
     from fedcore.protocol.messages import Welcome
+    from fedcore.protocol.work_terms import WorkTerms
     from fedcore.tasks.private_steps import PrivateSteps
     from fedcore.tasks.task import Finishes, HasRoles, Task, Trained, Weights
 
@@ -137,10 +138,6 @@ class TaskRunner:
         self._local_steps = welcome.local_steps
         self._job_seed = welcome.seed
         self._worker_index = welcome.index
-        self._task_index = welcome.index
-        # The tasks of the evaluators are numbered after those that train.
-        if welcome.evaluator is not None:
-            self._task_index = welcome.replicas + welcome.evaluator
         self._secret = seed_secret(options, private=welcome.privacy is not None)
         self._has_warned_of_weight = False
         self._has_own_clip_norm = options.clip_norm is not None
@@ -152,6 +149,7 @@ class TaskRunner:
         if sums is None:
             sums = Sums() if welcome.client_sums is None else Sums(refuse_in_simulation)
         context = self._make_context(welcome, options, state_dir, sums, is_baseline=is_baseline)
+        self._task_index = context.index
         seeding = seeded(
             "create", self._job_seed, self._task_index, secret=self._secret, is_setup=True
         )
@@ -166,7 +164,8 @@ class TaskRunner:
 
         # 2. Refuse a task that does not fit the job.
         self._check_samples(profile)
-        _check_workload(welcome, profile)
+        if self._trains:
+            _check_workload(context.terms, profile)
         # The check of the privacy settings also gives the sample counts to tell the coordinator.
         samples, eval_samples = self._admit_privacy(welcome, options, profile, rounded)
         if self._trains and welcome.methods is not None:
@@ -228,25 +227,15 @@ class TaskRunner:
         is_baseline: bool,
     ) -> Context:
         """Return the context that is passed to the user's task when it is created."""
-        if self._trains:
-            private = welcome.privacy is not None
-        else:
-            private = bool(welcome.trained_privately)
         return _Context(
+            **context_arguments(welcome),
             state=self.state,
-            index=self._task_index,
-            replicas=welcome.replicas,
-            seed=welcome.seed,
-            parameters=welcome.parameters,
             data_dir=options.data_dir,
             job_dir=options.job_dir,
-            **planned_work(welcome.planned_epochs, welcome.local_steps),
-            proximal_mu=welcome.proximal_mu or 0.0,
             is_baseline=is_baseline,
             state_dir=state_dir,
             dataset=options.dataset,
             log=log_task_line,
-            private=private,
             sums=sums,
         )
 
@@ -638,16 +627,16 @@ def _offers_partial_work(welcome: Welcome, profile: TaskProfile) -> bool:
     return welcome.min_fraction is not None
 
 
-def _check_workload(welcome: Welcome, profile: TaskProfile) -> None:
+def _check_workload(terms: WorkTerms, profile: TaskProfile) -> None:
     """Raise `WorkerExitError` if the task would ignore a field of ``spec.workload``."""
     # A private task takes as many steps as `Work.private` has.
     counts_steps = profile.counts_steps or profile.private_batch_size
-    if welcome.local_steps and not counts_steps:
+    if terms.local_steps and not counts_steps:
         raise WorkerExitError.invalid(
             "this task cannot count workload.steps; use workload.epochs or a TorchTask, or see "
             "docs/guides/algorithms.md"
         )
-    if welcome.proximal_mu and not profile.adds_proximal_term:
+    if terms.proximal_mu and not profile.adds_proximal_term:
         raise WorkerExitError.invalid(
             "this task would ignore workload.proximalMu; remove it, use a TorchTask, or see "
             "docs/guides/algorithms.md"

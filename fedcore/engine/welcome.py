@@ -16,8 +16,9 @@ def make_welcome(
 ) -> Welcome:
     """Return the reply to a registration.
 
-    Without ``worker``, return only the terms of the job, which all workers share. These differ
-    for an ``evaluator``, which is a position among the workers that only evaluate.
+    Without ``worker``, return only the terms of the job, which all workers share, and with which a
+    trial or an export creates the task of worker 0. They differ for an ``evaluator``, which is a
+    position among the workers that only evaluate.
 
     `Feature.on_register` may extend the reply.
     """
@@ -43,11 +44,10 @@ def make_welcome(
         parameters=spec.task_parameters,
         dataset=spec.task.dataset,
         disclosure=spec.task.disclosure,
-        planned_epochs=spec.planned_epochs,
         steps=spec.compresses_downloads or None,  # whether models are downloaded as deltas
         methods=methods,
-    )
-    # An evaluator gets none of the terms for training.
+    ).with_work_terms(spec.work_terms)
+    # An evaluator runs the same code as the others, but gets none of the terms for updates.
     if evaluator is not None:
         is_private = spec.privacy_plan is not None
         evaluation = {"evaluator": evaluator, "trained_privately": is_private or None}
@@ -58,8 +58,6 @@ def make_welcome(
         "encoding": spec.encoding,
         "masking": spec.masking,
         "privacy": spec.privacy_plan,
-        "local_steps": spec.workload.steps,
-        "proximal_mu": spec.workload.proximal_mu or None,
         "equal_weights": spec.aggregation.has_equal_weights or None,
         "min_fraction": spec.min_fraction if spec.workload.is_balanced else None,
         "baselines": spec.evaluation.baselines or None,

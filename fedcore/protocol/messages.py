@@ -14,9 +14,7 @@ from enum import IntEnum, StrEnum
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeAlias
 
 from pydantic import (
-    BaseModel,
     BeforeValidator,
-    ConfigDict,
     Field,
     StringConstraints,
     ValidationError,
@@ -30,6 +28,8 @@ from fedcore.protocol.privacy_delta import DEFAULT_DELTA as DEFAULT_DELTA  # noq
 from fedcore.protocol.privacy_delta import MAX_DELTA as MAX_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MIN_DELTA as MIN_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning, Rejection
+from fedcore.protocol.wire import Message, accept_empty_array
+from fedcore.protocol.work_terms import MAX_STEPS, WorkTerms
 
 if TYPE_CHECKING:
     import builtins
@@ -76,8 +76,6 @@ MAX_SAMPLES = 2**29 - 1
 """Maximum sample count of one update. Up to this limit, ``samples * value`` is exact in float64 for
 a float32 value (29 + 24 bits)."""
 MAX_WORKERS = 100_000
-MAX_STEPS = 1_000_000
-"""Maximum number of optimizer steps in a round."""
 MAX_TRAIN_SECONDS = 366 * 86_400.0
 """Maximum training time that a report may claim: one year. Dividing it by the smallest number of
 epochs cannot overflow."""
@@ -151,52 +149,6 @@ class OrderKind(StrEnum):
 Name = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?$")]
 
 
-def accept_empty_array(value: Any) -> Any:
-    """Return an empty dict for an empty list, and any other value unchanged.
-
-    PHP has one type for both, so its clients send an empty struct as an array.
-    """
-    return {} if value == [] else value
-
-
-class Message(BaseModel):
-    """Base of the messages.
-
-    Unknown members are ignored, so that either side may be newer than the other.
-
-    A number is accepted for a string, because some clients choose the type by how a value looks
-    (Perl's send ``"1"`` as an int).
-    """
-
-    model_config = ConfigDict(
-        frozen=True, extra="ignore", allow_inf_nan=False, coerce_numbers_to_str=True
-    )
-
-    def to_wire(self) -> dict[str, Any]:
-        """Return the message as an XML-RPC struct, see `to_struct`."""
-        return to_struct(self)
-
-
-def to_struct(model: BaseModel, *, defaults: bool = True) -> dict[str, Any]:
-    """Return a model as an XML-RPC struct.
-
-    Members that are None are left out, and integers beyond 32 bits become strings.
-    """
-    members = model.model_dump(mode="json", by_alias=True, exclude_defaults=not defaults)
-    struct: dict[str, Any] = _to_xmlrpc(members)
-    return struct
-
-
-def _to_xmlrpc(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _to_xmlrpc(item) for key, item in value.items() if item is not None}
-    if isinstance(value, list):
-        return [_to_xmlrpc(item) for item in value]
-    if isinstance(value, int) and not -(2**31) <= value < 2**31:
-        return str(value)
-    return value
-
-
 class Hello(Message):
     """Parameter of ``fedcore.register``: who the worker is, and what it can do."""
 
@@ -220,8 +172,8 @@ class Hello(Message):
     partial_work: bool = False
     """Whether the worker can stop early; see `WorkOrder.fraction`."""
     algorithm_terms: bool = False
-    """Whether the worker follows or refuses ``local_steps``, ``proximal_mu`` and ``equal_weights``
-    in a `Welcome`. A job that depends on them admits no other worker."""
+    """Whether the worker follows or refuses the `WorkTerms` and ``equal_weights`` in a `Welcome`.
+    A job that depends on them admits no other worker."""
     client: str = Field("", max_length=128)
     token: str = Field("", max_length=4096, repr=False)
     tasks: frozenset[OrderKind] = frozenset({OrderKind.TRAIN})
@@ -346,8 +298,11 @@ _UNSIGNED = frozenset(
 """Members of a `Welcome` that may differ between the workers of a job, or change while it runs."""
 
 
-class Welcome(Message):
-    """Result of ``fedcore.register``: the session, and what the worker must know about the job."""
+class Welcome(WorkTerms):
+    """Result of ``fedcore.register``: the session, and what the worker must know about the job.
+
+    The `WorkTerms` are among its members, so that the struct is flat.
+    """
 
     session: str = Field(repr=False)
     run_id: str
@@ -390,18 +345,20 @@ class Welcome(Message):
     methods: list[str] | None = Field(None, min_length=1, max_length=16)
     """Set if the job has a strategy: the task's methods that its requests may name
     (`fedcore.aggregation.tensors.request`)."""
-    planned_epochs: float | None = Field(None, gt=0)
-    """Set if the task is a script: the rounds times the epochs per round, for learning rate
-    schedules. With ``local_steps``, a round counts as one epoch."""
-    local_steps: int | None = Field(None, ge=1, le=MAX_STEPS)
-    """``workload.steps``. An order's ``epochs`` is then the fraction of these steps to take."""
-    proximal_mu: float | None = Field(None, gt=0)
-    """``workload.proximalMu``, if the job uses FedProx."""
     equal_weights: bool | None = None
     """True if weights ignore the samples. It matters to a worker that masks or sums updates."""
     min_fraction: float | None = Field(None, gt=0, le=1)
     """Set if the policy is ``balanced``: the least part of a round's work. The weight of an update
     depends on it, see `fedcore.protocol.weighting`."""
+
+    @property
+    def work_terms(self) -> WorkTerms:
+        """The members that the training code is told."""
+        return WorkTerms(**{name: getattr(self, name) for name in WorkTerms.model_fields})
+
+    def with_work_terms(self, terms: WorkTerms) -> Self:
+        """Return a copy that has these terms in place of its own."""
+        return self.model_copy(update=dict(terms))
 
     @property
     def terms(self) -> dict[str, Any]:

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Self
 
 from pydantic import Field, TypeAdapter, model_validator
 
-from fedcore.protocol.messages import Message, SumAnswer, SumOrder
+from fedcore.protocol.messages import SumAnswer, SumOrder  # noqa: TC001 - pydantic reads the annotations
+from fedcore.protocol.wire import Message
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence

@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Annotated, Any, Literal, Self, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, model_serializer, model_validator
-from pydantic.alias_generators import to_camel
+from pydantic.alias_generators import to_camel, to_snake
 
 from fedcore._util.files.strict_model import Model
 from fedcore._util.text import count
@@ -34,6 +34,7 @@ from fedcore.protocol.messages import (
 )
 from fedcore.protocol.strategy import FLOWER_ENTRYPOINTS, StepOrder
 from fedcore.protocol.weighting import UpdateWeighting
+from fedcore.protocol.work_terms import JOB_FIELDS, WorkTerms
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.spec.compatibility import SECURE_CEL, conflict_rules, options_of, refused_requests
 from fedcore.spec.field_types import JOB_NAME, MAX_SEED, WEEK_SECONDS, YEAR_SECONDS, JobName
@@ -278,6 +279,15 @@ class Spec(Model):
         if self.task.script is None:
             return None
         return max(self.rounds, 1) * self.workload.epochs
+
+    @property
+    def work_terms(self) -> WorkTerms:
+        """The settings that the training code is told."""
+        values = {}
+        for term, field in JOB_FIELDS.items():
+            attributes = ".".join(map(to_snake, field.path.split(".")))
+            values[term] = attrgetter(attributes)(self)
+        return WorkTerms(**values)
 
     @property
     def min_epochs(self) -> float:

@@ -24,6 +24,7 @@ A task defines a worker's data and how it trains and evaluates a model.
 - `Context`: argument of the entrypoint: index of the worker, number of workers, parameters, data,
   state
 - `DatasetRules`: part of the context: the columns and thresholds that a site has set for its data
+- `WorkTerms`: part of the context: the job's settings of local training
 - `Work`: argument of ``train``: epochs, seed, round, progress
 - `Checkpoints`: part of it: lets a loop of your own survive a restart within a round
 - `Trained`: result of ``train``
@@ -53,6 +54,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from fedcore.protocol.work_terms import WorkTerms
 from fedcore.tasks.batches import Batches
 from fedcore.tasks.checkpoints import Checkpoints
 from fedcore.tasks.client_methods import client_method
@@ -121,6 +123,7 @@ __all__ = [
     "TrainsPrivately",
     "Weights",
     "Work",
+    "WorkTerms",
     "checked_by",
     "client_method",
     "evaluation_share",

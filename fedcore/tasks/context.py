@@ -10,11 +10,15 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from fedcore.protocol.work_terms import WorkTerms
 from fedcore.tasks.disclosure_thresholds import DatasetRules  # noqa: TC001 - users may read the type hints of this interface at run time
 from fedcore.tasks.sums import Sums
 from fedcore.tasks.task import Weights  # noqa: TC001 - users may read the type hints of this interface at run time
+
+if TYPE_CHECKING:
+    from fedcore.protocol.messages import Welcome
 
 
 def temporary_state_dir() -> Path:
@@ -61,15 +65,8 @@ class Context:
         state before the first round.
     job_dir : Path or None
         Folder of the job file, if it is on this machine, as with ``fedcore run``.
-    planned_epochs : float or None
-        For a script: the job's rounds times its maximum number of epochs per round, when this
-        worker registered.
-    planned_steps : int or None
-        For a script in a job with ``workload.steps``: the job's rounds times these steps.
-        ``planned_epochs`` is then None.
-    proximal_mu : float, default 0.0
-        ``workload.proximalMu``, the coefficient of FedProx. A task declares that it heeds this with
-        the attribute ``adds_proximal_term = True``.
+    terms : WorkTerms
+        The job's settings of local training, such as ``terms.proximal_mu``.
     is_baseline : bool, default False
         Whether this task trains a baseline (``evaluation.baselines``) after the job's own task has
         finished. It has its own ``state_dir``, and should not overwrite the other task's files.
@@ -88,9 +85,7 @@ class Context:
     private: bool = False
     state: Weights = field(default_factory=dict)
     job_dir: Path | None = None
-    planned_epochs: float | None = field(default=None, kw_only=True)
-    planned_steps: int | None = field(default=None, kw_only=True)
-    proximal_mu: float = field(default=0.0, kw_only=True)
+    terms: WorkTerms = field(default_factory=WorkTerms, kw_only=True)
     is_baseline: bool = field(default=False, kw_only=True)
     sums: Sums = field(default_factory=Sums, kw_only=True, repr=False, compare=False)
 
@@ -113,14 +108,22 @@ class Context:
         return worker_device(self.index)
 
 
-def planned_work(epochs: float | None, local_steps: int | None) -> dict[str, Any]:
-    """Return the arguments ``planned_epochs`` or ``planned_steps`` of a `Context`.
-
-    In a job with ``local_steps`` in each round, its planned ``epochs`` count the rounds.
-    """
-    if epochs is None or local_steps is None:
-        return {"planned_epochs": epochs}
-    return {"planned_steps": round(epochs * local_steps)}
+def context_arguments(welcome: Welcome) -> dict[str, Any]:
+    """Return the arguments of a `Context` that follow from the job, as a welcome describes it."""
+    index = welcome.index
+    is_private = welcome.privacy is not None
+    if welcome.evaluator is not None:
+        # The tasks of the evaluators are numbered after those that train.
+        index = welcome.replicas + welcome.evaluator
+        is_private = bool(welcome.trained_privately)
+    return {
+        "index": index,
+        "replicas": welcome.replicas,
+        "seed": welcome.seed,
+        "parameters": welcome.parameters,
+        "private": is_private,
+        "terms": welcome.work_terms,
+    }
 
 
 _current: ContextVar[Context | None] = ContextVar("fedcore_context", default=None)

@@ -15,6 +15,8 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
+from pydantic import BaseModel
+
 from fedcore._util.installation import is_analysis
 from fedcore._util.process.launcher import (
     ANALYSES,
@@ -24,6 +26,7 @@ from fedcore._util.process.launcher import (
     shareable_libraries,
 )
 from fedcore._util.process.log import log_event
+from fedcore.protocol.work_terms import WorkTerms  # noqa: TC001 - pydantic reads the annotations
 from fedcore.tasks.context import Context
 from fedcore.tasks.entrypoint import CHECK, load_entrypoint
 from fedcore.tasks.errors import EntrypointError, EntrypointProblem, InvalidParameterError
@@ -220,17 +223,27 @@ def _preload_and_restart(library: str, folder: Path) -> NoReturn:
     os._exit(0)
 
 
+class _CheckedContext(BaseModel):
+    """The part of a `Context` that the check's process is given."""
+
+    index: int
+    replicas: int
+    seed: int
+    parameters: dict[str, str]
+    private: bool
+    terms: WorkTerms
+    data_dir: Path | None
+
+
 def _encode_context(context: Context) -> bytes:
-    data_dir = None if context.data_dir is None else str(context.data_dir)
-    return json.dumps(
-        [context.index, context.replicas, context.seed, dict(context.parameters), data_dir]
-    ).encode()
+    fields = _CheckedContext.model_validate(context, from_attributes=True)
+    # pydantic's own encoder refuses the surrogates in the name of an undecodable file.
+    return json.dumps(fields.model_dump(), default=str).encode()
 
 
 def _decode_context(encoded: bytes, job_dir: Path | None) -> Context:
-    index, replicas, seed, parameters, data_dir_name = json.loads(encoded)
-    data_dir = None if data_dir_name is None else Path(data_dir_name)
-    return Context(index, replicas, seed, parameters, data_dir, job_dir=job_dir)
+    fields = _CheckedContext.model_validate(json.loads(encoded))
+    return Context(**dict(fields), job_dir=job_dir)
 
 
 if __name__ == "__main__":

@@ -21,8 +21,11 @@ def find_breach(first: Welcome, later: Welcome, advice: str = "") -> ExitStatus 
 
     Adding rounds is allowed.
     """
+    first_terms = first.terms
     later_terms = later.terms
-    changed = [name for name, value in first.terms.items() if later_terms.get(name) != value]
+    # A term at its default may be left out, so either welcome can lack a name.
+    names = first_terms | later_terms
+    changed = [name for name in names if first_terms.get(name) != later_terms.get(name)]
     if _has_fewer_private_rounds(first, later):
         changed.append("rounds")
     if not changed:

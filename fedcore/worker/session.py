@@ -51,11 +51,11 @@ from fedcore.protocol.messages import (
     UpdateReport,
     UploadReply,
     Welcome,
-    to_struct,
 )
 from fedcore.protocol.methods import method_label
 from fedcore.protocol.reasons import Result
 from fedcore.protocol.sums import TotalReply, TotalRequest
+from fedcore.protocol.wire import to_struct
 from fedcore.version import build_version
 from fedcore.worker.contract import find_breach
 from fedcore.worker.errors import ModelGoneError, SessionLostError

@@ -23,6 +23,7 @@ from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
 from fedcore.client.task_profile import read_notes
+from fedcore.engine.welcome import make_welcome
 from fedcore.privacy.client_level.clipped_sum import check_tensors
 from fedcore.privacy.task_runner import PrivateTaskRunner, runner_class
 from fedcore.protocol.causes import is_permanently_declined
@@ -52,18 +53,9 @@ def try_task(spec: Spec, job_dir: Path | None, data_dir: Path | None) -> bool:
         options["job_dir"] = str(job_dir)
     if data_dir is not None:
         options["data_dir"] = str(data_dir)
-    terms = {
-        "replicas": spec.clients,
-        "seed": spec.seed,
-        "parameters": spec.task_parameters,
-        "privacy": None if spec.privacy_plan is None else spec.privacy_plan.to_wire(),
-        "local_steps": spec.workload.steps,
-        "proximal_mu": spec.workload.proximal_mu or None,
-        "planned_epochs": spec.planned_epochs,
-    }
     trial = {
         "options": options,
-        "terms": terms,
+        "welcome": make_welcome(spec, "trial").to_wire(),
         "initial_weights": spec.task.initial_weights,
         "has_client_privacy": spec.client_privacy is not None,
         "step_order": None if spec.strategy is None else asdict(spec.step_order),
@@ -85,12 +77,11 @@ def _main() -> None:
 
 
 def _run_trial(trial: dict[str, Any]) -> None:
-    welcome = Welcome(session="", run_id="trial", index=0, heartbeat_seconds=5, **trial["terms"])
+    welcome = Welcome.model_validate(trial["welcome"])
     options = WorkerOptions.model_validate({**trial["options"], "state_dir": temporary_state_dir()})
     initial_weights = trial["initial_weights"]
     step_order = trial["step_order"]
     if step_order is not None:
-        welcome = welcome.model_copy(update={"methods": step_order["methods"]})
         _try_strategy(options, welcome, initial_weights, StepOrder(**step_order), trial["epochs"])
         return
     file = _try_training(options, welcome, initial_weights, trial["epochs"])

@@ -7,7 +7,7 @@ import torch
 from fedcore.integrations.scripts.files import ScriptFiles
 from fedcore.integrations.scripts.script_side.state import ClientState, wrap_model
 from fedcore.integrations.scripts.worker_side.task import load_script
-from fedcore.tasks import Context, Work
+from fedcore.tasks import Context, Work, WorkTerms
 from support.devices import counting_traffic
 from tests.reference.scripts.compare import check
 from tests.reference.scripts.idioms import draw, draw_balanced, write
@@ -41,7 +41,7 @@ def test_a_random_script_with_kills_equals_the_reference_on_that_device(seed, de
 @pytest.mark.parametrize("by_steps", [False, True])
 def test_an_ordinary_step_never_waits(tmp_path, device, by_steps):
     def waits(steps):
-        context = Context(0, 1, 0, {"args": f"{device} {steps}"}, proximal_mu=0.1)
+        context = Context(0, 1, 0, {"args": f"{device} {steps}"}, terms=WorkTerms(proximal_mu=0.1))
         work = Work(1, 0, 1, steps=steps if by_steps else None, time_is_up=lambda: False)
         task = load_script("train.py", tmp_path)(context)
         weights = task.initial_weights(0)

@@ -12,7 +12,7 @@ from torch.distributions import Independent, Normal
 from torch.nn import functional
 
 from fedcore.privacy.noise import GaussianMechanism, add_noise
-from fedcore.tasks import Context, PrivateSteps, PrivateTorchTask, TorchTask, Work
+from fedcore.tasks import Context, PrivateSteps, PrivateTorchTask, TorchTask, Work, WorkTerms
 from fedcore.tasks.context import creating_task
 from fedcore.tasks.errors import NotPrivateError
 from fedcore.tasks.torch import devices, private_gradients
@@ -88,7 +88,7 @@ def test_a_random_task_without_dropout_equals_the_run_on_the_cpu(tmp_path, seed)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_ordinary_step_never_waits(seed):
     def waits(epochs):
-        context = Context(0, 1, seed, proximal_mu=[0.0, 0.1][seed % 2])
+        context = Context(0, 1, seed, terms=WorkTerms(proximal_mu=[0.0, 0.1][seed % 2]))
         with creating_task(context):
             task = random_task.task(context)
         with counting_traffic() as traffic:

@@ -3,7 +3,7 @@
 import pytest
 
 from fedcore.integrations.scripts.worker_side.task import load_script
-from fedcore.tasks import Context, Work
+from fedcore.tasks import Context, Work, WorkTerms
 
 pytestmark = pytest.mark.examples
 
@@ -54,7 +54,9 @@ def test_the_term_is_added_once_in_each_step(tmp_path, script):
     for _ in range(4):
         change -= 0.1 * (1 + 3 * change)
     (tmp_path / "train.py").write_text(script)
-    task = load_script("train.py", tmp_path)(Context(0, 1, 0, planned_epochs=2, proximal_mu=3))
+    task = load_script("train.py", tmp_path)(
+        Context(0, 1, 0, terms=WorkTerms(planned_epochs=2, proximal_mu=3))
+    )
     zero = task.initial_weights(0)["w"]
     for number in (1, 2):
         trained = task.train({"w": zero + number}, Work(1, 0, number))

@@ -5,7 +5,7 @@ import pytest
 
 from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.protocol.fingerprints import named_hashes
-from fedcore.tasks import Context, Work
+from fedcore.tasks import Context, Work, WorkTerms
 from fedcore.tasks.errors import TaskRefusedError
 
 pytestmark = pytest.mark.examples
@@ -76,7 +76,7 @@ class Worker:
     def __init__(self, folder, text, args=""):
         (folder / "train.py").write_text(text)
         self._start = load_script("train.py", folder)
-        self._context = Context(0, 1, 0, {"args": args}, planned_epochs=2)
+        self._context = Context(0, 1, 0, {"args": args}, terms=WorkTerms(planned_epochs=2))
         self.task = self._start(self._context)
         self.initial = self.task.initial_weights(0)
 

@@ -26,7 +26,8 @@ from fedcore.privacy.secure_aggregation import roster
 from fedcore.protocol.auth.keys import public_text
 from fedcore.protocol.cohort import SUM_FORMAT, SumCohort
 from fedcore.protocol.errors import RpcFaultError
-from fedcore.protocol.messages import FaultCode, SumOrder, Welcome, to_struct
+from fedcore.protocol.messages import FaultCode, SumOrder, Welcome
+from fedcore.protocol.wire import to_struct
 from tests.fuzzing.observations import ENCODING, Observations
 from tests.fuzzing.site import Site
 from tests.fuzzing.task import make_model

@@ -16,8 +16,9 @@ from pydantic import ValidationError
 import fedcore
 from fedcore.privacy.secure_aggregation.metrics import TOTAL, context_of_total
 from fedcore.protocol.cohort import SumCohort
-from fedcore.protocol.messages import Welcome, to_struct
+from fedcore.protocol.messages import Welcome
 from fedcore.protocol.sums import Total, add_packed, dump_totals
+from fedcore.protocol.wire import to_struct
 from tests.fuzzing import task
 from tests.fuzzing.coordinator import FuzzingCoordinator
 from tests.fuzzing.observations import Observations

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from fedcore.tasks import Context, InvalidParameterError, Work
+from fedcore.tasks import Context, InvalidParameterError, Work, WorkTerms
 from fedcore.tasks.mnist import numpy_task
 from fedcore.tasks.mnist.mlp import _cross_entropy, _forward, _gradients
 
@@ -94,7 +94,7 @@ def test_worker_without_held_out_images_evaluates_nothing():
 
 def test_proximal_term_keeps_the_weights_near_the_base():
     def distance(mu):
-        task = numpy_task(Context(0, 5, 0, {"images": "2000"}, proximal_mu=mu))
+        task = numpy_task(Context(0, 5, 0, {"images": "2000"}, terms=WorkTerms(proximal_mu=mu)))
         base = task.initial_weights(0)
         new = task.train({name: value.copy() for name, value in base.items()}, work()).weights
         return sum(float(((new[name] - base[name]) ** 2).sum()) for name in base)

@@ -8,7 +8,8 @@ import json
 import pytest
 
 from fedcore.protocol.cohort import KeyOffer, SumContext
-from fedcore.protocol.messages import Welcome, to_struct
+from fedcore.protocol.messages import Welcome
+from fedcore.protocol.wire import to_struct
 from fedcore.worker.contract import keep_contract
 from support.masked_sums import Members, make_cohort, secure_welcome
 

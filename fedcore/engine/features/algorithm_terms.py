@@ -1,4 +1,4 @@
-"""Refuse a worker that would ignore local steps, FedProx or equal weights.
+"""Refuse a worker that would ignore a setting of local training, or equal weights.
 
 A worker in another language skips the members of a welcome that it does not know.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore.engine.feature import Feature, refuse
+from fedcore.protocol.work_terms import list_used_fields
 
 if TYPE_CHECKING:
     from fedcore.engine.inputs_and_effects import Fault
@@ -17,13 +18,13 @@ if TYPE_CHECKING:
 
 def algorithm_fields(spec: Spec) -> list[str]:
     """Return the job's fields that need `Hello.algorithm_terms`."""
+    # The planned epochs are only for scripts, which no other worker than ours can run.
+    binding_terms = spec.work_terms.model_copy(update={"planned_epochs": None})
+    fields = [field.path for field in list_used_fields(binding_terms)]
     workers_apply_weights = spec.masking is not None or spec.simulation is not None
-    used = {
-        "workload.steps": spec.workload.steps,
-        "workload.proximalMu": spec.workload.proximal_mu,
-        "aggregation.weighting": spec.aggregation.has_equal_weights and workers_apply_weights,
-    }
-    return [field for field, value in used.items() if value]
+    if spec.aggregation.has_equal_weights and workers_apply_weights:
+        fields.append("aggregation.weighting")
+    return fields
 
 
 class AlgorithmTerms(Feature):

@@ -7,9 +7,12 @@ pickled. Nothing from the network is. Weights are not part of any message; see
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import json
+from dataclasses import asdict, dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from fedcore.protocol.work_terms import WorkTerms
 
 if TYPE_CHECKING:
     from fedcore.integrations.scripts.export.check import ExportedModel
@@ -30,13 +33,9 @@ class ScriptJob:
     index: int
     replicas: int
     processes: int
-    epochs: float | None
-    """See `fedcore.tasks.Context.planned_epochs`."""
+    terms: WorkTerms
     files: str
     """The folder of the `fedcore.integrations.scripts.files.ScriptFiles`."""
-    proximal_mu: float = 0.0
-    steps: int | None = None
-    """See `fedcore.tasks.Context.planned_steps`."""
     is_told_length: bool = False
     """Whether the script gets `length` among its arguments."""
     uses_torchrun: bool = False
@@ -53,6 +52,27 @@ class ScriptJob:
     """The fields of `fedcore.tasks.sums.SumThreshold`."""
     code: str = ""
     """A checksum of the script's code and arguments."""
+
+    def to_json(self) -> str:
+        """Return the value of `JOB_VARIABLE`."""
+        return json.dumps(asdict(self) | {"terms": self.terms.model_dump()})
+
+    @classmethod
+    def from_json(cls, text: str) -> ScriptJob:
+        """Parse the value of `JOB_VARIABLE`."""
+        fields = json.loads(text)
+        fields["terms"] = WorkTerms.model_validate(fields["terms"])
+        return cls(**fields)
+
+    @property
+    def epochs(self) -> float | None:
+        """The epochs of the whole job; None if it counts steps."""
+        return self.terms.total_epochs
+
+    @property
+    def steps(self) -> int | None:
+        """The steps of the whole job; None if it counts epochs."""
+        return self.terms.total_steps
 
     @property
     def length(self) -> float | None:

@@ -10,9 +10,10 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from fedcore.engine.welcome import make_welcome
 from fedcore.extension import extension_for
 from fedcore.spec.loading import InvalidJobError, Problem, check_draft
-from fedcore.tasks.context import Context
+from fedcore.tasks.context import Context, context_arguments
 from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore.tasks.errors import EntrypointError
 from fedcore.tasks.project_lookup import find_script
@@ -83,7 +84,7 @@ def check_draft_and_entrypoint(
         except EntrypointError as error:
             problems.append(_problem(draft, ("spec", "task", "script", "path"), str(error)))
     else:
-        context = Context(0, spec.clients, spec.seed, spec.task_parameters, data_dir)
+        context = Context(**context_arguments(make_welcome(spec, "")), data_dir=data_dir)
         problems += _task_problems(draft, entrypoint, search_dir, context, launcher)
     if problems:
         raise InvalidJobError(problems)

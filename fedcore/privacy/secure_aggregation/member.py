@@ -55,8 +55,8 @@ from fedcore.protocol.cohort import (
     pack_exponents,
 )
 from fedcore.protocol.groups import split_groups, unmasking_threshold
-from fedcore.protocol.messages import Message
 from fedcore.protocol.sums import Addend
+from fedcore.protocol.wire import Message
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence

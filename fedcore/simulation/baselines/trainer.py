@@ -235,11 +235,12 @@ class BaselineTrainer:
     def _create_runner(
         self, create_task: Callable[[Context], Task], index: int, folder: Path, clients: int = 1
     ) -> TaskRunner:
-        # The pooled model takes as many steps as its clients together. FedProx would only slow
-        # down a model that is trained in one place.
-        steps = self._welcome.local_steps
-        terms = {"index": index, "local_steps": steps and clients * steps, "proximal_mu": None}
-        welcome = self._welcome.model_copy(update=terms)
+        # FedProx would only slow down a model that is trained in one place.
+        changes: dict[str, Any] = {"index": index, "proximal_mu": 0.0}
+        # The pooled model takes as many steps as its clients together.
+        if self._welcome.local_steps is not None:
+            changes["local_steps"] = clients * self._welcome.local_steps
+        welcome = self._welcome.model_copy(update=changes)
         return TaskRunner(create_task, welcome, self._options, folder, is_baseline=True)
 
     def _train(

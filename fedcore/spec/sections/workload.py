@@ -7,7 +7,7 @@ from typing import Any, Literal, Self
 from pydantic import ConfigDict, Field, model_validator
 
 from fedcore._util.files.strict_model import Model
-from fedcore.protocol.messages import MAX_STEPS
+from fedcore.protocol.work_terms import MAX_STEPS
 from fedcore.spec.rules import broken_rule, rule, rules
 
 _STEPS_OR_EPOCHS = "steps replaces epochs and minEpochs; remove those"

@@ -51,7 +51,7 @@ def read_settings(
         learning_rate=parameters.number("learningRate", learning_rate, above=0),
         batch_size=parameters.integer("batchSize", 32, at_least=1),
         momentum=parameters.number("momentum", momentum, at_least=0, below=1),
-        proximal_mu=context.proximal_mu,
+        proximal_mu=context.terms.proximal_mu,
         partition=parse_partition(parameters.text("partition", "random")),
         dataset=parameters.choice("dataset", "shipped", ("shipped", "full")),
         images=parameters.text("images", ""),

@@ -219,7 +219,7 @@ class TorchTask:
         self._state: Weights = {} if context is None else context.state
         """The arrays that are kept from round to round, such as the optimizer's state."""
         self._clip_norm = clip_norm
-        self._proximal_mu = 0.0 if context is None else context.proximal_mu
+        self._proximal_mu = 0.0 if context is None else context.terms.proximal_mu
         self._metrics = BatchMetrics(metrics, self._loss)
         self._loader_workers = loader_workers
 

@@ -19,17 +19,19 @@ import json
 from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Self, TypeAlias
 
-from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
 from pydantic.alias_generators import to_camel
+from pydantic_core import from_json
 
 from fedcore.engine.welcome import make_welcome
 from fedcore.protocol.auth.keys import show_fingerprint
 from fedcore.protocol.cohort import NOBODY, ORGANIZER
 from fedcore.protocol.disclosure import DATASET_NAME
 from fedcore.protocol.groups import SumMembers, decide_members
-from fedcore.protocol.messages import MAX_STEPS, MAX_WORKERS, PrivacyPlan
+from fedcore.protocol.messages import MAX_WORKERS, PrivacyPlan, Welcome
 from fedcore.protocol.run_files import REPORT
 from fedcore.protocol.strategy import FILE_NAME
+from fedcore.protocol.work_terms import MAX_STEPS, WorkTerms
 from fedcore.spec import StudySpec
 from fedcore.spec.analyses import find_protocol
 from fedcore.spec.sections.task import MAX_PARAMETER_CHARS, REQUIREMENT
@@ -38,7 +40,6 @@ from fedcore_studies.disclosure_level import has_custom_strategy
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from fedcore.protocol.messages import Welcome
     from fedcore.spec import Site, Spec
     from fedcore.spec.sections.study import StudyTerms
 
@@ -122,6 +123,11 @@ def list_settings(welcome: Welcome) -> dict[str, str]:
         for name, value in flat.items()
         if value is not None and name not in _NOT_SETTINGS
     }
+
+
+def _parse_settings(settings: Mapping[str, str]) -> dict[str, Any]:
+    """Return the members of a welcome in a result of `list_settings`, except the nested ones."""
+    return {name: from_json(text) for name, text in settings.items() if "." not in name}
 
 
 _SiteName = Annotated[str, Field(max_length=45, pattern=r"^[a-z][a-z0-9-]*$")]
@@ -416,11 +422,40 @@ class Offer(_Request):
                 raise ValueError(f"a parameter may have at most {MAX_PARAMETER_CHARS} characters")
         return parameters
 
+    @field_validator("settings")
+    @classmethod
+    def _has_known_settings(cls, settings: dict[str, str]) -> dict[str, str]:
+        """Refuse a term of a newer hub, which the site's workers would ignore."""
+        for name, text in settings.items():
+            member, _, _ = name.partition(".")
+            if member not in Welcome.model_fields:
+                raise ValidationError.from_exception_data(
+                    "Offer", [{"type": "extra_forbidden", "loc": (name,), "input": text}]
+                )
+        WorkTerms.model_validate(_parse_settings(settings))
+        return settings
+
     @model_validator(mode="after")
     def _has_distinct_slots(self) -> Self:
         if len(set(self.indexes)) < len(self.indexes):
             raise ValueError("a slot is listed twice")
         return self
+
+    @property
+    def work_terms(self) -> WorkTerms:
+        """The settings of local training. The site itself derives a script's planned epochs."""
+        return WorkTerms.model_validate(_parse_settings(self.settings))
+
+    def make_trial_welcome(self) -> Welcome:
+        """Return what the coordinator would tell the site's first worker, apart from the masks."""
+        index = min(self.indexes, default=0)
+        members: dict[str, Any] = {"seed": 0} | _parse_settings(self.settings)
+        members |= {"session": "", "run_id": "trial", "heartbeat_seconds": 5}
+        members |= {"index": index, "replicas": self.replicas}
+        members |= {"parameters": self.parameters, "privacy": self.privacy}
+        if self.evaluate_only:
+            members["evaluator"] = max(index - self.replicas, 0)
+        return Welcome.model_validate(members)
 
     @property
     def chosen_parameters(self) -> dict[str, str]:

@@ -12,7 +12,10 @@ import json
 import shlex
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from pydantic.alias_generators import to_snake
+
 from fedcore.protocol.disclosure import exceeds
+from fedcore.protocol.work_terms import JOB_FIELDS, StudyClass, WorkTerms, list_used_fields
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore.tasks.project_lookup import is_script
 
@@ -225,6 +228,9 @@ def _find_revealing_settings(
     # A limit can restart only the slowest site, and a restart can change how it shuffles.
     if is_training and offer.has_stall_limit:
         yield "task.stallSeconds"
+    for field in list_used_fields(offer.work_terms):
+        if field.study_class is StudyClass.BY_SITE:
+            yield field.path
 
     cohort = offer.cohort
     if cohort is None:
@@ -255,17 +261,22 @@ def _check_fixed_settings(terms: StudyTerms, offer: Offer) -> Iterator[TermDiffe
     if start_file == "":
         start_file = "a file without task.initialWeightsSha256"
     is_compressed = any(name in offer.settings for name in _COMPRESSION_SETTINGS)
-    fixed = {
+    fixed: dict[str, tuple[Any, Any]] = {
         "epochs": (offer.epochs, terms.epochs),
-        "steps": (offer.steps, terms.steps),
         "initialWeightsSha256": (start_file, terms.initial_weights_sha256),
         # Two nearly equal models differ in the few rows for which a ReLU switches.
         "serverOptimizer": (offer.server_optimizer, terms.server_optimizer),
         "compression": (is_compressed, terms.compression),
-        # The worker holds the coordinator to these settings, which are JSON texts.
+        # The worker holds the coordinator to this setting, which is a JSON text.
         "seed": (offer.settings.get("seed", "0"), json.dumps(terms.seed)),
-        "proximalMu": (offer.settings.get("proximal_mu", "0.0"), json.dumps(terms.proximal_mu)),
     }
+    work_terms = offer.work_terms
+    for term, field in JOB_FIELDS.items():
+        if field.study_class is StudyClass.FIXED:
+            # A study that has no term for a setting allows only its default.
+            default = WorkTerms.model_fields[term].default
+            allowed = getattr(terms, to_snake(field.name), default)
+            fixed[field.name] = (getattr(work_terms, term), allowed)
     for term, (asked, agreed) in fixed.items():
         if asked != agreed:
             yield TermDifference(term, asked, agreed)

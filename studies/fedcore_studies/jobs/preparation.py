@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.installation import is_analysis, is_own_code
 from fedcore._util.text import first_names
+from fedcore.engine.welcome import make_welcome
 from fedcore.jobs.errors import JobError
 from fedcore.jobs.preparation import find_data_files, find_source_file, raise_problems
 from fedcore.protocol.sums import MAX_VALUES
@@ -24,7 +25,7 @@ from fedcore.shipping.errors import ProjectError
 from fedcore.spec.loading import check_draft, load_settings
 from fedcore.spec.sections.study import StudySpec, find_study_file
 from fedcore.tasks.code_digest import hash_code
-from fedcore.tasks.context import Context
+from fedcore.tasks.context import Context, context_arguments
 from fedcore.tasks.entrypoint_check import check_entrypoint
 from fedcore_studies.disclosure_level import job_disclosure
 from fedcore_studies.federation.offers import Offer
@@ -244,7 +245,7 @@ def _check_offer(project: PreparedProject, folder: Path) -> None:
         # The extra `tables` may be installed only on the cluster.
         if not (find_spec("formulaic") and find_spec("polars")):
             return
-        context = Context(0, spec.clients, spec.seed, spec.task_parameters, None)
+        context = Context(**context_arguments(make_welcome(spec, "")))
         mistake = check_entrypoint(entrypoint, context=context)
         if mistake is not None:
             raise_problems(project.draft, [("task", mistake.describe(within="task"))])

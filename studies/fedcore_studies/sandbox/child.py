@@ -29,6 +29,7 @@ from fedcore.integrations.scripts.worker_side.task import ScriptTask
 from fedcore.metrics.gain_interval import join_batches, keeping_samples
 from fedcore.metrics.registry import SampleTerms
 from fedcore.privacy.noise import GaussianMechanism
+from fedcore.protocol.work_terms import WorkTerms
 from fedcore.tasks.checkpoints import Checkpoints, StateGetter
 from fedcore.tasks.client_methods import call_method, find_methods
 from fedcore.tasks.context import Context, creating_task
@@ -186,6 +187,7 @@ class TaskServer:
         for name in "job_dir", "state_dir", "data_dir":
             context[name] = context[name] and Path(context[name])
         context["dataset"] = TypeAdapter(DatasetRules | None).validate_python(context["dataset"])
+        context["terms"] = WorkTerms.model_validate(context["terms"])
         context["sums"] = Sums(self._progress.add_up, SumThreshold(*context["sums"]))
         self._context = Context(**context, log=log_task_line, state=self._state)
         os.chdir(context["job_dir"])

@@ -15,7 +15,7 @@ from fedcore.protocol.reasons import ModelWarning
 from fedcore.reporting.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
 from fedcore.spec import Spec
-from fedcore.tasks import Context, Work
+from fedcore.tasks import Context, Work, WorkTerms
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.worker import trial
 from support.tiers import slow_except
@@ -89,7 +89,13 @@ class Worker:
         self._steps = steps
         parameters = {"args": args, **context.pop("parameters", {})}
         self._context = Context(
-            0, 1, 0, parameters, state_dir=folder / "state", planned_steps=ROUNDS * steps, **context
+            0,
+            1,
+            0,
+            parameters,
+            state_dir=folder / "state",
+            terms=WorkTerms(planned_epochs=ROUNDS, local_steps=steps),
+            **context,
         )
         self.restart()
         self.weights = self.task.initial_weights(0)

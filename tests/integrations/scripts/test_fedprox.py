@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from fedcore.integrations.scripts.worker_side.task import load_script
-from fedcore.tasks import Context, Work
+from fedcore.tasks import Context, Work, WorkTerms
 from fedcore.tasks.errors import TaskRefusedError
 from tests.reference.scripts.threads import script_threads
 
@@ -44,7 +44,7 @@ SCALED = "backward(); scaler.step(optimizer); scaler.update()"
 def train(folder, script, mu):
     folder.mkdir()
     with script_threads(script, folder):
-        task = load_script("train.py", folder)(Context(0, 1, 0, proximal_mu=mu))
+        task = load_script("train.py", folder)(Context(0, 1, 0, terms=WorkTerms(proximal_mu=mu)))
         weights = task.initial_weights(0)
         for number in (1, 2):
             trained = task.train(weights, Work(1, 0, number)).weights

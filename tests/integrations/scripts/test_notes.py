@@ -5,7 +5,7 @@ import pytest
 from fedcore._util.process.notes import NOTES_VARIABLE
 from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.runs.worker_notes import NOTES_SUFFIX, find_notes
-from fedcore.tasks import Context, Work
+from fedcore.tasks import Context, Work, WorkTerms
 from tests.reference.scripts.threads import script_threads
 
 pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
@@ -38,7 +38,9 @@ def test_an_evaluator_with_personal_layers(tmp_path, index, share, notes):
 def test_a_script_that_is_started_again_after_an_edit(tmp_path, edit, notes):
     text = _SCRIPT.format(share=None)
     with script_threads(text, tmp_path):
-        task = load_script("train.py", tmp_path)(Context(0, 1, 0, planned_steps=4))
+        task = load_script("train.py", tmp_path)(
+            Context(0, 1, 0, terms=WorkTerms(planned_epochs=4, local_steps=1))
+        )
         task.train(task.initial_weights(0), Work(1, 0, 1, steps=1))
         (tmp_path / "train.py").write_text(text + edit)
         task.fedcore_reload(1)

@@ -12,6 +12,7 @@ import pytest
 from fedcore.reporting.caveats import describe_caveats
 from fedcore.runs.locks import COORDINATOR_LOCK
 from fedcore.runs.summary import RunSummary
+from fedcore.tasks import WorkTerms
 from support.limits import HANG_SECONDS
 from tests.reference.jobs import Faults, Scenario
 
@@ -325,7 +326,7 @@ def test_all_scripts_get_one_hash_seed_unless_the_user_sets_it(
             index=index,
             replicas=2,
             processes=1,
-            epochs=1,
+            terms=WorkTerms(planned_epochs=1),
             files="",
         )
         assert processes._start(tmp_path, job)["PYTHONHASHSEED"] == seed

@@ -17,7 +17,7 @@ from pydantic import ValidationError
 from fedcore.engine.welcome import make_welcome
 from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.spec import Spec
-from fedcore.tasks import Context, Work
+from fedcore.tasks import Context, Work, WorkTerms
 from fedcore.tasks.errors import EntrypointError, TaskSetupError
 from fedcore.tasks.seeds import SeedSecret, seeded
 from tests.reference.harness import run_job
@@ -158,7 +158,9 @@ def test_pytorch_ends_with_the_loss_of_the_script_alone_despite_a_discarded_roun
         text=True,
         check=True,
     ).stdout
-    task, state = start(tmp_path, (EXAMPLES / "pytorch_federated.py").read_text(), planned_epochs=4)
+    task, state = start(
+        tmp_path, (EXAMPLES / "pytorch_federated.py").read_text(), terms=WorkTerms(planned_epochs=4)
+    )
     assert task.samples() == 200
     assert task.roles() == dict.fromkeys(
         ["1.running_mean", "1.running_var", "1.num_batches_tracked"], "statistic"

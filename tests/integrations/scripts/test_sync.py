@@ -17,7 +17,7 @@ from fedcore.integrations.scripts.script_side.sync import EpochsAlone
 from fedcore.integrations.scripts.worker_side.task import load_script
 from fedcore.reporting.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
-from fedcore.tasks import Context, Work
+from fedcore.tasks import Context, Work, WorkTerms
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from tests.reference.jobs import Faults, Scenario
 
@@ -73,7 +73,9 @@ class Worker:
 
     def restart(self):
         state_dir = self._folder / "state"
-        self._context = Context(0, 1, 0, state_dir=state_dir, planned_epochs=self._epochs)
+        self._context = Context(
+            0, 1, 0, state_dir=state_dir, terms=WorkTerms(planned_epochs=self._epochs)
+        )
         self.task = load_script("train.py", self._folder)(self._context)
         self._counted = self._counted or dict(self._context.state)
 

@@ -8,6 +8,7 @@ from safetensors.numpy import load_file
 
 from fedcore.integrations.scripts.messages import ScriptJob
 from fedcore.integrations.scripts.torchrun import launcher_variables, requested_processes
+from fedcore.tasks import WorkTerms
 from fedcore.tasks.errors import InvalidParameterError, TaskRefusedError
 from support import warm
 from tests.integrations.scripts.test_scripts import start
@@ -75,7 +76,7 @@ def assigned_gpus(folder, workers, processes):
             index=index,
             replicas=workers,
             processes=processes or 1,
-            epochs=None,
+            terms=WorkTerms(),
             files=str(folder),
             uses_torchrun=processes is not None,
         )

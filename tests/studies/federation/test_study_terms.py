@@ -5,9 +5,11 @@ from copy import deepcopy
 from pathlib import Path
 
 import pytest
+from pydantic import ValidationError
 
 from fedcore.coordinator.assembly import build_engine
 from fedcore.engine.features.balancing import BalancingAdvice
+from fedcore.protocol.work_terms import JOB_FIELDS, JobField, StudyClass
 from fedcore.spec import Spec
 from fedcore.spec.analyses import BUILT_IN_ANALYSES
 from fedcore_studies.disclosure_level import job_disclosure
@@ -188,6 +190,43 @@ def test_a_term_allows_its_value_and_not_the_default(job, term, value):
     terms = {f"study.terms.{term}": value}
     assert exceeded(job | terms) == []
     assert exceeded(job) == exceeded(terms) == [term]
+
+
+def test_each_work_term_declares_the_class_that_the_page_gives_it():
+    headings = {StudyClass.FIXED: FIXED, StudyClass.BY_SITE: BY_SITE, StudyClass.HARMLESS: HARMLESS}
+    for field in JOB_FIELDS.values():
+        path = "rounds" if field.path == "plannedEpochs" else field.path
+        assert path in fields_of_class(headings[field.study_class])
+
+
+@pytest.mark.parametrize(
+    ("study_class", "pooled", "by_site"),
+    [
+        (StudyClass.FIXED, ["unlisted"], ["unlisted"]),
+        (StudyClass.BY_SITE, ["resultsBySite"], []),
+        (StudyClass.HARMLESS, [], []),
+    ],
+)
+def test_a_site_enforces_the_class_of_a_work_term(monkeypatch, study_class, pooled, by_site):
+    spec = make_spec({"workload.proximalMu": 0.5})
+    site = spec.workers.sites[0]
+    offer = make_offer(spec, site)
+    disclosure = job_disclosure(spec)
+    studies = [spec.study, make_spec(ALLOW_BY_SITE).study]
+    monkeypatch.setitem(JOB_FIELDS, "proximal_mu", JobField("workload.unlisted", study_class))
+    excess = [find_excess(study, offer, disclosure, site.name) for study in studies]
+    assert [[found.term for found in each] for each in excess] == [pooled, by_site]
+
+
+@pytest.mark.parametrize(
+    ("name", "text"), [("label_smoothing", "0.1"), ("proximal_mu", '"much"'), ("local_steps", "0")]
+)
+def test_a_site_cannot_read_an_offer_with_an_unknown_or_invalid_term(name, text):
+    fields = make_offer(make_spec({}), None).model_dump()
+    fields["settings"][name] = text
+    with pytest.raises(ValidationError) as refusal:
+        Offer.model_validate(fields)
+    assert refusal.value.errors()[0]["loc"] == ("settings", name)
 
 
 def test_terms_cannot_have_both_steps_and_epochs():

@@ -19,12 +19,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from fedcore._util.text import first_names
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.weights_file import WeightsFile
+from fedcore.engine.welcome import make_welcome
 from fedcore.integrations.scripts.checks.saved_models import contains_marker
 from fedcore.integrations.scripts.project_copy import copy_project, stamp_files, writable_folders
 from fedcore.integrations.scripts.script_side.model import find_mismatch
 from fedcore.integrations.scripts.worker_side.task import ScriptTask
 from fedcore.protocol.sums import parse_totals
-from fedcore.tasks.context import Context, planned_work
+from fedcore.tasks.context import Context, context_arguments
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.sums import Sums, look_up
 
@@ -134,21 +135,13 @@ def export_script(
 
 
 def _first_workers_context(spec: Spec, data: Path | None, state_dir: Path) -> Context:
-    parameters = spec.task.worker_parameters
-    if data is None and "{data}" in parameters.get("args", ""):
+    welcome = make_welcome(spec, "")
+    if data is None and "{data}" in welcome.parameters.get("args", ""):
         raise ExportError(
             "the script loads data before it builds the model; pass --data with a few stand-in "
             "records that have the same columns and classes as the sites' data"
         )
-    return Context(
-        index=0,
-        replicas=spec.workers.trainers,
-        seed=spec.seed,
-        parameters=parameters,
-        data_dir=data,
-        state_dir=state_dir,
-        **planned_work(spec.planned_epochs, spec.workload.steps),
-    )
+    return Context(**context_arguments(welcome), data_dir=data, state_dir=state_dir)
 
 
 def _finish(task: ScriptTask, weights: Weights) -> ExportedModel:

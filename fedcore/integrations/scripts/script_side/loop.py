@@ -135,7 +135,7 @@ class Loop:
         # What the script has passed.
         self.job = link.process.job
         self.model = wrap_model(model, share, objects)
-        self.model.check_proximal_term(self.job.proximal_mu)
+        self.model.check_proximal_term(self.job.terms.proximal_mu)
         self.objects = objects
         self.evaluate = evaluate
         self.share = share
@@ -412,7 +412,7 @@ class Loop:
         self.handover.state.latest_arrays.forget()
         extra = self.handover.read_arrays() if order.has_extra else {}
         work = self._link.rebuild_work(order, extra, self)
-        rules = self.model.gradient_rules(work, self.job.proximal_mu, self._rule_state)
+        rules = self.model.gradient_rules(work, self.job.terms.proximal_mu, self._rule_state)
         self.round = LocalRound(work, self._count_steps(work), rules, self.position)
         self.model.follow(self.round if rules else None)
         self.report.begin_round()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import runpy
 import sys
@@ -33,7 +32,7 @@ from fedcore.tasks.seeds import SeedSecret, seeded
 
 def main() -> None:
     """Run the script, and tell the worker how it has ended."""
-    job = ScriptJob(**json.loads(os.environ.pop(JOB_VARIABLE)))
+    job = ScriptJob.from_json(os.environ.pop(JOB_VARIABLE))
     if job.writable:
         confine(job.writable)
     _end_with_worker()

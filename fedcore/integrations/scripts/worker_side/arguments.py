@@ -41,10 +41,8 @@ def describe_job(path: str, context: Context, files: Path) -> ScriptJob:
         index=context.index,
         replicas=context.replicas,
         processes=processes or 1,
-        epochs=context.planned_epochs,
+        terms=context.terms,
         files=str(files),
-        proximal_mu=context.proximal_mu,
-        steps=context.planned_steps,
         is_told_length=any("{epochs}" in word or "{steps}" in word for word in arguments),
         uses_torchrun=processes is not None,
         sum_threshold=context.sums.threshold,
@@ -73,10 +71,10 @@ def _substitute(argument: str, context: Context) -> str:
     }
     if "{state}" in argument:
         values["{state}"] = context.state_dir.absolute()
-    if context.planned_epochs is not None:
-        values["{epochs}"] = math.ceil(context.planned_epochs - _ROUNDING)
-    if context.planned_steps is not None:
-        values["{steps}"] = context.planned_steps
+    if context.terms.total_epochs is not None:
+        values["{epochs}"] = math.ceil(context.terms.total_epochs - _ROUNDING)
+    if context.terms.total_steps is not None:
+        values["{steps}"] = context.terms.total_steps
     if context.data_dir is not None:
         values["{data}"] = context.data_dir.absolute()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import socket
 import subprocess
@@ -10,7 +9,7 @@ import sys
 import tempfile
 import weakref
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from multiprocessing.connection import Connection, wait
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -295,7 +294,7 @@ def _start(folder: Path, job: ScriptJob) -> subprocess.Popen[bytes]:
         "PYTHONHASHSEED": "0",
         **os.environ,
         **launcher_variables(job),
-        JOB_VARIABLE: json.dumps(asdict(job)),
+        JOB_VARIABLE: job.to_json(),
         "FEDCORE_WORKER_INDEX": str(job.index),
     }
     # A session of its own keeps a signal for the worker from looking like a crash of the script.

@@ -112,7 +112,7 @@ def admit_inspected(
     # The steward is shown `offer.steps`, but the worker is held to the settings.
     problems = [*policy.limits.check_work(offer.epochs, offer.rounds)]
     problems += policy.limits.check_steps(offer.steps)
-    if offer.settings.get("local_steps", "null") != json.dumps(offer.steps):
+    if not offer.evaluate_only and offer.work_terms.local_steps != offer.steps:
         problems.append("its terms contradict each other in the number of steps")
     problems += _check_secure_aggregation(policy, offer, grant)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fedcore._util.process.log import log_event
-from fedcore.tasks.context import Context
+from fedcore.tasks.context import Context, context_arguments
 from fedcore.tasks.sums import SumThreshold
 from fedcore_studies.analyses.tables.categories import as_text
 from fedcore_studies.analyses.tables.reading import read_table, site_table
@@ -41,14 +41,7 @@ def find_sum_threshold(welcome: Welcome, options: WorkerOptions) -> SumThreshold
     if rules.person is None or min_count == 1:
         return SumThreshold(people=min_count, rows=min_count)
 
-    context = Context(
-        welcome.index,
-        welcome.replicas,
-        welcome.seed,
-        welcome.parameters,
-        options.data_dir,
-        dataset=rules,
-    )
+    context = Context(**context_arguments(welcome), data_dir=options.data_dir, dataset=rules)
     people = _read_people(context, rules.person)
     if people is None:
         return SumThreshold(people=min_count, rows=None)

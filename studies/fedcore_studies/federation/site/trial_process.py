@@ -6,7 +6,6 @@ the dataset's thresholds.
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 from dataclasses import replace
@@ -151,30 +150,10 @@ class _SiteTrial:
                 self._outcome.lacks_packages = True
                 yield _lacks_packages(missing)
 
-    def _welcome(self) -> Welcome:
-        """Return what the coordinator would tell the site's first worker."""
-        offer = self._offer
-        index = min(offer.indexes, default=0)
-        return Welcome(
-            session="",
-            run_id="trial",
-            index=index,
-            replicas=offer.replicas,
-            seed=json.loads(offer.settings.get("seed", "0")),
-            heartbeat_seconds=5,
-            parameters=offer.parameters,
-            methods=json.loads(offer.settings.get("methods", "null")),
-            privacy=offer.privacy,
-            local_steps=offer.steps,
-            proximal_mu=json.loads(offer.settings.get("proximal_mu", "null")),
-            evaluator=max(index - offer.replicas, 0) if offer.evaluate_only else None,
-            trained_privately=json.loads(offer.settings.get("trained_privately", "null")),
-        )
-
     def _check_task(self) -> Iterator[Finding]:
         """Run the job's task as a worker would, and yield what keeps the site from taking part."""
         grant = self._grant
-        welcome = self._welcome()
+        welcome = self._offer.make_trial_welcome()
 
         # If the study has no frozen data yet, the trial is given its mapping to make a copy.
         vault = DataVault(self._folder)

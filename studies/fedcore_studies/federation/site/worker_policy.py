@@ -172,7 +172,7 @@ class WorkerPolicy(SitePolicy):
         if grant.disclosure.pooled_thresholds and (welcome.masking is None or not trains):
             problems.append("pooled thresholds need secure aggregation")
         # The steps of an offer have been checked, and are among its settings.
-        if not self.approved.is_from_offer:
+        if trains and not self.approved.is_from_offer:
             problems += self.limits.check_steps(welcome.local_steps)
         if welcome.privacy is not None and welcome.privacy.steps != welcome.local_steps:
             problems.append("its terms contradict each other in the number of steps")

@@ -320,7 +320,7 @@ def test_the_schedule_of_a_script_follows_the_approval(lead, announced):
     lead.approved = {"replicas": 3, "settings": {"seed": "0"}}
     lead.welcome |= announced
     lead.ask(entrypoint="train.py")
-    assert lead.context.planned_epochs == 9 * 5
+    assert lead.context.terms.planned_epochs == 9 * 5
 
 
 @pytest.mark.parametrize("terms", [{"index": 7}, {"evaluator": 4}], ids=str)

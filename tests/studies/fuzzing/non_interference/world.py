@@ -20,14 +20,9 @@ from fedcore.privacy.secure_aggregation.trust import Trust
 from fedcore.protocol.auth.keys import public_text, sign
 from fedcore.protocol.cohort import MAX_EXPONENT, SumCohort, SumContext
 from fedcore.protocol.errors import RpcFaultError
-from fedcore.protocol.messages import (
-    REPORT_HEADER,
-    SUM64_HEADER,
-    FaultCode,
-    UpdateReport,
-    to_struct,
-)
+from fedcore.protocol.messages import REPORT_HEADER, SUM64_HEADER, FaultCode, UpdateReport
 from fedcore.protocol.sums import dump_totals
+from fedcore.protocol.wire import to_struct
 from fedcore.reporting.baseline_comparison import SiteComparison
 from fedcore.spec import loading
 from fedcore_studies.analyses.tables import reading
