@@ -7,7 +7,7 @@ caller provides the threads.
 `tensors` reads and validates safetensors files, `codecs` compresses updates, and `clipping` limits
 their norm.
 
-Read `interface` first, which is what the coordinator uses, and then `exact_mean`. It computes in
+Read `interface` and `rule` first, which the coordinator uses, and then `exact_mean`. It computes in
 these units:
 
 - block: 64 consecutive values of one tensor, whose sums share a unit (`dtypes`)

@@ -77,8 +77,6 @@ class Workspace:
         How many functions ``start_all`` may run at the same time.
     start_all : callable
         See `StartAll`.
-    begin_mean : callable (base, workspace) -> Mean, optional
-        Creates the accumulator of a round, if the job has one of its own. By default, `ExactMean`.
     create_store : callable () -> ArrayStore, optional
         Returns an empty store for running sums. By default, they all stay in memory.
     """
@@ -87,18 +85,12 @@ class Workspace:
         self,
         lanes: int = 1,
         start_all: StartAll = run_in_turn,
-        begin_mean: Callable[..., Mean] | None = None,
         create_store: Callable[[], ArrayStore] = ArrayStore,
     ) -> None:
         self.buffers = [np.empty(2 * STRIPE_BYTES, np.uint8) for _ in range(lanes)]
         """One buffer per lane, with room for two stripes."""
         self.start_all = start_all
-        self._begin_mean = begin_mean or ExactMean
         self.create_store = create_store
-
-    def begin_mean(self, base: BaseVersion) -> Mean:
-        """Begin the weighted mean of a round."""
-        return self._begin_mean(base, self)
 
 
 @dataclass(frozen=True, slots=True)

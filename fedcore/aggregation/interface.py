@@ -1,76 +1,59 @@
-"""The interface of aggregation algorithms. The coordinator knows nothing else about them."""
+"""The interface of aggregation algorithms.
+
+An algorithm only says what it needs: the weighted mean of the updates, or each of them. The job's
+scheme (`fedcore.coordinator.schemes`) hands that over, with its masks or noise. So no algorithm can
+skip a protection.
+"""
+
+# ruff: noqa: ARG002 - the arguments are for subclasses
 
 from __future__ import annotations
 
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
 
-    from fedcore.aggregation.exact_mean import Workspace
-    from fedcore.aggregation.tensors.model_file import (
-        BaseVersion,
-        CheckedLayout,
-        StoredFile,
-        UpdateFile,
-        Write,
-    )
-    from fedcore.aggregation.tensors.safetensors_header import Layout
+    from fedcore.aggregation.exact_mean import MeanPiece
+    from fedcore.aggregation.single_updates import SingleUpdates
+    from fedcore.aggregation.tensors.model_file import CheckedLayout, UpdateFile, Write
 
 
-class Algorithm(Protocol):
-    """A value of ``spec.aggregation.algorithm``, with or without a server optimizer."""
+class Algorithm:
+    """A value of ``spec.aggregation.algorithm`` whose result is the weighted mean.
 
-    @property
-    def name(self) -> str:
-        """Name in the job file."""
+    Its methods get its own ``spec.aggregation.parameters``, completed by the `defaults`.
+    """
 
-    @property
-    def keeps_updates(self) -> bool:
-        """Whether the files of updates are needed until `RoundAggregation.finish` has returned."""
-
-    @property
-    def keeps_state(self) -> bool:
-        """Whether each checkpoint includes a state file."""
+    name: str
+    """Name in the job file."""
+    defaults: Mapping[str, str] = MappingProxyType({})
+    """Its parameters, with their default values."""
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:
-        """Return the problems with ``spec.aggregation.parameters``, each as ``NAME: problem``."""
+        """Return the problems with their values, each as ``NAME: problem``."""
+        return []
 
     def min_updates(self, parameters: Mapping[str, str]) -> int:
         """Return the minimum number of updates per round. The job's quorum must not be lower."""
+        return 1
 
-    def state_bytes(self, layout: Layout) -> int:
-        """Return the size of the state file of a checkpoint, for a model with this layout."""
 
-    def begin(
-        self,
-        base: BaseVersion,
-        parameters: Mapping[str, str],
-        state: StoredFile | None = None,
-        workspace: Workspace | None = None,
-        seed: str = "",
-    ) -> RoundAggregation:
-        """Start the aggregation of a round.
+class SingleUpdateAlgorithm(Algorithm):
+    """An algorithm that needs each update, and counts each once.
 
-        Parameters
-        ----------
-        base : BaseVersion
-            The version from which the workers train. It must stay readable until
-            `RoundAggregation.finish` has returned.
-        parameters : mapping
-            ``spec.aggregation.parameters``. They have passed `check_parameters`.
-        state : StoredFile, optional
-            What the previous round wrote with ``write_state``; None in the first round.
-        workspace : Workspace, optional
-            Threads, memory and disk space. All rounds can use the same one, one round at a time.
-        seed : str
-            Source of any randomness: the job's seed and the round, as ``SEED:ROUND``.
+    A job with it is refused if it has an option that hides the updates, or relies on their weights.
+    """
 
-        Raises
-        ------
-        UnsupportedTensorError
-            The algorithm cannot aggregate one of the model's tensors.
+    def combine(
+        self, updates: SingleUpdates, parameters: Mapping[str, str], seed: str
+    ) -> Iterator[MeanPiece]:
+        """Return the pieces of the aggregate, which `SingleUpdates.by_coordinate` makes.
+
+        ``seed`` is the source of any randomness: the job's seed and the round, as ``SEED:ROUND``.
         """
+        raise NotImplementedError
 
 
 class RoundAggregation(Protocol):
@@ -79,7 +62,7 @@ class RoundAggregation(Protocol):
     def add(self, *updates: UpdateFile) -> None:
         """Add updates. The result does not depend on their order.
 
-        Unless the algorithm ``keeps_updates``, their files are not needed after this.
+        Unless the algorithm needs each update, their files are not needed after this.
 
         Raises
         ------
@@ -99,8 +82,8 @@ class RoundAggregation(Protocol):
         write : callable
             Writes the next bytes of the model.
         write_state : callable, optional
-            Writes the next bytes of the state, which `Algorithm.begin` gets in the next round. Set
-            if the algorithm ``keeps_state``.
+            Writes the next bytes of the state, which `AggregationRule.begin` gets in the next
+            round. Set if there is a server optimizer.
         last : sequence of UpdateFile
             Updates to add first. This costs less than `add`, since one pass over the model adds
             them and writes the result.

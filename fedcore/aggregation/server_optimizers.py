@@ -2,7 +2,7 @@
 
 Their state, one or two numbers for each trained value, is stored with each checkpoint, so restarts
 do not affect the result. Tensors that are not trained, such as the statistics of a BatchNorm, get
-the mean as with `WeightedMean`.
+the mean itself.
 
 References
 ----------
@@ -21,8 +21,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
-from fedcore.aggregation.exact_mean import Workspace
-from fedcore.aggregation.fedavg import WeightedMean
 from fedcore.aggregation.tensors.dtypes import dtype_of
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.aggregation.tensors.model_file import SafetensorsWriter
@@ -124,8 +122,8 @@ def _adaptive_step(
     return change
 
 
-class ServerOptimizer(WeightedMean):
-    """An algorithm that takes an optimizer step towards the mean, instead of adopting the mean.
+class ServerOptimizer:
+    """Takes an optimizer step towards an algorithm's result, instead of adopting that result.
 
     Parameters
     ----------
@@ -135,67 +133,34 @@ class ServerOptimizer(WeightedMean):
         See `Step`.
     defaults : mapping
         Its parameters with their default values.
-    rule : WeightedMean, optional
-        Combines the updates into the point to step towards. By default, their weighted mean.
     """
 
-    keeps_state = True
-
-    def __init__(
-        self, name: str, step: Step, defaults: Mapping[str, float], rule: WeightedMean | None = None
-    ) -> None:
+    def __init__(self, name: str, step: Step, defaults: Mapping[str, float]) -> None:
         self.name = name
         self._step = step
-        self._defaults = defaults
-        self._rule = rule or WeightedMean()
-        self.keeps_updates = self._rule.keeps_updates
-
-    def after(self, rule: WeightedMean) -> ServerOptimizer:
-        """Return this optimizer, stepping towards the result of another rule."""
-        return ServerOptimizer(self.name, self._step, self._defaults, rule)
-
-    def _rule_parameters(self, parameters: Mapping[str, str]) -> dict[str, str]:
-        """Return the parameters that belong to the rule, not to the optimizer."""
-        names = self._rule.parameter_names
-        return {name: text for name, text in parameters.items() if name in names}
+        self.defaults = defaults
 
     def check_parameters(self, parameters: Mapping[str, str]) -> list[str]:
-        """Return the problems with the parameters of the optimizer and of its rule."""
-        problems = self._rule.check_parameters(self._rule_parameters(parameters))
-        valid_names = (*self._rule.parameter_names, *self._defaults)
+        """Return the problems with the values of its own parameters. Others are ignored."""
+        problems = []
         for name, text in parameters.items():
-            if name not in valid_names:
-                problems.append(f"{name}: {self.name} has {', '.join(valid_names)}")
-            elif name in self._defaults and not _is_allowed(name, text):
-                allowed = (
-                    "a number from 0 to below 1" if name in _DECAY_RATES else "a number above 0"
-                )
+            if name in self.defaults and not _is_allowed(name, text):
+                is_decay = name in _DECAY_RATES
+                allowed = "a number from 0 to below 1" if is_decay else "a number above 0"
                 problems.append(f'{name}: invalid value "{text}"; allowed: {allowed}')
         return problems
 
-    def min_updates(self, parameters: Mapping[str, str]) -> int:
-        """Return the minimum number of updates of the underlying rule."""
-        return self._rule.min_updates(self._rule_parameters(parameters))
-
     def state_bytes(self, layout: Layout) -> int:
         """Return the size of the optimizer's state for a model."""
-        return _state_layout(layout, _count_moments(self._defaults)).file_bytes
+        return _state_layout(layout, _count_moments(self.defaults)).file_bytes
 
     def begin(
-        self,
-        base: BaseVersion,
-        parameters: Mapping[str, str],
-        state: StoredFile | None = None,
-        workspace: Workspace | None = None,
-        seed: str = "",
+        self, base: BaseVersion, parameters: Mapping[str, str], state: StoredFile | None, mean: Mean
     ) -> _OptimizerRound:
-        """Start the aggregation of a round."""
+        """Start the aggregation of a round; see `AggregationRule.begin`."""
         settings = {
-            name: float(parameters.get(name, default)) for name, default in self._defaults.items()
+            name: float(parameters.get(name, default)) for name, default in self.defaults.items()
         }
-        mean = self._rule.begin_mean(
-            base, self._rule_parameters(parameters), workspace or Workspace(), seed
-        )
         return _OptimizerRound(base, self._step, settings, state, mean)
 
 

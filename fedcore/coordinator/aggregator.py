@@ -21,45 +21,37 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.files.array_store import ArrayStore
-from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.files.scratch import view_file
 from fedcore._util.process.memory import keep_freed_memory
 from fedcore.aggregation.clipping import clip_update
 from fedcore.aggregation.codecs.quantization import StepRounder
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.tensors.model_file import (
-    BaseVersion,
     CheckedLayout,
     StoredFile,
     UpdateFile,
 )
 from fedcore.aggregation.tensors.update import ModelBytes
 from fedcore.coordinator.reply_plan import ReplyPlanner
-from fedcore.coordinator.storage.checkpoints import open_reader, wait_all
-from fedcore.protocol.events import PrecisionLost
+from fedcore.coordinator.storage.checkpoints import wait_all
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Mapping, Sequence
     from pathlib import Path
 
-    from fedcore.aggregation.exact_mean import Mean
     from fedcore.aggregation.tensors.model_file import Write
     from fedcore.aggregation.tensors.safetensors_header import Layout
     from fedcore.coordinator.reply_plan import ReplyPlan
+    from fedcore.coordinator.schemes.scheme import Scheme
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
-    from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Upload
-    from fedcore.privacy.client_level.curator import Curator
-    from fedcore.privacy.secure_aggregation.mean import MaskedMean
     from fedcore.privacy.secure_aggregation.secure_sum import SecureSum
-    from fedcore.spec import Spec
+    from fedcore.protocol.events import PrecisionLost
 
 
 _MAX_LANES = 4
 """Maximum number of threads that aggregate in parallel. More gain nothing, because memory bandwidth
 is the bottleneck."""
-_LISTED_TENSORS = 20
-"""How many tensors a `PrecisionLost` event names."""
 SUM_MEMORY_BYTES = 96 * 2**20
 """Memory for running sums. What exceeds it goes to a file beside the uploads."""
 MAX_WAITING_UPDATES = 4
@@ -98,59 +90,43 @@ class Aggregator:
 
     Parameters
     ----------
-    spec : Spec
-        The job.
+    scheme : Scheme
+        That of the job. It provides the accumulator of each round.
     versions : CheckpointStore
         Where to write the global models.
     release : callable
         Called in the event loop's thread with each upload whose file is no longer needed.
     spool_folder : Path
         Where to keep the sums that do not fit in memory.
-    held : HeldSums, optional
-        Where to keep the masked sum, in a job with secure aggregation.
-    curator : Curator, optional
-        Adds the noise, in a job with client-level differential privacy.
     """
 
     def __init__(
         self,
-        spec: Spec,
+        scheme: Scheme,
         versions: CheckpointStore,
         release: Callable[[Upload], None],
         spool_folder: Path,
-        held: HeldSums | None = None,
-        curator: Curator | None = None,
     ) -> None:
         """Create the aggregator's thread, and a pool of "lanes": threads that share a reduction."""
-        self._masking_encoding = spec.encoding
-        self._groups = spec.groups
-        self._compresses_downloads = spec.compresses_downloads
-        self._keeps_state = spec.aggregation.rule.keeps_state
+        self._scheme = scheme
+        self._compresses_downloads = scheme.spec.compresses_downloads
+        self._keeps_state = scheme.spec.aggregation.rule.keeps_state
         self._versions = versions
         self._release = release
-        self._held_sums = held
-        self._curator = curator
         # A pass over the model takes many temporary arrays, and is much slower on fresh pages.
         keep_freed_memory()
 
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="aggregator")
         lanes = min(os.cpu_count() or 1, _MAX_LANES)
         self._lanes = ThreadPoolExecutor(lanes, thread_name_prefix="lane")
-        begin_mean: Callable[..., Mean] | None = None
-        if curator is not None:
-            begin_mean = curator.begin_mean
-        elif spec.encoding is not None:
-            begin_mean = self._begin_masked_mean
         self._spool_folder = spool_folder
         self._stores: weakref.WeakSet[ArrayStore] = weakref.WeakSet()
-        workspace = Workspace(lanes, self._start_all, begin_mean, self._create_store)
-        self._planner = ReplyPlanner(spec, workspace, has_custom_mean=curator is not None)
+        workspace = Workspace(lanes, self._start_all, self._create_store)
+        self._planner = ReplyPlanner(scheme, workspace)
 
         self._stored: StoredVersion | None = None
         """The global model from which the open round has started."""
         self._plan: ReplyPlan | None = None
-        self._masked: MaskedMean | None = None
-        """The sum behind the plan's reducer, in a job with secure aggregation."""
         self._queue: list[_AcceptedUpdate] = []
         """Updates that have not been handed to the thread yet."""
         self._retained: list[_AcceptedUpdate] = []
@@ -201,7 +177,7 @@ class Aggregator:
 
         def store_and_hash() -> CheckpointResult:
             stored = store()
-            sha256 = self._hash(stored.path)
+            sha256 = self._scheme.hash_model(stored.path)
             return CheckpointResult(
                 stored,
                 aggregation_s=0.0,
@@ -384,7 +360,7 @@ class Aggregator:
         """Unmask the sum if it is masked, and write the checkpoint."""
         precision_lost = None
         if masked is not None:
-            precision_lost = self._unmask(version, masked)
+            precision_lost = self._scheme.open_sum(version, masked)
         # `precision_lost` is an event. Store it with the events that close the round ("closed") in
         # the checkpoint, so that it is logged even after a crash.
         if precision_lost is not None:
@@ -399,7 +375,7 @@ class Aggregator:
             aggregation_s=aggregated_at - began,
             checkpoint_s=time.monotonic() - aggregated_at,
             fsync_s=self._versions.waited_s - disk_wait_before,
-            sha256=self._hash(stored.path),
+            sha256=self._scheme.hash_model(stored.path),
             precision_lost=precision_lost,
         )
 
@@ -430,9 +406,6 @@ class Aggregator:
             else:
                 # Workers download deltas, so the model is rounded to what such a delta can carry.
                 checked = self._write_rounded(version, plan.base.layout, write_model, write)
-            # An algorithm can bypass the workspace's mean, which is the one that adds the noise.
-            if self._curator is not None:
-                self._curator.require_noise()
             aggregated_at = time.monotonic()
             return checked
 
@@ -456,16 +429,7 @@ class Aggregator:
             write_model(rounder.write)
         return rounder.finish()
 
-    # -- secure aggregation ------------------------------------------------------------------------
-
-    def _begin_masked_mean(self, base: BaseVersion, workspace: Workspace) -> MaskedMean:
-        from fedcore.privacy.secure_aggregation.mean import MaskedMean
-
-        assert self._masking_encoding is not None
-        assert self._stored is not None
-        groups = self._groups(self._stored.version + 1)
-        self._masked = MaskedMean(base, self._masking_encoding, groups, workspace)
-        return self._masked
+    # -- storing an open round's sum ---------------------------------------------------------------
 
     async def hold(self, state: Mapping[str, Any]) -> None:
         """Store the masked sum of all updates so far, with the engine's state.
@@ -475,44 +439,15 @@ class Aggregator:
         OSError
             The run directory cannot be written.
         """
-        assert self._held_sums is not None
         self._adding = asyncio.get_running_loop().create_task(self._add_rest(self._adding))
         await self._adding
-        assert self._masked is not None
-        await asyncio.get_running_loop().run_in_executor(
-            self._thread, self._held_sums.write, self._masked.dump(), state
-        )
+        await asyncio.get_running_loop().run_in_executor(self._thread, self._scheme.hold_sum, state)
 
     async def _add_rest(self, adding: asyncio.Task[None] | None) -> None:
         if adding is not None:
             await adding
         if self._queue:
             await self._add_queue()
-
-    def resume_sum(self, updates: Sequence[tuple[int, int]]) -> None:
-        """Continue with the stored sum, given the index and weight of each worker in it."""
-        assert self._held_sums is not None
-        assert self._masked is not None
-        self._masked.load(open_reader(self._held_sums.words), updates)
-
-    def _unmask(self, version: int, masked: SecureSum) -> PrecisionLost | None:
-        """Remove the masks from each group's sum. Return an event if tensors lost precision."""
-        assert self._masked is not None
-        for part in masked.parts:
-            self._masked.unmask(
-                part.group.number, masked.recover_masks(part), masked.exponents(part)
-            )
-        imprecise = sorted(self._masked.imprecise)
-        if not imprecise:
-            return None
-        return PrecisionLost(round=version, tensors=imprecise[:_LISTED_TENSORS])
-
-    def _hash(self, path: Path) -> str:
-        """Return the SHA-256 that workers compare in secure aggregation; "" in other jobs.
-
-        The fast checksum that identifies a model could be forged.
-        """
-        return "" if self._held_sums is None else hash_file(path)
 
     # -- threads -----------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Assemble the engine of a job. This is the only place that knows which features exist.
+"""Assemble the engine of a job: choose its scheme, and its features.
 
 Privacy and simulation are imported only for a job that asks for them.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from fedcore.coordinator.schemes.plain import PlainScheme
 from fedcore.engine.engine import Engine
 from fedcore.engine.evaluation_job import EvaluationJob
 from fedcore.engine.features.algorithm_terms import AlgorithmTerms, algorithm_fields
@@ -18,7 +19,6 @@ from fedcore.engine.features.sample_limits import SampleLimits
 from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
 from fedcore.engine.features.script_warnings import ScriptWarnings
 from fedcore.engine.features.strategy import StrategyRounds
-from fedcore.engine.round_protocol import PlainRounds
 from fedcore.engine.state import SharedState
 from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.spec.compatibility import options_of
@@ -27,13 +27,26 @@ from fedcore.sums.feature import SumsAcrossSites
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from fedcore.coordinator.schemes.scheme import Scheme
     from fedcore.engine.feature import Feature
     from fedcore.engine.round_protocol import RoundProtocol
     from fedcore.engine.saved_state import EngineState
-    from fedcore.privacy.client_level.curator import Curator
     from fedcore.privacy.secure_aggregation.exchange import HeldSum
     from fedcore.protocol.events import VersionEvaluated
     from fedcore.spec import Spec
+
+
+def choose_scheme(spec: Spec) -> Scheme:
+    """Return the scheme that adds up a job's updates."""
+    if spec.masking is not None:
+        from fedcore.coordinator.schemes.masked import MaskedScheme
+
+        return MaskedScheme(spec)
+    if spec.client_privacy is not None:
+        from fedcore.coordinator.schemes.noisy import NoisyScheme
+
+        return NoisyScheme(spec)
+    return PlainScheme(spec)
 
 
 def build_engine(
@@ -48,7 +61,7 @@ def build_engine(
     evaluations: Sequence[VersionEvaluated] = (),
     held: HeldSum | None = None,
     rollbacks: int = 0,
-    curator: Curator | None = None,
+    scheme: Scheme | None = None,
     claims: Mapping[str, float] | None = None,
     start_totals: str = "",
 ) -> Engine:
@@ -77,30 +90,19 @@ def build_engine(
         Masked sum of the round after the checkpoint, if one was stored.
     rollbacks : int
         How often the run has gone back to an earlier global model.
-    curator : Curator, optional
-        Required with client-level privacy. The aggregator must use the same one.
+    scheme : Scheme, optional
+        The one that the aggregator uses. By default, a new one.
     claims : mapping of str to float, optional
         The epsilon that each worker's script has claimed so far, by the worker's name in reports.
     start_totals : str
         The sums across sites that come with ``task.initialWeights``.
     """
-    assert (curator is None) == (spec.client_privacy is None)
-    state = SharedState(spec, run_id, now)
-    protocol: RoundProtocol
-    if spec.masking is not None:
-        from fedcore.privacy.secure_aggregation.rounds import SecureRounds
-
-        protocol = SecureRounds(state, held, rollbacks)
-    elif curator is not None:
-        from fedcore.privacy.client_level.rounds import ClientPrivateRounds
-
-        protocol = ClientPrivateRounds(state, curator)
-    else:
-        protocol = PlainRounds(state)
-    features = _select_features(state, protocol, curator)
+    scheme = scheme or choose_scheme(spec)
+    state = SharedState(spec, run_id, now, scheme.traits)
+    protocol = scheme.create_protocol(state, held, rollbacks)
+    features = _select_features(state, protocol, scheme)
     features.append(SumsAcrossSites(state, start_totals))
-    # Client-level privacy publishes nothing about a single client.
-    if spec.task.script is not None and curator is None:
+    if spec.task.script is not None and scheme.traits.shows_single_workers:
         from fedcore.privacy.rounds import PrivacyClaims
 
         features.append(ScriptWarnings(state))
@@ -114,9 +116,7 @@ def build_engine(
     return engine
 
 
-def _select_features(
-    state: SharedState, protocol: RoundProtocol, curator: Curator | None
-) -> list[Feature]:
+def _select_features(state: SharedState, protocol: RoundProtocol, scheme: Scheme) -> list[Feature]:
     """Return the features of a job, in the order in which the engine calls their hooks."""
     spec = state.spec
     features: list[Feature] = [ProgressEvents(state)]
@@ -134,7 +134,7 @@ def _select_features(
         from fedcore.simulation.baselines.rounds import BaselineComparison
 
         features.append(BaselineComparison(state))
-    features += _client_features(state, curator)
+    features += _client_features(state, scheme)
     if spec.privacy_plan is not None:
         from fedcore.privacy.rounds import PrivateRounds
 
@@ -153,14 +153,10 @@ def _could_be_balanced(spec: Spec) -> bool:
     return find_conflict([*options_of(spec), BALANCED]) is None
 
 
-def _client_features(state: SharedState, curator: Curator | None) -> list[Feature]:
+def _client_features(state: SharedState, scheme: Scheme) -> list[Feature]:
     """Return the features that depend on whether the clients are real or simulated."""
     if state.spec.simulation is not None:
-        from fedcore.simulation.rounds import SecretlySampledRounds, SimulatedRounds
-
-        return [
-            SimulatedRounds(state) if curator is None else SecretlySampledRounds(state, curator)
-        ]
+        return [scheme.create_simulation(state)]
     # A simulation makes these checks in its workers.
     checks = [SampleLimits(state), ClientStates(state)]
     if weights_by_samples(state.spec):

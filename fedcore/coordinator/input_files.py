@@ -25,7 +25,6 @@ from fedcore.aggregation.tensors.validation import PIECE_BYTES, Rejected, check_
 from fedcore.coordinator.errors import StartupError
 from fedcore.coordinator.storage.spool import SpoolFile, Upload
 from fedcore.protocol.auth.tokens import read_key
-from fedcore.protocol.errors import AccountingError
 from fedcore.runs.trackers import TrackerError, Trackers, find_trackers
 
 if TYPE_CHECKING:
@@ -33,8 +32,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from fedcore.coordinator.server.tls import ServerCertificate
-    from fedcore.privacy.client_level.curator import Curator
-    from fedcore.spec import FederatedJob
 
 _INITIAL_FIELD = "spec.task.initialWeights"
 _ADAPTER_NAME = re.compile(r"(\.modules_to_save)?\.default(?=\.|$)")
@@ -157,18 +154,6 @@ def copy_with_layout(source: Upload, layout: Layout, copy: Upload) -> Upload:
         copy.file.write(piece)
     checked = CheckedLayout(Layout.from_header(layout.encode()))
     return replace(copy, checked=checked, size_bytes=layout.file_bytes)
-
-
-def open_curator(job: FederatedJob, ledger: Path, run_id: str, version: int) -> Curator | None:
-    """Read the ledger and calibrate the noise; None for a job without client-level privacy."""
-    if job.spec.client_privacy is None:
-        return None
-    from fedcore.privacy.client_level.curator import Curator
-
-    try:
-        return Curator(job.spec, ledger, job.name, run_id, version)
-    except AccountingError as error:
-        raise StartupError(f"spec.privacy: {error}") from None
 
 
 def read_trackers(names: Sequence[str]) -> Trackers:

@@ -10,8 +10,6 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from fedcore.aggregation.codecs.codec import PLAIN
-from fedcore.aggregation.codecs.partial_sums import PartialSumCodec
-from fedcore.aggregation.codecs.quantization import Quantization
 from fedcore.aggregation.tensors.model_file import (
     BaseVersion,
     CheckedLayout,
@@ -28,8 +26,8 @@ if TYPE_CHECKING:
     from fedcore.aggregation.codecs.codec import Codec, Decoder, Validator
     from fedcore.aggregation.exact_mean import Workspace
     from fedcore.aggregation.interface import RoundAggregation
+    from fedcore.coordinator.schemes.scheme import Scheme
     from fedcore.coordinator.storage.checkpoints import StoredVersion
-    from fedcore.spec import Spec
 
 UNCOMPRESSED = ""
 """The compression of an upload that has no such header."""
@@ -112,21 +110,18 @@ class ReplyPlanner:
 
     Parameters
     ----------
-    spec : Spec
-        The job.
+    scheme : Scheme
+        That of the job.
     workspace : Workspace
         The threads and memory of the reducers.
-    has_custom_mean : bool
-        Whether the workspace replaces the exact mean by one whose sums have a fixed size.
     """
 
-    def __init__(self, spec: Spec, workspace: Workspace, *, has_custom_mean: bool) -> None:
-        self._spec = spec
-        self._codec = _codec_of_job(spec)
-        self._algorithm = spec.aggregation.rule
-        self._parameters = spec.aggregation.parameters
+    def __init__(self, scheme: Scheme, workspace: Workspace) -> None:
+        self._scheme = scheme
+        self._spec = scheme.spec
+        self._codec = scheme.create_codec()
+        self._rule = scheme.spec.aggregation.rule
         self._workspace = workspace
-        self._has_custom_mean = has_custom_mean
 
     def plan(self, stored: StoredVersion) -> ReplyPlan:
         """Return the plan of the round that starts from this global model."""
@@ -139,7 +134,7 @@ class ReplyPlanner:
             base = _blank_reply(request)
 
         strategy_needs_each_reply = request is not None and not request.call.is_additive
-        keeps_replies = self._algorithm.keeps_updates or strategy_needs_each_reply
+        keeps_replies = self._rule.needs_each_update or strategy_needs_each_reply
         has_bundles = keeps_replies and self._spec.simulation is not None
         # A masked update or a sum of updates cannot be clipped.
         clip_norm = None if self._codec.additive else self._spec.aggregation.clip_norm
@@ -198,25 +193,15 @@ class ReplyPlanner:
         )
 
     def _has_exact_sums(self, base: BaseVersion) -> bool:
-        keeps_files = self._algorithm.keeps_updates or base.layout.any_length
-        return not keeps_files and not self._has_custom_mean
+        keeps_files = self._rule.needs_each_update or base.layout.any_length
+        return self._scheme.has_exact_sums and not keeps_files
 
     def _reducer(self, base: BaseVersion, stored: StoredVersion) -> RoundAggregation:
         optimizer_state = None
         if stored.optimizer is not None:
             optimizer_state = StoredFile(stored.optimizer, open_reader(stored.algorithm_state_path))
-        seed = f"{self._spec.seed}:{stored.version + 1}"
-        return self._algorithm.begin(base, self._parameters, optimizer_state, self._workspace, seed)
-
-
-def _codec_of_job(spec: Spec) -> Codec:
-    if spec.encoding is not None:
-        from fedcore.privacy.secure_aggregation.encoding import SecureCodec
-
-        return SecureCodec(spec.encoding)
-    if spec.simulation is not None:
-        return PartialSumCodec()
-    return Quantization() if spec.transport.compression else PLAIN
+        accumulator = self._scheme.begin_accumulator(base, stored.version + 1, self._workspace)
+        return self._rule.begin(base, accumulator, optimizer_state)
 
 
 def _blank_reply(request: RequestFile) -> BaseVersion:

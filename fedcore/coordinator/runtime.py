@@ -51,12 +51,11 @@ if TYPE_CHECKING:
     from fedcore.coordinator.metrics.counters import Counters
     from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
     from fedcore.coordinator.result import ResultWriter
+    from fedcore.coordinator.schemes.scheme import Scheme
     from fedcore.coordinator.server.application import Waiting
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
-    from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.spool import Spool, Upload
     from fedcore.engine.engine import Engine
-    from fedcore.privacy.client_level.curator import Curator
     from fedcore.runs.event_log import EventLog
 
 _MAX_MESSAGE_CHARS = 2000
@@ -77,6 +76,8 @@ class Runtime:
     ----------
     engine : Engine
         Decides what happens in the job.
+    scheme : Scheme
+        The one with which the engine was built.
     versions, event_log, spool
         Parts of the run directory.
     result_writer : ResultWriter
@@ -90,10 +91,6 @@ class Runtime:
     code : str, optional
         Identifies the code of the workers and the strategy. It is stored with checkpoints and
         masked sums.
-    held : HeldSums, optional
-        Where to keep masked sums, if updates are masked.
-    curator : Curator, optional
-        See `Aggregator`.
     aggregator : callable, optional
         Creates the aggregator from the arguments of `Aggregator`.
     commit_end : callable, optional
@@ -103,6 +100,7 @@ class Runtime:
     def __init__(
         self,
         engine: Engine,
+        scheme: Scheme,
         versions: CheckpointStore,
         event_log: EventLog,
         spool: Spool,
@@ -113,13 +111,12 @@ class Runtime:
         uid: str = "",
         attempt: int = 1,
         code: str | None = None,
-        held: HeldSums | None = None,
-        curator: Curator | None = None,
         aggregator: Callable[..., Aggregator] = Aggregator,
         commit_end: Callable[[], asyncio.Future[None] | None] = lambda: None,
     ) -> None:
         """Create the aggregator and the stores of uploads. Needs a running event loop."""
         self.engine = engine
+        self._scheme = scheme
         self.event_log = event_log
         self.uid = uid
         self.attempt = attempt
@@ -140,9 +137,7 @@ class Runtime:
         self.spool = spool
         self.uploads = PendingUploads(spool)
         self.partial_uploads = PartialUploads(spool)
-        self.aggregator = aggregator(
-            engine.spec, versions, self._release_upload, spool.folder, held, curator
-        )
+        self.aggregator = aggregator(scheme, versions, self._release_upload, spool.folder)
         self._calls: dict[int, asyncio.Future[msg.Reply]] = {}
         """The calls that wait for a reply from the engine, by ticket."""
         self._last_ticket = 0
@@ -313,7 +308,7 @@ class Runtime:
             case msg.PersistSum(state):
                 self._run_in_background(self._persist_sum(self._with_run_identity(state)))
             case msg.ResumeSum(updates):
-                self.aggregator.resume_sum(updates)
+                self._scheme.resume_sum(updates)
             case msg.ForgetUpdates():
                 self.aggregator.forget()
             case msg.DiscardUpload(upload_id):
@@ -381,7 +376,7 @@ class Runtime:
         # The file of this upload will be used for later ones, which the estimate includes.
         if upload is not None and isinstance(upload.file, SpoolFile):
             free_bytes += upload.size_bytes
-        check_room(self.engine.spec, model.checked.layout, free_bytes)
+        check_room(self._scheme, model.checked.layout, free_bytes)
 
     async def _with_layout(self, source: Upload, layout: Layout) -> Upload:
         """Return ``source`` if it has this order, roles and totals, or else a copy that has."""

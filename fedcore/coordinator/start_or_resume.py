@@ -10,11 +10,10 @@ import secrets
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from fedcore._util.files.fingerprint import hash_file
 from fedcore.coordinator.aggregator import Aggregator
-from fedcore.coordinator.assembly import build_engine
+from fedcore.coordinator.assembly import build_engine, choose_scheme
 from fedcore.coordinator.errors import StartupError, UnwritableError
-from fedcore.coordinator.input_files import open_curator, open_initial
+from fedcore.coordinator.input_files import open_initial
 from fedcore.coordinator.metrics.counters import Counters
 from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
 from fedcore.coordinator.result import ResultWriter, repeat_end
@@ -49,12 +48,11 @@ if TYPE_CHECKING:
 
     from fedcore.coordinator.config import CoordinatorOptions
     from fedcore.coordinator.job_file import JobInput
+    from fedcore.coordinator.schemes.scheme import Scheme
     from fedcore.coordinator.storage.checkpoints import CheckpointStore, StoredVersion
-    from fedcore.coordinator.storage.held_sums import HeldSums
     from fedcore.coordinator.storage.lost_work import Recovery
     from fedcore.coordinator.storage.spool import Upload
     from fedcore.engine.engine import Engine
-    from fedcore.privacy.client_level.curator import Curator
     from fedcore.runs.trackers import Trackers
     from fedcore.spec import FederatedJob
 
@@ -170,18 +168,21 @@ class RunOpener:
             )
 
         run_id = final.state["run_id"]
-        curator = open_curator(self._job, self._run_dir / LEDGER, run_id, final.version)
+        scheme = choose_scheme(self._job.spec)
+        scheme.open_ledger(self._run_dir / LEDGER, self._job.name, run_id, final.version)
         engine = build_engine(
             self._job.spec,
             run_id,
             asyncio.get_running_loop().time(),
             saved=EngineState.model_validate(final.state),
-            curator=curator,
+            scheme=scheme,
         )
         engine.restore_end(JobEnd(end.phase, EndReason(end.reason), end.message, exit_code=0))
         self._storage.commit_start()
         counters = self._attach_counters(event_log)
-        return OpenedRun(self._make_runtime(engine, versions, event_log, counters, trackers))
+        return OpenedRun(
+            self._make_runtime(engine, scheme, versions, event_log, counters, trackers)
+        )
 
     # -- a run that begins or continues ------------------------------------------------------------
 
@@ -222,16 +223,17 @@ class RunOpener:
 
         # 2. Compare the log with the stored files, to see what can still be used.
         now = asyncio.get_running_loop().time()
-        sums = None if spec.masking is None else self._storage.held_sums()
+        scheme = choose_scheme(spec)
+        sums = scheme.open_held_sums(self._storage)
         recovery = recover(past, versions.damage, resumed, sums, self._input.code)
         if recovery.starts_over:
             resumed = None
             initial = self._open_start_file()
 
         # 3. Restore the engine.
-        saved = self._saved_state(resumed)
+        saved = None if resumed is None else _read_saved_state(resumed, scheme)
         version = 0 if resumed is None else resumed.version
-        curator = open_curator(self._job, self._run_dir / LEDGER, run_id, version)
+        scheme.open_ledger(self._run_dir / LEDGER, self._job.name, run_id, version)
         engine = build_engine(
             spec,
             run_id,
@@ -243,7 +245,7 @@ class RunOpener:
             evaluations=recovery.evaluations,
             held=recovery.held,
             rollbacks=recovery.rollbacks,
-            curator=curator,
+            scheme=scheme,
             claims=past.claimed_epsilons,
             start_totals="" if initial is None else initial.checked.layout.totals,
         )
@@ -261,12 +263,11 @@ class RunOpener:
 
         runtime = self._make_runtime(
             engine,
+            scheme,
             versions,
             event_log,
             counters,
             trackers,
-            sums=sums,
-            curator=curator,
             aggregator=self._choose_aggregator(),
         )
         return OpenedRun(runtime, resumed, initial)
@@ -283,15 +284,6 @@ class RunOpener:
         spec = self._job.spec.model_dump(mode="json", by_alias=True, exclude_none=True)
         run = RunInfo(self._job.name, run_id, event_log.resume, spec, self._run_dir.absolute())
         trackers.on_run_start(run)
-
-    def _saved_state(self, resumed: StoredVersion | None) -> EngineState | None:
-        if resumed is None:
-            return None
-        saved = EngineState.model_validate(resumed.state)
-        if self._job.spec.masking is None:
-            return saved
-        # The members of a masked sum compare the SHA-256 of the global model.
-        return saved.model_copy(update={"sha256": hash_file(resumed.path)})
 
     def _log_start(self, event_log: EventLog, engine: Engine) -> None:
         spec = self._job.spec
@@ -347,18 +339,18 @@ class RunOpener:
     def _make_runtime(
         self,
         engine: Engine,
+        scheme: Scheme,
         versions: CheckpointStore,
         event_log: EventLog,
         counters: Counters,
         trackers: Trackers,
         *,
-        sums: HeldSums | None = None,
-        curator: Curator | None = None,
         aggregator: Callable[..., Aggregator] = Aggregator,
     ) -> Runtime:
         """Create the runtime around an engine, with the spool and result writer of this run."""
         runtime = Runtime(
             engine,
+            scheme,
             versions,
             event_log,
             Spool(self._run_dir / SPOOL),
@@ -368,8 +360,6 @@ class RunOpener:
             uid=self._input.uid,
             attempt=self._options.attempt,
             code=self._input.code,
-            held=sums,
-            curator=curator,
             aggregator=aggregator,
             commit_end=self._storage.commit_end,
         )
@@ -389,6 +379,11 @@ def _require_same_run(run_dir: Path, checkpoint: StoredVersion | None) -> None:
             f"{logged_run_id}. Restore whichever is wrong from a backup, or use another run "
             "directory to start from round 1"
         )
+
+
+def _read_saved_state(checkpoint: StoredVersion, scheme: Scheme) -> EngineState:
+    saved = EngineState.model_validate(checkpoint.state)
+    return saved.model_copy(update={"sha256": scheme.hash_model(checkpoint.path)})
 
 
 def _find_run_id(past: RunState, resumed: StoredVersion | None) -> str:

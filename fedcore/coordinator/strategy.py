@@ -19,8 +19,6 @@ from pydantic import TypeAdapter
 
 from fedcore._util.files.sync import write_atomically
 from fedcore._util.process.frames import receive_frame, send_frame
-from fedcore._util.text import first_names
-from fedcore.aggregation.tensors.dtypes import DtypeKind, dtype_of
 from fedcore.aggregation.tensors.errors import WeightsFormatError
 from fedcore.aggregation.tensors.model_file import CheckedLayout, ClientReply, read_exactly
 from fedcore.aggregation.tensors.request import RequestFile
@@ -45,9 +43,6 @@ _GRACE_SECONDS = 10.0
 report where it hangs."""
 _CONNECT_SECONDS = 0.2
 _ATTEMPTS = 2
-_DIGIT_BYTES = 4
-"""Size of one digit of an exact value in a masked upload."""
-_LISTED_TENSORS = 5
 
 
 class StrategyProcess:
@@ -297,7 +292,7 @@ class StrategyAggregator(Aggregator):
         except (KeyError, TypeError, ValueError, WeightsFormatError) as error:
             raise StrategyFailedError(f"its answer cannot be stored: {error}") from None
         if answer.request is not None and answer.notes.needs_all:
-            self._check_exact(answer.request)
+            self._scheme.check_request(answer.request)
 
         # Write the results before the checkpoint: after it, a restart does not repeat the step.
         self._write_results(answer.results)
@@ -337,38 +332,6 @@ class StrategyAggregator(Aggregator):
         self._versions.step_path(version).unlink(missing_ok=True)
         header = answer.model[: layout.header_bytes]
         return _write_model(answer.checked, header, answer.model, write)
-
-    def _check_exact(self, request: RequestFile) -> None:
-        """Refuse a sum over all clients that secure aggregation would round.
-
-        Its small values would be lost without notice.
-        """
-        if self._masking_encoding is None:
-            return
-        from fedcore.privacy.secure_aggregation.encoding import UploadFormat, exact_digits
-
-        sections = UploadFormat(request.reply_layout, self._masking_encoding).sections
-        # Find the summed tensors that would be rounded: those whose section has a scale.
-        rounded_names = []
-        for section in sections:
-            is_summed = request.call.reply[section.tensor.name].reduce == "sum"
-            if is_summed and section.scale is not None:
-                rounded_names.append(section.tensor.name)
-        if not rounded_names:
-            return
-
-        # For the error message, compute the bytes needed to send all floating-point tensors
-        # exactly.
-        needed_bytes = 0
-        for section in sections:
-            dtype = dtype_of(section.tensor)
-            if dtype.kind is DtypeKind.FLOAT:
-                needed_bytes += _DIGIT_BYTES * exact_digits(dtype) * section.tensor.values
-        names = first_names(rounded_names, _LISTED_TENSORS)
-        raise StrategyFailedError(
-            f"secure aggregation would round the sum of {names} from {request.call.method}(); "
-            f"start a new run with a transport.exactBytes of at least {needed_bytes}"
-        )
 
 
 def _describe_clients(files: Sequence[UpdateFile]) -> dict[str, Any]:

@@ -53,9 +53,8 @@ def _is_needed(state: SharedState, current: Round, index: int) -> bool:
         return True  # it was lost before the round opened
     if index in current.stalled:
         return False
-    # With secure aggregation, an accepted answer only offers keys, and the update is still to come.
     if participant.answered is Answered.ACCEPTED:
-        return state.spec.masking is not None
+        return state.traits.offers_keys_first  # then its update is still to come
     return participant.answered is None
 
 

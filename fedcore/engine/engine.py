@@ -300,7 +300,7 @@ class Engine:
         """Whether workers can be asked to evaluate the current version."""
         # Workers refuse a second masked sum of a model's metrics, because two sums that differ by
         # one worker would reveal its values.
-        if self.spec.masking is not None and self.state.metrics_version == self.version:
+        if self.state.traits.sums_metrics and self.state.metrics_version == self.version:
             return False
         return self.state.is_model
 

@@ -105,7 +105,7 @@ def summarize_evaluation(
         noisy = names.merge_names(pooled_validation.values, test=())
 
     # 3. Mark the metrics that reveal one site. A masked sum always has several organizations.
-    unmasked = validations if state.spec.masking is None else {}
+    unmasked = {} if state.traits.sums_metrics else validations
     single_site = names.merge_names(
         find_single_site_metrics(state.spec, unmasked),
         find_single_site_metrics(state.spec, tests),

@@ -75,7 +75,7 @@ def _shows_reports(state: SharedState) -> bool:
     Client-level privacy publishes nothing about a single client. In a simulation, the fractions
     would also reveal how many clients were sampled.
     """
-    return state.spec.client_privacy is None
+    return state.traits.shows_single_workers
 
 
 def _fraction_done(state: SharedState, participant: Participant) -> float:

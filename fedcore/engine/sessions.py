@@ -159,7 +159,7 @@ class Sessions:
         if has_stalled and not state.patience.has_checkpoint(worker.index, current.number):
             current.stalled.add(worker.index)
         # The keys that the previous process has offered for a masked sum have died with it.
-        has_offered = state.spec.masking is not None and worker.index in current.counted
+        has_offered = state.traits.offers_keys_first and worker.index in current.counted
         if has_offered and state.stage is Stage.OPEN:
             current.withdraw(worker.index)
 

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from fedcore.engine.exchange import WorkerExchange
     from fedcore.engine.membership import Worker
     from fedcore.engine.round import Round
+    from fedcore.engine.scheme_traits import SchemeTraits
     from fedcore.protocol.events import Event, VersionEvaluated
     from fedcore.protocol.messages import ReportContent
     from fedcore.protocol.reasons import EndReason
@@ -106,9 +107,10 @@ class SharedState:
     entered_at: float | None = None
     """When the time limit of the current stage started, before any extension."""
 
-    def __init__(self, spec: Spec, run_id: str, now: float) -> None:  # noqa: PLR0915 - a list of fields
+    def __init__(self, spec: Spec, run_id: str, now: float, traits: SchemeTraits) -> None:  # noqa: PLR0915 - a list of fields
         """Create the state of a job that is starting, without workers or a global model."""
         self.spec = spec
+        self.traits = traits
         self.run_id = run_id
         self.stage = Stage.STARTING
         self.model: GlobalModel | None = None

@@ -54,7 +54,7 @@ class SimulatedRounds(Feature):
             max_norm=spec.aggregation.max_norm,
             clients=format_indexes(assigned_clients(spec, welcome.index)),
             max_samples=spec.workers.max_samples,
-            each=spec.aggregation.rule.keeps_updates or None,
+            each=spec.aggregation.rule.needs_each_update or None,
             clip=clip,
         )
         return welcome.model_copy(update={"client_sums": sums})
@@ -126,8 +126,7 @@ class SimulatedRounds(Feature):
 
     @property
     def _needed_clients(self) -> int:
-        aggregation = self.state.spec.aggregation
-        return aggregation.rule.min_updates(aggregation.parameters)
+        return self.state.spec.aggregation.rule.min_updates
 
     def _have_all_answered(self, current: Round) -> bool:
         return current.accepted >= self.state.spec.workers.trainers

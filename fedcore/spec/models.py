@@ -724,7 +724,7 @@ class Spec(Model):
             )
 
         # A round that closes with its quorum must have enough updates for the algorithm.
-        needed = self.aggregation.rule.min_updates(self.aggregation.parameters)
+        needed = self.aggregation.rule.min_updates
         if self.simulation is not None and self.simulation.sample_size < needed:
             raise broken_rule(
                 "aggregation.algorithm",

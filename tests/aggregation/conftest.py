@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.tensors.model_file import BaseVersion, CheckedLayout, UpdateFile
 from fedcore.aggregation.tensors.validation import check_file
+from support.aggregation import begin_round
 
 CODES = {
     "float32": "F32",
@@ -69,7 +69,7 @@ def update(tensors, samples=1, worker="w", index=0, **options):
 
 def average(version, updates):
     """The bytes that fedavg writes."""
-    aggregation = ALGORITHMS["fedavg"].begin(version, {})
+    aggregation = begin_round(version)
     for one in updates:
         aggregation.add(one)
     out = bytearray()

@@ -33,6 +33,7 @@ def test_package_imports_nothing_for_input_output_or_time():
         "itertools",
         "json",
         "math",
+        "types",
         "typing",
     }
     assert imported - set(sys.stdlib_module_names) == {"fedcore", "numpy"}

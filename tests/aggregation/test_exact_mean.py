@@ -12,9 +12,9 @@ import safetensors.numpy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.exact_mean import ExactMean, Workspace
 from fedcore.aggregation.tensors.errors import NoUpdatesError, UpdateRefusedError
+from support.aggregation import begin_round
 
 
 def model(seed, scale=1.0):
@@ -165,7 +165,7 @@ def test_version_does_not_depend_on_the_order_of_the_updates(files, batched):
         order = [updates[i] for i in rng.permutation(8)]
         if batched:
             cut = int(rng.integers(1, 8))
-            aggregation = ALGORITHMS["fedavg"].begin(base, {})
+            aggregation = begin_round(base)
             aggregation.add(*order[:cut])
             aggregation.add(*order[cut:])
             out = bytearray()
@@ -283,7 +283,7 @@ def test_lanes_last_updates_and_reused_memory_do_not_change_the_version(files):
             3, lambda calls: partial(wait_for, [pool.submit(call) for call in calls])
         )
         for split in range(5):
-            aggregation = ALGORITHMS["fedavg"].begin(base, {}, workspace=workspace)
+            aggregation = begin_round(base, workspace=workspace)
             aggregation.add(*updates[:split])
             out = bytearray()
             aggregation.finish(out.extend, last=updates[split:])

@@ -3,25 +3,27 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.tensors.errors import NoUpdatesError
 from fedcore.aggregation.tensors.model_file import BaseVersion
+from support.aggregation import begin_round, make_rule
 
 
 @pytest.fixture
 def fedavg():
-    return ALGORITHMS["fedavg"]
+    return make_rule()
 
 
 def test_fedavg_needs_one_update_and_no_parameters(fedavg):
-    assert fedavg.check_parameters({}) == []
-    assert fedavg.min_updates({}) == 1
-    assert not fedavg.keeps_updates
+    assert fedavg.check_parameters() == []
+    assert fedavg.min_updates == 1
+    assert not fedavg.needs_each_update
     assert not fedavg.keeps_state
 
 
-def test_fedavg_refuses_parameters(fedavg):
-    assert fedavg.check_parameters({"beta": "0.9"}) == ["beta: fedavg has no parameters"]
+def test_fedavg_refuses_parameters():
+    assert make_rule("fedavg", {"beta": "0.9"}).check_parameters() == [
+        "beta: fedavg has no parameters"
+    ]
 
 
 def test_finish_returns_the_same_as_a_check_of_the_file(fedavg, files):
@@ -29,7 +31,7 @@ def test_finish_returns_the_same_as_a_check_of_the_file(fedavg, files):
         {"w": np.array([1.0, -5.0], np.float32), "n": np.array(3), "e": np.zeros(0)},
         metadata={"format": "pt"},
     )
-    aggregation = fedavg.begin(base, {})
+    aggregation = begin_round(base, fedavg)
     aggregation.add(
         files.update(
             {"w": np.array([1.0, -9.0], np.float32), "n": np.array(-8), "e": np.zeros(0)}, 5
@@ -52,5 +54,5 @@ def test_each_version_is_the_base_of_the_next(fedavg, files):
 def test_finish_without_updates_writes_nothing(fedavg, files):
     out = bytearray()
     with pytest.raises(NoUpdatesError):
-        fedavg.begin(files.base({"w": np.zeros(1)}), {}).finish(out.extend)
+        begin_round(files.base({"w": np.zeros(1)}), fedavg).finish(out.extend)
     assert not out

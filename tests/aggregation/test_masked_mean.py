@@ -10,7 +10,6 @@ from hypothesis.extra.numpy import arrays
 from safetensors.numpy import load
 
 from fedcore._util.files.array_store import ArrayStore
-from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.aggregation.tensors.model_file import UpdateFile
@@ -21,6 +20,7 @@ from fedcore.privacy.secure_aggregation.mean import MaskedMean
 from fedcore.protocol.groups import make_groups
 from fedcore.protocol.messages import FixedPointEncoding
 from fedcore.protocol.reasons import Rejection
+from support.aggregation import begin_round, make_rule
 
 BRAIN = {"codes": {"brain": "BF16"}}
 MOST = 2**29 - 1
@@ -89,15 +89,13 @@ def secure(
             agreed[group.number],
         )
     out = bytearray()
-    ALGORITHMS["fedavg"].begin(
-        stored, {}, None, Workspace(begin_mean=lambda *_, **__: mean)
-    ).finish(out.extend)
+    make_rule().begin(stored, mean).finish(out.extend)
     return bytes(out), mean
 
 
 def plain(files, base, updates, **options):
     stored, out = files.base(base, **options), bytearray()
-    aggregation = ALGORITHMS["fedavg"].begin(stored, {})
+    aggregation = begin_round(stored)
     for index, (tensors, samples) in enumerate(updates):
         data = files.pack(tensors, **options)
         aggregation.add(

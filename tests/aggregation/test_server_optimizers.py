@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedcore.aggregation.algorithms import SERVER_OPTIMIZERS
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.aggregation.tensors.model_file import BaseVersion, StoredFile
+from support.aggregation import begin_round, make_rule
 
 ADAPTIVE = {"beta1": 0.8, "beta2": 0.9, "tau": 0.01, "learningRate": 0.5}
 
@@ -19,7 +19,8 @@ def train(files, name, parameters, start, rounds):
     """Return the versions that follow from the start if the workers' means are these; each round
     reads version and state from files.
     """
-    algorithm, state = SERVER_OPTIMIZERS[name], None
+    rule = make_rule("fedavg", {key: str(value) for key, value in parameters.items()}, name)
+    state = None
     data = files.pack(
         start,
         metadata={"fedcore.roles": json.dumps({"mean": "statistic"})} if "mean" in start else None,
@@ -27,9 +28,7 @@ def train(files, name, parameters, start, rounds):
     versions = []
     for mean in rounds:
         base = BaseVersion(files.checked(data), files.read_at(data))
-        aggregation = algorithm.begin(
-            base, {key: str(value) for key, value in parameters.items()}, state
-        )
+        aggregation = begin_round(base, rule, state=state)
         aggregation.add(files.update(mean, 3))
         version, kept = bytearray(), bytearray()
         assert aggregation.finish(version.extend, kept.extend) == files.checked(bytes(version))
@@ -144,4 +143,4 @@ def test_a_step_beyond_the_dtype_ends_with_its_cause(files):
     ],
 )
 def test_parameters(name, parameters, problems):
-    assert SERVER_OPTIMIZERS[name].check_parameters(parameters) == problems
+    assert make_rule("fedavg", parameters, name).check_parameters() == problems

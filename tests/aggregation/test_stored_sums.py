@@ -10,9 +10,9 @@ import numpy as np
 import pytest
 
 from fedcore._util.files.array_store import ArrayStore
-from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
+from support.aggregation import begin_round, make_rule
 
 
 def test_entries_are_returned_as_they_were_put(tmp_path):
@@ -47,7 +47,7 @@ def draw_model(generator):
 
 
 def aggregate(algorithm, base, batches, workspace):
-    aggregation = algorithm.begin(base, {}, workspace=workspace)
+    aggregation = begin_round(base, algorithm, workspace=workspace)
     *earlier, last = batches
     for batch in earlier:
         aggregation.add(*batch)
@@ -56,7 +56,7 @@ def aggregate(algorithm, base, batches, workspace):
     return model, state
 
 
-@pytest.mark.parametrize("algorithm", [ALGORITHMS["fedavg"], SERVER_OPTIMIZERS["fedavgm"]])
+@pytest.mark.parametrize("algorithm", [make_rule(), make_rule(optimizer="fedavgm")])
 @pytest.mark.parametrize("memory_bytes", [0, 50_000])
 def test_the_mean_does_not_depend_on_where_the_sums_are(files, tmp_path, algorithm, memory_bytes):
     generator = np.random.default_rng(memory_bytes)
@@ -89,7 +89,7 @@ def test_memory_does_not_grow_with_the_model(files, tmp_path):
         workspace = Workspace(create_store=lambda: ArrayStore(0, tmp_path))
         tracemalloc.start()
         try:
-            aggregation = ALGORITHMS["fedavg"].begin(base, {}, workspace=workspace)
+            aggregation = begin_round(base, workspace=workspace)
             aggregation.add(update)
             aggregation.finish(lambda _piece: None, last=[update])
             return tracemalloc.get_traced_memory()[1]
@@ -106,7 +106,7 @@ def test_sums_that_could_not_be_written_are_never_used(files, tmp_path, monkeypa
 
     model = {"w": np.ones(100, np.float32)}
     workspace = Workspace(create_store=lambda: ArrayStore(0, tmp_path))
-    aggregation = ALGORITHMS["fedavg"].begin(files.base(model), {}, workspace=workspace)
+    aggregation = begin_round(files.base(model), workspace=workspace)
     with monkeypatch.context() as patch:
         patch.setattr(os, "pwrite", fill_disk)
         with pytest.raises(OSError, match="No space"):

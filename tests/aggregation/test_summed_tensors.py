@@ -12,13 +12,13 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 from safetensors.numpy import load
 
-from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.aggregation.exact_mean import Workspace
 from fedcore.aggregation.tensors.errors import (
     InvalidResultError,
     NoUpdatesError,
     UpdateRefusedError,
 )
+from support.aggregation import begin_round
 
 
 def summed(files, tensors):
@@ -32,7 +32,7 @@ def total(base, updates, split=0):
     """Return the bytes of the aggregate; the first ``split`` updates are added before the last
     pass.
     """
-    aggregation = ALGORITHMS["fedavg"].begin(base, {}, workspace=Workspace())
+    aggregation = begin_round(base, workspace=Workspace())
     aggregation.add(*updates[:split])
     out = bytearray()
     aggregation.finish(out.extend, last=updates[split:])

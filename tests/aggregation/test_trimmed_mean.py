@@ -3,17 +3,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
 from fedcore.aggregation.tensors.errors import NoUpdatesError
 from fedcore.spec.loading import InvalidJobError, parse_job
-
-TRIMMED = ALGORITHMS["trimmedmean"]
+from support.aggregation import begin_round, make_rule
 
 
 def aggregate(files, updates, parameters, *, seed=""):
     """Return the new version's tensor w."""
     version = files.base({"w": np.asarray(updates[0]) * 0})
-    aggregation = TRIMMED.begin(version, parameters, seed=seed)
+    aggregation = begin_round(version, make_rule("trimmedmean", parameters), seed=seed)
     for index, update in updates.items() if isinstance(updates, dict) else enumerate(updates):
         aggregation.add(files.update({"w": np.asarray(update)}, index=index))
     out = bytearray()
@@ -78,7 +76,7 @@ def test_values_that_no_update_changes_keep_their_bits(files, values):
 
 def test_without_updates_there_is_no_mean(files):
     with pytest.raises(NoUpdatesError):
-        TRIMMED.begin(files.base({"w": np.zeros(1)}), {}).finish(lambda _: None)
+        begin_round(files.base({"w": np.zeros(1)}), make_rule("trimmedmean")).finish(lambda _: None)
 
 
 @pytest.mark.parametrize(
@@ -92,7 +90,7 @@ def test_without_updates_there_is_no_mean(files):
     ],
 )
 def test_parameters(parameters, problems):
-    assert TRIMMED.check_parameters(parameters) == problems
+    assert make_rule("trimmedmean", parameters).check_parameters() == problems
 
 
 def test_the_quorum_must_leave_something_to_trim():
@@ -115,10 +113,8 @@ def test_the_quorum_must_leave_something_to_trim():
 
 
 def test_a_server_optimizer_steps_towards_the_trimmed_mean(files):
-    optimizer = SERVER_OPTIMIZERS["fedavgm"].after(TRIMMED)
-    aggregation = optimizer.begin(
-        files.base({"w": np.array([1.0])}), {"group": "1", "learningRate": "0.5"}
-    )
+    rule = make_rule("trimmedmean", {"group": "1", "learningRate": "0.5"}, "fedavgm")
+    aggregation = begin_round(files.base({"w": np.array([1.0])}), rule)
     aggregation.add(
         *(
             files.update({"w": np.array([value])}, index=index)

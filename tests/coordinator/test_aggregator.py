@@ -11,9 +11,11 @@ import xxhash
 from safetensors.numpy import load, save
 
 from fedcore.aggregation.algorithms import ALGORITHMS
+from fedcore.aggregation.exact_mean import ExactMean
 from fedcore.aggregation.tensors.errors import UpdateRefusedError
 from fedcore.coordinator import aggregator as module
 from fedcore.coordinator.aggregator import Aggregator
+from fedcore.coordinator.schemes.plain import PlainScheme
 from fedcore.coordinator.storage.checkpoints import CheckpointStore
 from fedcore.spec import Spec
 
@@ -56,7 +58,7 @@ def start(tmp_path, bodies, monkeypatch):
     def start(name="versions"):
         versions = CheckpointStore(tmp_path / name, keep=2)
         released = []
-        collector = Aggregator(SPEC, versions, released.append, tmp_path)
+        collector = Aggregator(PlainScheme(SPEC), versions, released.append, tmp_path)
         made.append(collector)
         base = save({"bias": np.zeros(5, np.float32), "weight": np.ones(SHAPE, np.float32)})
         collector.begin(versions.commit(0, bodies.body(base), {"version": 0}))
@@ -209,24 +211,16 @@ def test_update_that_closes_the_round_is_added_in_the_pass_that_divides(
 
 
 def failing_once(monkeypatch, error):
-    """An algorithm whose first sum fails and which would go on without it."""
-    whole = ALGORITHMS["fedavg"]
+    """Make a mean fail in its first sum, after which it would go on without it."""
+    add, calls = ExactMean.add, []
 
-    class Failing(type(whole)):
-        def begin(self, base, parameters, state=None, workspace=None, seed=""):
-            opened = whole.begin(base, parameters)
-            add, calls = opened.add, []
+    def fail_once(mean, *updates):
+        calls.append(updates)
+        if len(calls) == 1:
+            raise error
+        add(mean, *updates)
 
-            def fail_once(*updates):
-                calls.append(updates)
-                if len(calls) == 1:
-                    raise error
-                add(*updates)
-
-            opened.add = fail_once
-            return opened
-
-    monkeypatch.setitem(ALGORITHMS, "fedavg", Failing())
+    monkeypatch.setattr(ExactMean, "add", fail_once)
 
 
 @pytest.mark.parametrize(
@@ -265,10 +259,7 @@ def test_first_weights_become_version_0(start, upload, bodies):
 def test_algorithm_that_keeps_updates_gets_their_files_to_the_close(
     start, upload, updates, monkeypatch
 ):
-    class Keeping(type(ALGORITHMS["fedavg"])):
-        keeps_updates = True
-
-    monkeypatch.setitem(ALGORITHMS, "fedavg", Keeping())
+    monkeypatch.setitem(ALGORITHMS, "fedavg", ALGORITHMS["median"])
     collector, released = start()
     sent = upload(save(updates[0]))
 

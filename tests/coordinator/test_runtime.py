@@ -7,7 +7,7 @@ import json
 
 import pytest
 
-from fedcore.coordinator.assembly import build_engine
+from fedcore.coordinator.assembly import build_engine, choose_scheme
 from fedcore.coordinator.metrics.counters import Counters
 from fedcore.coordinator.metrics.last_scrape import ScrapeTracker
 from fedcore.coordinator.result import ResultWriter
@@ -41,7 +41,9 @@ def in_service(tmp_path):
                 Spool(tmp_path / "spool"),
                 ResultWriter(tmp_path, journal, None),
             )
-            service = Runtime(engine, *parts, Counters(), ScrapeTracker())
+            service = Runtime(
+                engine, choose_scheme(engine.spec), *parts, Counters(), ScrapeTracker()
+            )
             try:
                 return await asyncio.wait_for(test(service), HANG_SECONDS)
             finally:

@@ -4,12 +4,12 @@ import math
 
 import pytest
 
+from fedcore.coordinator.schemes.noisy import NoisyScheme
 from fedcore.engine.outlook import round_outlook
 from fedcore.engine.progress_rate import ProgressRate
 from fedcore.engine.workload import PlannedWork
 from fedcore.protocol.events import RoundProgressed, parse_event
 from fedcore.protocol.progress_response import MAX_AWAITED
-from tests.engine.conftest import make_spec
 
 
 def rate_after(*reports):
@@ -124,8 +124,8 @@ def test_a_report_that_is_no_fraction_does_no_harm(bottle, reported, shown):
 def test_client_level_privacy_shows_no_reports(bottle):
     job = bottle(2)
     job.begin()
-    # Only the spec matters here, and this spares the test a curator.
-    job.engine.state.spec = make_spec(2, privacy={"unit": "client", "epsilon": 3, "clip": 1.0})
+    # Only these matter here, which spares the test a curator.
+    job.engine.state.traits = NoisyScheme.traits
     train(job, 100, {0: 200, 1: 400})
     assert awaited(job) == [("worker-0", 0, None, False), ("worker-1", 0, None, False)]
     assert {event["done"] for event in job.events("round_progressed")} == {0}

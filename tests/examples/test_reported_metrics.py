@@ -18,7 +18,7 @@ from support.delivered import assert_reported, evaluate_delivered
 pytestmark = pytest.mark.examples
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
-WITHOUT_EVALUATION = {"cox", "glm", "median", "scaffold", "statistics"}
+WITHOUT_EVALUATION = {"cox", "glm", "scaffold", "statistics"}
 RUN_ELSEWHERE = {"lora", "numpy", "personal-layers", "scikit-learn", "script", "segmentation"}
 
 

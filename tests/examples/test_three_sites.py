@@ -24,10 +24,9 @@ JOBS = {
 ADDITIVE = [
     name
     for name, spec in JOBS.items()
-    if name not in {"median", "lora"} and "workersPerRound" not in spec.get("quorum", {})
+    if name != "lora" and "workersPerRound" not in spec.get("quorum", {})
 ]
-"""A median needs each update. A job that samples its workers needs more sites than three.
-test_lora.py has the sites of lora."""
+"""A job that samples its workers needs more sites than three. test_lora.py has those of lora."""
 
 
 def run(folder, name, change):

@@ -22,13 +22,13 @@ from fedcore.aggregation.tensors.model_file import (
 from fedcore.aggregation.tensors.update import trained_chunks
 from fedcore.aggregation.tensors.validation import check_file
 from fedcore.aggregation.tensors.weights_file import WeightsFile
-from fedcore.coordinator.assembly import build_engine
+from fedcore.coordinator.assembly import build_engine, choose_scheme
 from fedcore.engine import inputs_and_effects as msg
 from fedcore.engine.saved_state import EngineState
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.client_level import curator as module
 from fedcore.privacy.client_level.clipped_sum import ClippedSum
-from fedcore.privacy.client_level.curator import Curator
+from fedcore.privacy.client_level.curator import Curator, NoisyMean
 from fedcore.privacy.ledger import read_ledger
 from fedcore.privacy.noise import add_noise
 from fedcore.protocol.errors import AccountingError
@@ -69,7 +69,7 @@ def update_of(weights, samples=1):
 
 def spend(curator, number, base=None, divisor=1):
     curator.authorize(number, divisor)
-    mean = curator.begin_mean(base or base_of({"w": np.zeros(1)}), Workspace())
+    mean = NoisyMean(base or base_of({"w": np.zeros(1)}), curator, Workspace().create_store())
     return np.concatenate([piece.raw.view(np.float64) for piece in mean.pieces()])
 
 
@@ -244,9 +244,10 @@ def test_a_crash_between_noise_and_checkpoint_costs_a_round(monkeypatch):
 
 def test_a_sum_that_was_ordered_before_a_restart_does_not_count(tmp_path):
     spec = make_spec(simulation={"clients": 100, "clientsPerRound": 20})
-    curator = Curator(spec, tmp_path / "ledger", "job", "run", 0)
+    scheme = choose_scheme(spec)
+    scheme.open_ledger(tmp_path / "ledger", "job", "run", 0)
     engine = build_engine(
-        spec, "run", 0.0, saved=EngineState(version=0, base="base"), curator=curator
+        spec, "run", 0.0, saved=EngineState(version=0, base="base"), scheme=scheme
     )
     engine.start(0.0)
     engine.handle(

@@ -1,108 +1,75 @@
-"""An aggregation algorithm that is added as CONTRIBUTING.md describes, and never adds noise."""
+"""An aggregation algorithm that is added as CONTRIBUTING.md describes cannot skip a protection."""
 
 import runpy
 
-import numpy as np
 import pytest
 from pydantic import ValidationError
 
 from fedcore.aggregation.algorithms import ALGORITHMS
-from fedcore.aggregation.exact_mean import MeanPiece
-from fedcore.aggregation.fedavg import WeightedMean
-from fedcore.aggregation.tensors.dtypes import dtype_of
-from fedcore.protocol.capabilities import Option
+from fedcore.aggregation.interface import SingleUpdateAlgorithm
 from fedcore.spec import Spec, compatibility
 from tests.reference.compare import run
-from tests.reference.jobs import Faults, Scenario, expand
+from tests.reference.jobs import Faults, Scenario, expand, nest
 
-PRIVATE = {"privacy": {"unit": "client", "epsilon": 1, "clip": 2.0}}
-
-
-class MedianAccumulator:
-    def __init__(self, base):
-        self.base = base
-        self.updates = []
-
-    def add(self, *updates):
-        self.updates += updates
-
-    def pieces(self, *last):
-        self.add(*last)
-        for index, tensor in enumerate(self.base.layout.tensors):
-            dtype = dtype_of(tensor)
-            copies = [update.copy_values(tensor, 0, tensor.values) for update in self.updates]
-            median = np.median([dtype.doubles(raw)[0] for raw in copies], axis=0)
-            dtype.store(median, copies[0])
-            yield MeanPiece(index, 0, copies[0])
+PRIVATE = {"privacy.unit": "client", "privacy.epsilon": 1, "privacy.clip": 2.0}
+MASKED = {"security.secureAggregation.mode": "required"}
 
 
-class Median(WeightedMean):
-    name = "median"
-    keeps_updates = True
+class Maximum(SingleUpdateAlgorithm):
+    name = "maximum"
 
-    def begin_mean(self, base, parameters, workspace, seed):
-        return MedianAccumulator(base)
+    def __init__(self):
+        self.calls = 0
 
-
-class OverconfidentMedian(Median):
-    """Declares, wrongly, that it rules out nothing."""
-
-    @property
-    def option(self):
-        return Option("aggregation.algorithm", (self.name,))
+    def combine(self, updates, parameters, seed):
+        self.calls += 1
+        return updates.by_coordinate(lambda values: values.max(axis=0))
 
 
-class ChildOfOverconfidentMedian(OverconfidentMedian):
-    pass
+@pytest.fixture
+def unlisted(monkeypatch):
+    """An algorithm of whose needs the job's validation does not know."""
+    monkeypatch.setitem(ALGORITHMS, Maximum.name, Maximum())
+    return ALGORITHMS[Maximum.name]
 
 
-def install(monkeypatch, algorithm):
-    monkeypatch.setitem(ALGORITHMS, algorithm.name, algorithm)
+@pytest.fixture
+def algorithm(unlisted, monkeypatch):
     # The options are listed when their module is imported.
     options = runpy.run_path(compatibility.__file__)["JOB_OPTIONS"]
     monkeypatch.setattr(compatibility, "JOB_OPTIONS", options)
+    return unlisted
 
 
-def run_median(options):
-    spec = expand({"aggregation.algorithm": "median"} | options)
+def run_maximum(options):
+    spec = expand({"aggregation.algorithm": "maximum"} | options)
     spec["task.parameters"] = {"traits": "", "odd": ""}
     record, _ = run(Scenario(0, spec, Faults()))
     return record
 
 
-@pytest.mark.parametrize("algorithm", [Median(), ChildOfOverconfidentMedian()])
-@pytest.mark.parametrize(
-    "parts",
-    [
-        PRIVATE,
-        {"security": {"secureAggregation": {"mode": "required"}}},
-        {"workload": {"policy": "balanced"}},
-    ],
-)
-def test_an_algorithm_inherits_no_permission(monkeypatch, algorithm, parts):
-    install(monkeypatch, algorithm)
-    spec = {"task": {"entrypoint": "a:b"}, "rounds": 1, "workers": {"replicas": 4}}
-    spec["aggregation"] = {"algorithm": "median"}
-    Spec.model_validate(spec)
+@pytest.mark.usefixtures("algorithm")
+@pytest.mark.parametrize("name", ["maximum", "median"])
+@pytest.mark.parametrize("options", [PRIVATE, MASKED, {"workload.policy": "balanced"}])
+def test_it_is_refused_with_options_that_it_does_not_name(name, options):
+    job = {"task.entrypoint": "a:b", "rounds": 1, "workers.replicas": 4}
+    job["aggregation.algorithm"] = name
+    Spec.model_validate(nest(job))
     with pytest.raises(ValidationError, match=r"cannot be used with") as refusal:
-        Spec.model_validate(spec | parts)
-    assert "aggregation.algorithm median" in str(refusal.value)
+        Spec.model_validate(nest(job | options))
+    assert f"aggregation.algorithm {name}" in str(refusal.value)
 
 
-def test_the_median_works_without_privacy(monkeypatch):
-    install(monkeypatch, Median())
-    assert run_median({}).summary["phase"] == "Succeeded"
+def test_it_works_without_privacy(algorithm):
+    assert run_maximum({}).summary["phase"] == "Succeeded"
+    assert algorithm.calls == 3
 
 
+@pytest.mark.parametrize("protection", [PRIVATE, MASKED])
 @pytest.mark.parametrize("optimizer", [{}, {"aggregation.serverOptimizer": "fedavgm"}])
-def test_a_private_round_without_noise_is_not_committed(monkeypatch, optimizer):
-    install(monkeypatch, OverconfidentMedian())
-    record = run_median({"privacy.unit": "client", "privacy.epsilon": 1} | optimizer)
+def test_it_gets_no_update_even_if_validation_lets_the_job_pass(unlisted, protection, optimizer):
+    record = run_maximum(protection | optimizer)
     assert (record.summary["phase"], record.summary["rounds_completed"]) == ("Failed", 0)
-    assert "has added no noise" in record.summary["message"]
+    assert "maximum needs each update, but this job protects them" in record.summary["message"]
+    assert (unlisted.calls, record.ledger) == (0, [])
     assert "epsilon" not in record.summary
-    assert not [event for event in record.events if event.get("epsilon")]
-    versions = [
-        event["version"] for event in record.events if event["event"] == "checkpoint_written"
-    ]
-    assert (versions, record.ledger) == ([0], [])

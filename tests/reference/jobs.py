@@ -63,7 +63,7 @@ OPTIONS = {
     "evaluation.patience": [1, 2],
     "evaluation.minDelta": [3.0],
     "evaluation.baselines": [True],
-    "aggregation.algorithm": ["fedavg", "trimmedmean"],
+    "aggregation.algorithm": ["fedavg", "trimmedmean", "median"],
     "aggregation.weighting": ["samples", "equal"],
     "aggregation.serverOptimizer": [*OPTIMIZERS],
     "aggregation.parameters": [True],

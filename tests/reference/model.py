@@ -649,9 +649,7 @@ def is_out_of_proportion(job, client, everyone):
 
     An explicit limit allows that.
     """
-    is_weighted = job.algorithm != "trimmedmean" and not (
-        job.client_private or job.has_equal_weights
-    )
+    is_weighted = job.algorithm == "fedavg" and not (job.client_private or job.has_equal_weights)
     others = sum(one.samples for one in everyone) - client.samples
     is_unlimited = job.max_client_samples == math.inf
     return is_weighted and is_unlimited and not job.simulated and 0 < 1000 * others < client.samples
@@ -734,6 +732,8 @@ def aggregate(job, round_number, base, name, updates, weights):
         result = trimmed_mean(
             job, round_number, {update.client: update.weights[name] for update in updates}
         )
+    elif job.algorithm == "median":
+        result = np.median([wide(tensor) for tensor in tensors], axis=0)
     else:
         result = weighted_mean(tensors, weights)
     return rounded(result, base[name])

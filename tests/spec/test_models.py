@@ -7,6 +7,7 @@ from pydantic import ValidationError
 
 from fedcore._util.files.strict_model import Model
 from fedcore.aggregation.algorithms import ALGORITHMS
+from fedcore.aggregation.interface import Algorithm
 from fedcore.spec import (
     API_VERSION,
     KIND,
@@ -357,13 +358,10 @@ def test_an_unknown_algorithm_is_refused_with_those_there_are():
     assert message.endswith(f'unknown algorithm "fedavgg"; allowed: {", ".join(ALGORITHMS)}')
 
 
-class Picky:
+class Picky(Algorithm):
     """An algorithm that needs five updates."""
 
     name = "picky"
-
-    def check_parameters(self, parameters):
-        return [f'parameter "{name}" is unknown' for name in parameters]
 
     def min_updates(self, parameters):
         return 5
@@ -388,8 +386,8 @@ def test_each_wrong_parameter_of_an_algorithm_is_a_problem_of_its_own(monkeypatc
     with pytest.raises(ValidationError) as caught:
         parse(job({"aggregation": {"algorithm": "picky", "parameters": {"a": "1", "b": "2"}}}))
     assert [text for _, text in caught.value.errors()[0]["ctx"]["problems"]] == [
-        'parameter "a" is unknown',
-        'parameter "b" is unknown',
+        "a: picky has no parameters",
+        "b: picky has no parameters",
     ]
 
 

@@ -10,7 +10,6 @@ import psutil
 
 from fedcore.aggregation.codecs.quantization import packed_size
 from fedcore.aggregation.tensors.errors import InvalidResultError
-from fedcore.aggregation.tensors.update import is_trained
 from fedcore.coordinator.aggregator import MAX_WAITING_UPDATES, SUM_MEMORY_BYTES
 from fedcore.coordinator.reply_plan import UNCOMPRESSED, ReplyFormat
 from fedcore.coordinator.server.limits import Limits
@@ -21,15 +20,13 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from fedcore.aggregation.tensors.safetensors_header import Layout
+    from fedcore.coordinator.schemes.scheme import Scheme
     from fedcore.spec import Spec
 
 _DISK_REMEDY = (
     "free some space, enlarge the volume (spec.coordinator.checkpoint.volumeClaimTemplate), or "
     "lower spec.coordinator.checkpoint.keep"
 )
-_SUM_BYTES = 8
-"""Size of the running sum of one value, or of one masked word."""
-_DOUBLE_SUM_BYTES = 24
 _MODELS_FOR_STRATEGY = 2
 """The coordinator holds at least the aggregate for a strategy, and its answer."""
 _MEMORY_LIMIT_FILES = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
@@ -48,7 +45,7 @@ class DiskNeeds(NamedTuple):
     sums: int
 
 
-def check_room(spec: Spec, layout: Layout, free_bytes: int) -> None:
+def check_room(scheme: Scheme, layout: Layout, free_bytes: int) -> None:
     """Raise an error unless the coordinator can run a job whose model has this layout.
 
     Raises
@@ -59,7 +56,7 @@ def check_room(spec: Spec, layout: Layout, free_bytes: int) -> None:
         It has a strategy, and needs more memory than there is.
     """
     model = f"a model of {_size(layout.file_bytes)}"
-    needs = estimate_disk(spec, layout)
+    needs = estimate_disk(scheme, layout)
     if sum(needs) > free_bytes:
         parts = [f"{_size(size)} for {use}" for use, size in needs._asdict().items() if size]
         raise NoRoomError(
@@ -67,7 +64,7 @@ def check_room(spec: Spec, layout: Layout, free_bytes: int) -> None:
             f"({', '.join(parts)}), but only {_size(free_bytes)} are free; {_DISK_REMEDY}"
         )
 
-    if spec.strategy is None:
+    if scheme.spec.strategy is None:
         return
     needed_memory = _MODELS_FOR_STRATEGY * layout.file_bytes
     if needed_memory > memory_limit():
@@ -99,12 +96,13 @@ def initial_formats(spec: Spec, free_bytes: int) -> Mapping[str, ReplyFormat]:
     return {UNCOMPRESSED: ReplyFormat(None, max_bytes, limit_text)}
 
 
-def estimate_disk(spec: Spec, layout: Layout) -> DiskNeeds:
+def estimate_disk(scheme: Scheme, layout: Layout) -> DiskNeeds:
     """Return the disk space for a job whose model has this layout.
 
     A strategy's state and requests are unknown, and so is the size of a simulation's partial sums.
     Both count as in a plain job.
     """
+    spec = scheme.spec
     workers = spec.workers.trainers
 
     # 1. Checkpoints. The first has neither an optimizer's state nor a delta for downloads.
@@ -115,18 +113,19 @@ def estimate_disk(spec: Spec, layout: Layout) -> DiskNeeds:
     checkpoint_bytes = versions * layout.file_bytes + min(versions, spec.rounds) * extras
 
     # 2. Uploads: those that are being added, and those that arrive meanwhile.
-    upload_bytes = layout.file_bytes
-    if spec.encoding is not None:
-        from fedcore.privacy.secure_aggregation.encoding import UploadFormat
-
-        upload_bytes = UploadFormat(layout, spec.encoding).size_bytes
+    upload_bytes = scheme.upload_bytes(layout)
     uploads = workers
-    if not spec.aggregation.rule.keeps_updates:
+    if not spec.aggregation.rule.needs_each_update:
         uploads = min(workers, MAX_WAITING_UPDATES + 1 + Limits().upload_slots)
     uploads_in_memory = MEMORY_BYTES // max(upload_bytes, 1)
     uploads_on_disk = max(uploads - uploads_in_memory, 0)
 
-    return DiskNeeds(checkpoint_bytes, uploads_on_disk * upload_bytes, _sum_bytes(spec, layout))
+    # 3. The sums of a round: those that do not fit in memory, and those that are stored anyway.
+    has_one_pass = workers <= MAX_WAITING_UPDATES and spec.simulation is None
+    sums = scheme.sum_sizes(layout, has_one_pass=has_one_pass)
+    sum_bytes = max(sums.running - SUM_MEMORY_BYTES, 0) + sums.stored
+
+    return DiskNeeds(checkpoint_bytes, uploads_on_disk * upload_bytes, sum_bytes)
 
 
 def _count_checkpoints(spec: Spec) -> int:
@@ -134,33 +133,6 @@ def _count_checkpoints(spec: Spec) -> int:
     # Beside those that are kept, there is the one that is being written, and the best one.
     versions = spec.coordinator.checkpoint.keep + 2
     return min(versions, spec.rounds + 1)
-
-
-def _sum_bytes(spec: Spec, layout: Layout) -> int:
-    """Return the disk space for the sums of a round."""
-    if spec.encoding is not None:
-        from fedcore.privacy.secure_aggregation.encoding import UploadFormat
-
-        upload = UploadFormat(layout, spec.encoding)
-        words = sum(section.tensor.values * section.digits for section in upload.sections)
-        groups = len(spec.groups(1))
-        running_bytes = groups * words * _SUM_BYTES
-        # Each group's sum is also stored durably, in the format of an upload.
-        return max(running_bytes - SUM_MEMORY_BYTES, 0) + groups * upload.size_bytes
-
-    if spec.client_privacy is not None:
-        values = sum(tensor.values for tensor in layout.tensors if is_trained(layout, tensor))
-        return max(values * _SUM_BYTES - SUM_MEMORY_BYTES, 0)
-
-    # Without masks or noise, a few updates go straight into the mean.
-    has_one_pass = spec.workers.trainers <= MAX_WAITING_UPDATES and spec.simulation is None
-    if has_one_pass or spec.aggregation.rule.keeps_updates:
-        return 0
-    running_bytes = sum(
-        tensor.values * (_DOUBLE_SUM_BYTES if tensor.dtype == "F64" else _SUM_BYTES)
-        for tensor in layout.tensors
-    )
-    return max(running_bytes - SUM_MEMORY_BYTES, 0)
 
 
 def memory_limit() -> int:

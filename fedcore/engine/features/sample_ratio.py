@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore._util.text import first_names
-from fedcore.aggregation.algorithms import ALGORITHMS
 from fedcore.engine.feature import Feature, refuse
 from fedcore.engine.inputs_and_effects import Fault
 from fedcore.engine.slots import suspended_slots
@@ -37,7 +36,7 @@ def weights_by_samples(spec: Spec) -> bool:
     # With client-level privacy, all clients have the same weight.
     if spec.client_privacy is not None or spec.aggregation.has_equal_weights:
         return False
-    return ALGORITHMS[spec.aggregation.algorithm].weights_by_samples
+    return not spec.aggregation.rule.needs_each_update
 
 
 class SampleRatio(Feature):

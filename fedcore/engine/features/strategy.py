@@ -81,7 +81,7 @@ class StrategyRounds(Feature):
             return
 
         job_samples_workers = sample_size(state.spec.quorum, trainers) < trainers
-        if notes.needs_all and job_samples_workers and state.spec.masking is not None:
+        if notes.needs_all and job_samples_workers and state.traits.has_fixed_sample:
             message = (
                 f"{notes.method}() needs every worker, but with secure aggregation they insist on "
                 "quorum.workersPerRound; remove that, or request with partial=True"
@@ -237,7 +237,7 @@ class StrategyRounds(Feature):
         results = [current.results[index] for index in clients]
         # With secure aggregation, a worker's result has only the mean metrics of its group.
         client_metrics = []
-        if spec.masking is None:
+        if not self.state.traits.sums_metrics:
             client_metrics = [result.values_or_nan for result in results]
         return {
             "samples": current.samples,

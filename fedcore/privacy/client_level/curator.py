@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
     from fedcore._util.files.array_store import ArrayStore
-    from fedcore.aggregation.exact_mean import Workspace
     from fedcore.aggregation.tensors.dtypes import Raw
     from fedcore.aggregation.tensors.model_file import BaseVersion, UpdateFile
     from fedcore.aggregation.tensors.safetensors_header import Tensor
@@ -87,8 +86,6 @@ class Curator:
         self._secret = secure_bytes(32)
         self._authorized: tuple[int, int] | None = None
         """The number and the divisor of the round that may be charged next."""
-        self._has_drawn_noise = False
-        """Whether all values of the round that was authorized last have got their noise."""
 
         with open_ledger(ledger) as opened:
             charges = opened.charges
@@ -143,11 +140,6 @@ class Curator:
     def authorize(self, round_number: int, divisor: int) -> None:
         """Allow one noisy mean. ``divisor`` must not depend on who was sampled or has answered."""
         self._authorized = (round_number, divisor)
-        self._has_drawn_noise = False
-
-    def begin_mean(self, base: BaseVersion, workspace: Workspace) -> NoisyMean:
-        """Return the accumulator of a round; see `Workspace`."""
-        return NoisyMean(base, self, workspace.create_store())
 
     def charge(self) -> tuple[float, int]:
         """Charge the authorized round durably, and return its noise multiplier and its divisor.
@@ -174,18 +166,6 @@ class Curator:
             ledger.charge(charge)
         self._update_epsilons(ledger.charges)
         return self._step.noise_multiplier, divisor
-
-    def note_noise(self) -> None:
-        """Record that all values of the charged round have got their noise."""
-        self._has_drawn_noise = True
-
-    def require_noise(self) -> None:
-        """Raise `InvalidResultError` unless the noise of the authorized round has been drawn."""
-        if not self._has_drawn_noise:
-            raise InvalidResultError(
-                "the aggregation algorithm has added no noise, so its result is not private and "
-                "was discarded; set aggregation.algorithm to fedavg"
-            )
 
     def _update_epsilons(self, charges: list[Charge]) -> None:
         self.epsilon = compute_epsilon(charges, self.privacy.delta)
@@ -238,7 +218,6 @@ class NoisyMean(ClippedSum):
                     change /= divisor
                     _add_in_place(tensor, raw, change)
                 yield MeanPiece(index, start, raw)
-        self._curator.note_noise()
 
 
 def _add_in_place(tensor: Tensor, raw: Raw, change: NDArray[np.float64]) -> None:

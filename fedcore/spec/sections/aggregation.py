@@ -4,17 +4,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Literal, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import AfterValidator, ConfigDict, Field, model_validator
 
 from fedcore._util.files.strict_model import Model
 from fedcore.aggregation.algorithms import ALGORITHMS, SERVER_OPTIMIZERS
+from fedcore.aggregation.rule import AggregationRule
 from fedcore.spec.field_types import Name, ServerOptimizerName
 from fedcore.spec.rules import broken_rule, broken_rules, rule, rules
-
-if TYPE_CHECKING:
-    from fedcore.aggregation.interface import Algorithm
 
 
 def _check_algorithm(value: str) -> str:
@@ -39,13 +37,14 @@ class Aggregation(Model):
         "fedavg", json_schema_extra={"enum": [*ALGORITHMS]}
     )
     """``fedavg``: the weighted mean of the updates. ``trimmedmean``: the mean without
-    the smallest and largest values, which is robust to a few bad updates. The result does not
-    depend on the order of arrival.
+    the smallest and largest values, which is robust to a few bad updates. ``median``: the median
+    of each value, which is robust to any minority of them. The result does not depend on the order
+    of arrival.
     """
     weighting: Literal["samples", "equal"] = "samples"
     """The weight of an update in the mean, also with a strategy: its number of samples, or 1.
-    Metrics are weighted by samples either way. ``trimmedmean`` and client-level privacy always use
-    equal weights."""
+    Metrics are weighted by samples either way. Algorithms other than ``fedavg``, and client-level
+    privacy, always use equal weights."""
     server_optimizer: ServerOptimizerName | None = None
     """Optimizer that steps from the global model towards the result of ``algorithm``. Without one,
     that result is the next model."""
@@ -70,11 +69,12 @@ class Aggregation(Model):
         return self.weighting == "equal"
 
     @property
-    def rule(self) -> Algorithm:
+    def rule(self) -> AggregationRule:
         """The algorithm, followed by the server optimizer if there is one."""
-        if self.server_optimizer is None:
-            return ALGORITHMS[self.algorithm]
-        return SERVER_OPTIMIZERS[self.server_optimizer].after(ALGORITHMS[self.algorithm])
+        optimizer = (
+            None if self.server_optimizer is None else SERVER_OPTIMIZERS[self.server_optimizer]
+        )
+        return AggregationRule(ALGORITHMS[self.algorithm], optimizer, self.parameters)
 
     @model_validator(mode="after")
     def _check_norms(self) -> Self:
@@ -90,7 +90,7 @@ class Aggregation(Model):
 
     @model_validator(mode="after")
     def _check_parameters(self) -> Self:
-        messages = self.rule.check_parameters(self.parameters)
+        messages = self.rule.check_parameters()
         if messages:
             raise broken_rules([("parameters", message) for message in messages])
         return self

@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 from prometheus_client import generate_latest
 
-from fedcore.coordinator.assembly import build_engine
+from fedcore.coordinator.assembly import build_engine, choose_scheme
 from fedcore.coordinator.metrics import catalogue as m
 from fedcore.coordinator.metrics.counters import Counters, MetricsState
 from fedcore.coordinator.metrics.exposition import MetricsPage
@@ -202,7 +202,7 @@ def ended(tmp_path):
                 Spool(tmp_path / "spool"),
                 ResultWriter(tmp_path, journal, None),
             )
-            service = Runtime(engine, *parts, meter, ScrapeTracker())
+            service = Runtime(engine, choose_scheme(engine.spec), *parts, meter, ScrapeTracker())
             try:
                 end_by(service, reason)
                 code = await asyncio.wait_for(service.done, HANG_SECONDS)

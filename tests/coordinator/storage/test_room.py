@@ -10,6 +10,7 @@ import pytest
 from fedcore._util.files import array_store
 from fedcore.aggregation.tensors.errors import InvalidResultError
 from fedcore.aggregation.tensors.weights_file import encode_header
+from fedcore.coordinator.assembly import choose_scheme
 from fedcore.coordinator.storage import room
 from fedcore.spec import Spec
 from tests.coordinator.storage.test_lost_work import SECURE, assert_same_result
@@ -42,23 +43,25 @@ def make_spec(options):
     ids=str,
 )
 def test_the_disk_space_in_models_is_that_of_the_guide(options, models):
-    needs = room.estimate_disk(make_spec(options), MODEL)
+    needs = room.estimate_disk(choose_scheme(make_spec(options)), MODEL)
     assert [size / (4 * GB) for size in needs] == pytest.approx(models, abs=0.03)
 
 
 def test_a_refusal_has_the_figures_and_the_field():
-    room.check_room(make_spec({}), MODEL, free_bytes=37 * GB)
+    room.check_room(choose_scheme(make_spec({})), MODEL, free_bytes=37 * GB)
     with pytest.raises(room.NoRoomError, match=r"needs 36.0 GB .* 35.0 GB .*volumeClaimTemplate"):
-        room.check_room(make_spec({}), MODEL, free_bytes=35 * GB)
+        room.check_room(choose_scheme(make_spec({})), MODEL, free_bytes=35 * GB)
 
 
 def test_only_a_strategy_needs_memory_for_the_model(tmp_path, monkeypatch):
     (tmp_path / "unlimited").write_text("max\n")
     (tmp_path / "limited").write_text("500000000\n")
     monkeypatch.setattr(room, "_MEMORY_LIMIT_FILES", list(tmp_path.iterdir()))
-    room.check_room(make_spec({}), MODEL, free_bytes=1000 * GB)
+    room.check_room(choose_scheme(make_spec({})), MODEL, free_bytes=1000 * GB)
     with pytest.raises(InvalidResultError, match=r"8.0 GB of memory .* 500.0 MB"):
-        room.check_room(make_spec({"strategy.entrypoint": "a:b"}), MODEL, free_bytes=1000 * GB)
+        room.check_room(
+            choose_scheme(make_spec({"strategy.entrypoint": "a:b"})), MODEL, free_bytes=1000 * GB
+        )
 
 
 @pytest.mark.slow

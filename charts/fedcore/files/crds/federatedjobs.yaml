@@ -888,12 +888,12 @@ spec:
                   parameters: {}
                 properties:
                   algorithm:
-                    description: '``fedavg``: the weighted mean of the updates. ``trimmedmean``: the mean without the smallest and largest values, which is robust to a few bad updates. The result does not depend on the order of arrival.'
+                    description: '``fedavg``: the weighted mean of the updates. ``trimmedmean``: the mean without the smallest and largest values, which is robust to a few bad updates. ``median``: the median of each value, which is robust to any minority of them. The result does not depend on the order of arrival.'
                     type: string
-                    enum: [fedavg, trimmedmean]
+                    enum: [fedavg, trimmedmean, median]
                     default: fedavg
                   weighting:
-                    description: 'The weight of an update in the mean, also with a strategy: its number of samples, or 1. Metrics are weighted by samples either way. ``trimmedmean`` and client-level privacy always use equal weights.'
+                    description: 'The weight of an update in the mean, also with a strategy: its number of samples, or 1. Metrics are weighted by samples either way. Algorithms other than ``fedavg``, and client-level privacy, always use equal weights.'
                     type: string
                     enum: [samples, equal]
                     default: samples
@@ -1208,6 +1208,8 @@ spec:
               rule: '!has(self.simulation) || self.workers.replicas - self.workers.evaluators <= self.simulation.clients && (!has(self.simulation.clientsPerRound) || self.workers.replicas - self.workers.evaluators <= self.simulation.clientsPerRound)'
             - message: 'aggregation.algorithm trimmedmean cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
               rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
+            - message: 'aggregation.algorithm median cannot be used with secure aggregation: it needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
+              rule: '!(has(self.aggregation.algorithm) && self.aggregation.algorithm in [''median''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
             - message: 'privacy.unit client cannot be used with secure aggregation: it currently needs the weights of each update, but the coordinator sees only their sum; change it, or set security.secureAggregation.mode to "off"'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && (has(self.security.secureAggregation.mode) ? self.security.secureAggregation.mode == ''required'' : size(self.workers.sites) > 0))'
             - message: 'secure aggregation cannot be used with simulation: it currently needs a worker for each client, but a worker trains many clients; change it, or set security.secureAggregation.mode to "off"'
@@ -1220,10 +1222,14 @@ spec:
               rule: '!(has(self.workers.sites) && size(self.workers.sites) > 0 && has(self.simulation))'
             - message: 'task.script cannot be used with simulation: it needs a worker for each client, but a worker trains many clients; write the script as a task (task.entrypoint)'
               rule: '!(has(self.task.script) && has(self.simulation))'
-            - message: 'privacy.unit client cannot be used with aggregation.algorithm trimmedmean: it needs the sum of the updates, but the trimmed mean drops values depending on the others; remove one of the two'
+            - message: 'privacy.unit client cannot be used with aggregation.algorithm trimmedmean: it needs the sum of the updates, but trimmedmean compares the updates with each other; remove one of the two'
               rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
-            - message: 'workload.policy balanced cannot be used with aggregation.algorithm trimmedmean: it needs slow workers to stop early and get more weight, but the trimmed mean ignores weights; set workload.policy to fixed'
+            - message: 'workload.policy balanced cannot be used with aggregation.algorithm trimmedmean: it needs slow workers to stop early and get more weight, but trimmedmean ignores weights; set workload.policy to fixed'
               rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''trimmedmean''])'
+            - message: 'privacy.unit client cannot be used with aggregation.algorithm median: it needs the sum of the updates, but median compares the updates with each other; remove one of the two'
+              rule: '!(has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''median''])'
+            - message: 'workload.policy balanced cannot be used with aggregation.algorithm median: it needs slow workers to stop early and get more weight, but median ignores weights; set workload.policy to fixed'
+              rule: '!(has(self.workload.policy) && self.workload.policy in [''balanced''] && has(self.aggregation.algorithm) && self.aggregation.algorithm in [''median''])'
             - message: 'aggregation.maxNorm cannot be used with privacy.unit client: it needs to publish something about the norm of each update, but client-level privacy publishes only the noisy mean, for which privacy.clip limits each update; remove one of the two'
               rule: '!(has(self.aggregation.maxNorm) && has(self.privacy) && has(self.privacy.unit) && self.privacy.unit in [''client''])'
             - message: 'privacy.metrics cannot be used with privacy.unit client: it needs workers that add noise themselves, but with client-level privacy, only the coordinator adds noise; remove it, or use privacy.revealMetrics for public data'
