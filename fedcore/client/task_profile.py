@@ -6,7 +6,6 @@ from typing import Annotated, Any, Literal, TypeAlias, cast, get_args
 from pydantic import Field
 
 from fedcore.protocol.messages import MAX_SAMPLES
-from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning
 
 OptionalMethod: TypeAlias = Literal[
     "initial_weights",
@@ -51,15 +50,8 @@ class TaskProfile:
 class ScriptNotes:
     """What the task of a script has learned by running it."""
 
-    skipped_rest: bool = False
     whole_epochs: bool = False
-    warnings: Annotated[
-        tuple[ModelWarning, ...], Field(max_length=len(ModelWarning), fail_fast=True)
-    ] = ()
-    replaced_buffers: Annotated[
-        tuple[str, ...], Field(max_length=MAX_NAMED_BUFFERS, fail_fast=True)
-    ] = ()
-    """These four are as in `fedcore.protocol.messages.ReportContent`."""
+    """As in `fedcore.protocol.messages.ReportContent`."""
     rows: Annotated[int, Field(ge=0)] | None = None
     """After a round by steps: a lower bound on the different rows that it read. It is not sent."""
 

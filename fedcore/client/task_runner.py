@@ -33,7 +33,6 @@ from fedcore.client.metrics import read_evaluation, read_training
 from fedcore.client.partial_work import Cutoff
 from fedcore.client.state_dir import seed_secret
 from fedcore.client.task_profile import (
-    NO_NOTES,
     OptionalMethod,
     TaskProfile,
     read_notes,
@@ -42,6 +41,7 @@ from fedcore.client.task_profile import (
 from fedcore.metrics.errors import MetricInputError
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.causes import Decline
+from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.protocol.messages import MAX_REASON_CHARS, MAX_SAMPLES, Order, OrderKind, UpdateReport
 from fedcore.tasks.batches import scale_steps
@@ -139,7 +139,6 @@ class TaskRunner:
         self._job_seed = welcome.seed
         self._worker_index = welcome.index
         self._secret = seed_secret(options, private=welcome.privacy is not None)
-        self._has_warned_of_weight = False
         self._has_own_clip_norm = options.clip_norm is not None
         self._checks_roles = options.has_demands or self._has_own_clip_norm
         self.state: Weights = {}
@@ -150,6 +149,8 @@ class TaskRunner:
             sums = Sums() if welcome.client_sums is None else Sums(refuse_in_simulation)
         context = self._make_context(welcome, options, state_dir, sums, is_baseline=is_baseline)
         self._task_index = context.index
+        self.caveats = context.caveats
+        """What has been noticed about the task so far."""
         seeding = seeded(
             "create", self._job_seed, self._task_index, secret=self._secret, is_setup=True
         )
@@ -408,20 +409,13 @@ class TaskRunner:
             return report
         with self._user_code("training"):
             training = read_training(trained)
-        if report.fraction < 1:
-            self._check_weight(training.samples)
+        # A task that has stopped early may count only the samples that it has seen.
+        abilities = self.abilities
+        has_fewer_samples = not abilities.samples_unknown and training.samples < abilities.samples
+        if report.fraction < 1 and has_fewer_samples:
+            self.caveats.add(CaveatKind.SAMPLES_UNDERCOUNTED)
         fields = report.model_dump(exclude_unset=True) | training.training_fields()
         return UpdateReport(**fields)
-
-    def _check_weight(self, samples: int) -> None:
-        """Warn once if a task that has stopped early seems to count only what it has seen."""
-        is_lower = not self.abilities.samples_unknown and samples < self.abilities.samples
-        if is_lower and not self._has_warned_of_weight:
-            self._has_warned_of_weight = True
-            log_task_line(
-                "warning: after stopping early, Trained.samples was below samples(), which gives "
-                "this worker's data less weight; count all samples, not only those that were seen"
-            )
 
     def _train(
         self,
@@ -577,19 +571,18 @@ class TaskRunner:
         return report
 
     def annotate(self, report: UpdateReport, layout: Layout) -> UpdateReport:
-        """Add what a script's task has noted, about a model with this layout."""
-        notes = read_notes(self._task)
-        if notes is NO_NOTES:
+        """Add what has been noted about the task, whose model has this layout."""
+        if read_notes(self._task).whole_epochs:
+            report = report.model_copy(update={"whole_epochs": True})
+        if not self.caveats:
             return report
-        # Only names that the coordinator has sent go back to it.
-        buffers = [name for name in layout.names if name in notes.replaced_buffers]
-        fields = {
-            "skipped_rest": notes.skipped_rest,
-            "whole_epochs": notes.whole_epochs,
-            "warnings": tuple(dict.fromkeys(notes.warnings)),
-            "replaced_buffers": tuple(name[:MAX_REASON_CHARS] for name in buffers),
-        }
-        return report.model_copy(update={name: value for name, value in fields.items() if value})
+
+        caveats = CaveatList(self.caveats)
+        for caveat in self.caveats:
+            # Only names that the coordinator has sent go back to it.
+            if caveat.rule.names_tensors:
+                caveats.add(caveat.kind, *(name for name in layout.names if name in caveat.values))
+        return report.model_copy(update={"caveats": tuple(caveats)})
 
     # -- around each call of the user's code -------------------------------------------------------
 

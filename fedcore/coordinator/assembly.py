@@ -17,8 +17,8 @@ from fedcore.engine.features.model_selection import ModelSelection, SelectionSta
 from fedcore.engine.features.progress_events import ProgressEvents
 from fedcore.engine.features.sample_limits import SampleLimits
 from fedcore.engine.features.sample_ratio import SampleRatio, weights_by_samples
-from fedcore.engine.features.script_warnings import ScriptWarnings
 from fedcore.engine.features.strategy import StrategyRounds
+from fedcore.engine.features.worker_caveats import WorkerCaveats
 from fedcore.engine.state import SharedState
 from fedcore.protocol.conflicts import BALANCED, find_conflict
 from fedcore.spec.compatibility import options_of
@@ -101,11 +101,11 @@ def build_engine(
     state = SharedState(spec, run_id, now, scheme.traits)
     protocol = scheme.create_protocol(state, held, rollbacks)
     features = _select_features(state, protocol, scheme)
+    features.append(WorkerCaveats(state))
     features.append(SumsAcrossSites(state, start_totals))
     if spec.task.script is not None and scheme.traits.shows_single_workers:
         from fedcore.privacy.rounds import PrivacyClaims
 
-        features.append(ScriptWarnings(state))
         features.append(PrivacyClaims(state, claims or {}))
 
     engine_class = EvaluationJob if spec.only_evaluates else Engine

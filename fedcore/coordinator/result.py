@@ -92,6 +92,7 @@ class ResultWriter:
 def _termination_message(end: JobEnd, summary: RunSummary, run_dir: Path) -> dict[str, Any]:
     """Return the message that tells the supervisor how the job has ended."""
     metrics = summary.metrics or {}
+    resumption = find_resumption(run_dir)
     message: dict[str, Any] = {
         "schema": 1,
         "final": True,
@@ -100,7 +101,7 @@ def _termination_message(end: JobEnd, summary: RunSummary, run_dir: Path) -> dic
         "message": end.message[:_MESSAGE_CHARS],
         "rounds": summary.rounds_completed,
         "metrics": metrics,
-        "summary": for_status(summary, find_resumption(run_dir)).to_api(),
+        "summary": for_status(summary, resumption).to_api(),
     }
     main_metric = summary.main_metric
     if main_metric is not None:
@@ -115,8 +116,6 @@ def _termination_message(end: JobEnd, summary: RunSummary, run_dir: Path) -> dic
         message["undelivered"] = undelivered[:UNDELIVERED_SITES]
     if summary.workers_with_state:
         message["workers_with_state"] = summary.workers_with_state
-    if summary.workers_lost_state:
-        message["workers_lost_state"] = len(summary.workers_lost_state)
     message["artifact"] = MODEL
     # The checksum lets a download be verified. A run that has failed early has no model.
     with suppress(OSError):
@@ -127,6 +126,11 @@ def _termination_message(end: JobEnd, summary: RunSummary, run_dir: Path) -> dic
     if len(json.dumps(message)) > _TERMINATION_BYTES:
         message["metrics"] = {name: metrics[name] for name in metrics if name == main_metric}
         message["message"] = end.message[:_SHORT_MESSAGE_CHARS]
+    # If that is not enough, give the caveats only the room that is left.
+    if len(json.dumps(message)) > _TERMINATION_BYTES:
+        message["summary"] = for_status(summary, resumption, caveat_bytes=0).to_api()
+        free_bytes = _TERMINATION_BYTES - len(json.dumps(message))
+        message["summary"] = for_status(summary, resumption, free_bytes).to_api()
     return message
 
 

@@ -16,7 +16,7 @@ from fedcore.protocol.events import Event, Listening
 from fedcore.protocol.progress_response import Progress
 from fedcore.protocol.reasons import Phase
 from fedcore.protocol.run_files import EVENTS, LOGS
-from fedcore.reporting.caveats import describe_caveats, describe_speed
+from fedcore.reporting.advice import describe_speed
 from fedcore.reporting.shared_phrases import describe_progress
 from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.explanations import (
@@ -28,7 +28,8 @@ from fedcore.reporting.views.explanations import (
 from fedcore.reporting.views.final_message import explain_end, short
 from fedcore.reporting.views.live_state import LiveState
 from fedcore.reporting.views.round_outlook import describe_forecast
-from fedcore.runs.account import describe_absences
+from fedcore.runs.caveat_sentences import describe_worker_caveats
+from fedcore.runs.caveats import describe_absences, describe_caveats
 from fedcore.runs.continuation import find_resumption
 from fedcore.runs.event_reader import read_events
 
@@ -102,6 +103,7 @@ class DirectoryJob(ABC):
             progress = _read_progress(self._metrics_address())
             obstacles = [Remark(text, (advice,)) for text in _find_obstacles(state, progress)]
             facts = [*_forecast(state, progress), *describe_absences(summary)]
+            facts += [sentence for _, sentence in describe_worker_caveats(summary.caveats)]
             headline = Remark(f"{self.name} is running, and has completed {done}")
             return [headline, *obstacles, *map(Remark, facts), *speed]
         if not summary.has_ended:

@@ -22,11 +22,11 @@ from pydantic import (
     ValidationError,
 )
 
+from fedcore.protocol.caveats import Caveat, CaveatKind
 from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - as above
 from fedcore.protocol.progress_response import RoundOutlook, WorkerProgress
 from fedcore.protocol.reasons import (  # noqa: TC001 - as above
     FullWork,
-    ModelWarning,
     Outcome,
     Phase,
     Result,
@@ -757,31 +757,6 @@ class CheckpointWritten(Event):
     """XXH3 checksum of the model file, 128 bits in hex."""
 
 
-class ClientStateLost(Event):
-    """A worker no longer has its client state, and goes on from the initial one."""
-
-    event: Literal["client_state_lost"] = "client_state_lost"
-    worker: str
-    round: int
-    """Round after which it had stored the state."""
-
-
-class EpochCutShort(Event):
-    """A worker was restarted in ``fedcore.sync``, so its script skipped the rest of that epoch."""
-
-    event: Literal["epoch_cut_short"] = "epoch_cut_short"
-    worker: str
-    round: int
-    """Round whose last epoch it was."""
-
-
-class CheckpointsRare(Event):
-    """A worker saves its training less often than the job asks, because saving takes too long."""
-
-    event: Literal["checkpoints_rare"] = "checkpoints_rare"
-    worker: str
-
-
 class EpsilonClaimed(Event):
     """A script that trains with Opacus reported a higher epsilon. FedCore cannot verify it."""
 
@@ -814,15 +789,18 @@ class FinishFailed(Event):
 
 
 class WorkerWarned(Event):
-    """The models that a worker's script keeps are not what its author would expect. The job still
-    succeeds.
-    """
+    """A worker has noticed something that qualifies the result. The job still succeeds."""
 
     event: Literal["worker_warned"] = "worker_warned"
     worker: str
-    warning: ModelWarning
-    buffers: list[str] | None = None
-    """For replaced buffers: the names of the first few."""
+    kind: CaveatKind
+    values: list[str] | None = None
+    """Details, such as the names of tensors, or the round after which a client state was lost."""
+
+    @property
+    def caveat(self) -> Caveat:
+        """The event as a record."""
+        return Caveat(kind=self.kind, worker=self.worker, values=tuple(self.values or ()))
 
 
 class ErrorRepeated(Event):
@@ -916,9 +894,6 @@ LogEvent: TypeAlias = (
     | SiteEvaluated
     | BaselineMissing
     | CheckpointWritten
-    | ClientStateLost
-    | EpochCutShort
-    | CheckpointsRare
     | EpsilonClaimed
     | EvaluationFailed
     | FinishFailed

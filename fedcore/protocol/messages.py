@@ -21,13 +21,14 @@ from pydantic import (
     model_validator,
 )
 
+from fedcore.protocol.caveats import Caveat, CaveatKind, drop_unknown_kinds
 from fedcore.protocol.cohort import Exponent, Hex, KeyOffer, SumCohort, hash_terms
 from fedcore.protocol.groups import MAX_GROUP_SIZE
 from fedcore.protocol.interval_types import Uncertainty
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA as DEFAULT_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MAX_DELTA as MAX_DELTA  # noqa: PLC0414 - exported
 from fedcore.protocol.privacy_delta import MIN_DELTA as MIN_DELTA  # noqa: PLC0414 - exported
-from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning, Rejection
+from fedcore.protocol.reasons import Rejection  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.wire import Message, accept_empty_array
 from fedcore.protocol.work_terms import MAX_STEPS, WorkTerms
 
@@ -676,24 +677,16 @@ class ReportContent(Message):
     """The answer to `Order.baseline`."""
     baseline_problem: str = Field("", max_length=MAX_REASON_CHARS)
     """Why ``scores`` lacks a model."""
-    warnings: tuple[ModelWarning, ...] = Field((), max_length=len(ModelWarning))
-    """What the worker has noticed about its script's model so far."""
-    replaced_buffers: tuple[Annotated[str, Field(max_length=MAX_REASON_CHARS)], ...] = Field(
-        (), max_length=MAX_NAMED_BUFFERS
+    caveats: Annotated[tuple[Caveat, ...], BeforeValidator(drop_unknown_kinds)] = Field(
+        (), max_length=len(CaveatKind)
     )
-    """With `ModelWarning.REPLACED_BUFFERS`: their names in the global model."""
+    """What the worker has noticed so far."""
     has_state: bool = False
     """Whether the worker has stored a client state with this update, which it will need in later
     rounds."""
     lost_state: bool = False
     """Whether the worker had lost the client state that the order refers to, and used its initial
     state instead."""
-    rare_checkpoints: bool = False
-    """Whether the worker has saved its training less often than the job asks, because that takes
-    too long."""
-    skipped_rest: bool = False
-    """Whether a restart made the worker's script skip the code after `fedcore.sync`, in the last
-    epoch of the round `Order.counted`."""
 
 
 class UpdateReport(ReportContent):

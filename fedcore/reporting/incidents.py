@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from fedcore._util.text import count, first_names
+from fedcore.protocol.caveats import CaveatKind
 from fedcore.protocol.events import (
-    ClientStateLost,
     CodeChanged,
     CoordinatorResumed,
     EvaluationFailed,
@@ -27,6 +27,7 @@ from fedcore.protocol.events import (
     WorkerLeft,
     WorkerLost,
     WorkerRegistered,
+    WorkerWarned,
 )
 from fedcore.protocol.reasons import Phase, Result
 
@@ -102,8 +103,8 @@ def _about_a_worker(event: Event) -> tuple[str, str] | None:
             return "worker_lost", f"{event.worker} was silent for {event.silent_s:.0f} s"
         case WorkerLeft() if event.reason not in _EXPECTED:
             return "worker_left", f"{event.worker} left: {event.reason or 'no reason given'}"
-        case ClientStateLost():
-            text = f"{event.worker} lost its client state of round {event.round}"
+        case WorkerWarned(kind=CaveatKind.STATE_LOST, values=[last_round]):
+            text = f"{event.worker} lost its client state of round {last_round}"
             return "client_state_lost", text
         case UpdateReceived(result=Result.REJECTED):
             text = f"{event.worker}: an update was rejected"

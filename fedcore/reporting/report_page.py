@@ -11,12 +11,13 @@ from typing import TYPE_CHECKING, Any
 from fedcore._util.text import count, first_names
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS, ROUNDS, UPDATES
-from fedcore.reporting.caveats import describe_caveats, describe_speed
+from fedcore.reporting.advice import describe_speed
 from fedcore.reporting.html_page import Page, Section, Table, number, picture, size, span
 from fedcore.reporting.incidents import FAULTS
 from fedcore.reporting.model_plots import model_plots
 from fedcore.reporting.model_sections import model_sections
 from fedcore.reporting.shared_phrases import describe_phase, describe_progress
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.csv_tables import metric_columns
 
 if TYPE_CHECKING:

@@ -5,6 +5,8 @@
 - `event_log`, `event_reader`, `event_tail`: write events.jsonl, read it, and follow it
 - `state`: the state of a run, folded from its events
 - `summary`: summary.json
+- `caveats`, `caveat_sentences`: the flaws of a result, in words
+- `account`: the part of the summary that goes into a job's status
 - `degradation`: whether the model has ended far worse than it began
 - `csv_tables`, `csv_files`: the rows of rounds.csv and updates.csv, and their files
 - `model_files`: model.safetensors and best.safetensors

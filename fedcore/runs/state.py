@@ -12,13 +12,10 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from fedcore.protocol.events import (
-    CheckpointsRare,
     CheckpointWritten,
-    ClientStateLost,
     ClockJumped,
     CodeChanged,
     CoordinatorResumed,
-    EpochCutShort,
     EpsilonClaimed,
     EvaluationFailed,
     Event,
@@ -49,7 +46,6 @@ from fedcore.protocol.events import (
 from fedcore.protocol.reasons import (
     EARLY_STOPS,
     FullWork,
-    ModelWarning,
     Outcome,
     Result,
     Uncompressed,
@@ -60,6 +56,8 @@ from fedcore.runs.participation import Participation
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
+
+    from fedcore.protocol.caveats import Caveat
 
 _RESULT_NAMES = {
     Result.ACCEPTED: "accepted",
@@ -155,9 +153,8 @@ class RunState:
     """The workers that are missing from a final evaluation, by name."""
     unfinished: dict[str, str] = field(default_factory=dict)
     """Workers that could not finish, with the reason."""
-    replaced_buffers: set[str] = field(default_factory=set)
-    warned: dict[ModelWarning, set[str]] = field(default_factory=dict)
-    """The workers that have sent each warning."""
+    caveats: dict[Caveat, None] = field(default_factory=dict)
+    """What workers have noticed, oldest first."""
     delivered: set[str] = field(default_factory=set)
     """Sites that have received the final model after the end."""
     promised: dict[str, list[str]] = field(default_factory=dict)
@@ -170,11 +167,6 @@ class RunState:
     """The latest versions of FedCore and of the data at each site."""
     workers_with_state: int = 0
     """Number of workers that have saved a client state."""
-    state_lost: dict[str, int] = field(default_factory=dict)
-    """Workers that have lost their client state, with its round."""
-    rare_savers: set[str] = field(default_factory=set)
-    epochs_cut_short: dict[str, set[int]] = field(default_factory=dict)
-    """For each worker, the rounds in which its script skipped the rest of the last epoch."""
     damaged: dict[int | None, str] = field(default_factory=dict)
     """What is wrong with a checkpoint, by version."""
     imprecise: set[str] = field(default_factory=set)
@@ -356,8 +348,7 @@ class RunState:
             case FinishFailed():
                 self.unfinished[event.worker] = event.reason
             case WorkerWarned():
-                self.warned.setdefault(event.warning, set()).add(event.worker)
-                self.replaced_buffers.update(event.buffers or ())
+                self.caveats[event.caveat] = None
             case ModelDelivered():
                 self._deliver_model(event)
             case SumMade():
@@ -376,12 +367,6 @@ class RunState:
 
     def _feed_flaws(self, event: Event) -> None:
         match event:
-            case ClientStateLost():
-                self.state_lost[event.worker] = event.round
-            case EpochCutShort():
-                self.epochs_cut_short.setdefault(event.worker, set()).add(event.round)
-            case CheckpointsRare():
-                self.rare_savers.add(event.worker)
             case EventsDamaged():
                 self.has_damaged_events = True
             case FileDamaged():
@@ -465,8 +450,8 @@ class RunState:
         if event.reason in EARLY_STOPS:
             self.stopped_early = True
         self.unfinished = {}
-        self.warned = {}
-        self.replaced_buffers = set()
+        # The code may have been corrected. Otherwise the workers repeat what they have noticed.
+        self.caveats = {caveat: None for caveat in self.caveats if caveat.rule.is_about_a_round}
         self.traffic.add(event)
 
     def _deliver_model(self, event: ModelDelivered) -> None:

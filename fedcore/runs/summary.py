@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from fedcore.protocol.caveats import Caveat  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.events import RunFinished, current_time
 from fedcore.protocol.interval_types import Uncertainty  # noqa: TC001 - pydantic reads the annotations
 from fedcore.protocol.privacy_delta import DEFAULT_DELTA
@@ -17,7 +18,6 @@ from fedcore.protocol.reasons import (
     EXIT_CODE,
     EndReason,
     FullWork,
-    ModelWarning,
     Phase,
     Uncompressed,
 )
@@ -189,9 +189,11 @@ class RunSummary(_SummaryModel):
     workers_not_evaluating: dict[str, str] = {}
     """The workers that are missing from the final evaluation, and why."""
     workers_unfinished: dict[str, str] = {}
-    warnings: dict[ModelWarning, list[str]] = {}
-    """The workers that have sent each warning about their script."""
-    replaced_buffers: list[str] = []
+    caveats: list[Caveat] = []
+    """What workers have noticed, oldest first."""
+    stated_caveats: list[str] = []
+    """In a summary that is made from a job's status: the coordinator's sentences about all flaws,
+    in place of the keys from which it has made them."""
     sums: dict[str, list[str]] = {}
     """The workers or sites whose data is in each sum across sites."""
 
@@ -207,9 +209,6 @@ class RunSummary(_SummaryModel):
     best_damaged: str = ""
     events_damaged: bool = False
     workers_with_state: int = 0
-    workers_lost_state: dict[str, int] = {}
-    epochs_cut_short: dict[str, list[int]] = {}
-    workers_saving_rarely: list[str] = []
     last_round_lacked: dict[str, float] = {}
     rollbacks: list[Rollback] = []
 
@@ -496,29 +495,16 @@ def _add_workers(summary: RunSummary, state: RunState) -> None:
             version: sorted({state.display_name(worker) for worker in workers})
             for version, workers in state.workers_by_version.items()
         }
-    if state.replaced_buffers:
-        summary.replaced_buffers = sorted(state.replaced_buffers)
-    if state.warned:
-        summary.warnings = {
-            warning: sorted(map(state.display_name, workers))
-            for warning, workers in state.warned.items()
-        }
+    if state.caveats:
+        summary.caveats = [
+            caveat.model_copy(update={"worker": state.display_name(caveat.worker)})
+            for caveat in state.caveats
+        ]
     if state.workers_with_state:
         summary.workers_with_state = state.workers_with_state
-    if state.rare_savers:
-        summary.workers_saving_rarely = sorted(map(state.display_name, state.rare_savers))
-    if state.epochs_cut_short:
-        summary.epochs_cut_short = {
-            state.display_name(worker): sorted(rounds)
-            for worker, rounds in state.epochs_cut_short.items()
-        }
     if state.claimed_epsilons:
         summary.claimed_epsilons = dict(state.claimed_epsilons)
         summary.claimed_delta = DEFAULT_DELTA
-    if state.state_lost:
-        summary.workers_lost_state = {
-            state.display_name(worker): number for worker, number in state.state_lost.items()
-        }
 
 
 def _add_participation(summary: RunSummary, state: RunState) -> None:

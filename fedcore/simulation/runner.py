@@ -32,6 +32,7 @@ from fedcore.client.task_runner import base_id, log_task_line
 from fedcore.metrics.pooling import ClientMetrics, combine
 from fedcore.privacy.task_runner import runner_class
 from fedcore.protocol.causes import Decline
+from fedcore.protocol.caveats import CaveatList
 from fedcore.protocol.messages import (
     BUDGET_SPENT,
     INLINE_LIMIT_BYTES,
@@ -518,6 +519,7 @@ def _merge_reports(order: Order, reports: Collection[UpdateReport]) -> UpdateRep
     evaluation = combine(metrics for metrics in evaluations if not metrics.is_empty)
     training = combine(map(ClientMetrics.of_training, reports))
     epsilons = [report.epsilon for report in reports if report.epsilon is not None]
+    caveats = CaveatList(caveat for report in reports for caveat in report.caveats)
     multipliers = [report.noise_multiplier for report in reports if report.noise_multiplier]
     return UpdateReport(
         base=base_id(order),
@@ -527,6 +529,7 @@ def _merge_reports(order: Order, reports: Collection[UpdateReport]) -> UpdateRep
         epsilon=max(epsilons, default=None),
         noise_multiplier=min(multipliers, default=None),
         clients=len(reports),
+        caveats=tuple(caveats),
     )
 
 

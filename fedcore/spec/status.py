@@ -24,6 +24,7 @@ MISSING_CHARS = 512
 UNDELIVERED_SITES = 32
 """Maximum number of sites that are listed as lacking the final model."""
 MAX_PROBLEMS = 16
+MAX_CAVEATS = 16
 MAX_ENDED_ATTEMPTS = 25
 MAX_WORKER_EXITS = 10
 MAX_NODES = 16
@@ -197,14 +198,23 @@ class DegradationStatus(StatusModel):
     """Its last value; empty for NaN or infinity."""
 
 
+class CaveatStatus(StatusModel):
+    """A flaw of the result, which does not make the job fail."""
+
+    kind: Word
+    """Its kind as one word, for example saved_local or absences."""
+    message: Annotated[str, Field(max_length=MISSING_CHARS)]
+    """What has happened, and what to do."""
+
+
 class SummaryStatus(StatusModel):
     """The coordinator's own account of the run."""
 
     rounds: Annotated[int, Field(ge=0, le=10**9)] = 0
     """Number of completed rounds."""
-    absences: tuple[Annotated[str, Field(max_length=MISSING_CHARS)], ...] = Field((), max_length=4)
-    """Sentences about the workers whose data is missing from the model or its final evaluation, or
-    underrepresented."""
+    caveats: tuple[CaveatStatus, ...] = Field((), max_length=MAX_CAVEATS)
+    """Flaws of the result, such as workers whose data is missing from the model. If they do not all
+    fit, the last one counts the others."""
     degradation: DegradationStatus | None = None
     """Set if the model has ended far worse than it began."""
     resumption: Resumption | None = None
@@ -477,8 +487,6 @@ class ResultStatus(StatusModel):
     """SHA-256 of that file."""
     workers_with_state: Count = 0
     """Number of workers that have saved a client state, which they need if the job is continued."""
-    workers_lost_state: Count = 0
-    """Number of workers that lost their client state and continued from the initial state."""
 
 
 class Continuation(StatusModel):

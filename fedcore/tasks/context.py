@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fedcore.protocol.caveats import CaveatList
 from fedcore.protocol.work_terms import WorkTerms
 from fedcore.tasks.disclosure_thresholds import DatasetRules  # noqa: TC001 - users may read the type hints of this interface at run time
 from fedcore.tasks.sums import Sums
@@ -70,6 +71,8 @@ class Context:
     is_baseline : bool, default False
         Whether this task trains a baseline (``evaluation.baselines``) after the job's own task has
         finished. It has its own ``state_dir``, and should not overwrite the other task's files.
+    caveats : CaveatList
+        What FedCore's checks have noticed about the task. The job's result shows it.
     sums : Sums
         What `fedcore.sum_across_sites` uses. By default, each total is the task's own value.
     """
@@ -87,6 +90,7 @@ class Context:
     job_dir: Path | None = None
     terms: WorkTerms = field(default_factory=WorkTerms, kw_only=True)
     is_baseline: bool = field(default=False, kw_only=True)
+    caveats: CaveatList = field(default_factory=CaveatList, kw_only=True, repr=False, compare=False)
     sums: Sums = field(default_factory=Sums, kw_only=True, repr=False, compare=False)
 
     @property

@@ -14,8 +14,8 @@ from pydantic import BaseModel
 
 from fedcore.client.exit_status import PublicCause
 from fedcore.protocol.causes import REDACTED_PERMANENT_DECLINE, is_permanently_declined
+from fedcore.protocol.caveats import CaveatList, Release
 from fedcore.protocol.messages import BUDGET_SPENT
-from fedcore.protocol.reasons import ModelWarning
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -51,10 +51,10 @@ HELLO = frozenset(
     }
 )
 
-_FAILURES = {"declined", "rejection", "baseline_problem", "warnings", "replaced_buffers"}
-_CLIENT_STATE = {"has_state", "lost_state", "skipped_rest"}
+_FAILURES = {"declined", "rejection", "baseline_problem", "caveats"}
+_CLIENT_STATE = {"has_state", "lost_state"}
 _EPSILONS = {"epsilon", "claimed_epsilon"}
-_WORK = {"seconds", "fraction", "whole_epochs", "rare_checkpoints"}
+_WORK = {"seconds", "fraction", "whole_epochs"}
 MASKED_REPORT = frozenset(
     {"base", *_COUNTS, *_FAILURES, *_CLIENT_STATE, *_EPSILONS, *_WORK, "scores", "sum"}
 )
@@ -92,12 +92,17 @@ def only(message: _Message, fields: Collection[str]) -> _Message:
     )
 
 
-def without_idle_rounds(report: UpdateReport) -> UpdateReport:
-    """Return a report that does not say whether a round has left the model unchanged."""
-    if ModelWarning.IDLE_ROUND not in report.warnings:
+def with_released_caveats(report: UpdateReport, *, is_over: bool) -> UpdateReport:
+    """Return a report with only what `fedcore.protocol.caveats.RULES` lets leave by now."""
+    if not report.caveats:
         return report
-    warnings = tuple(other for other in report.warnings if other != ModelWarning.IDLE_ROUND)
-    return report.model_copy(update={"warnings": warnings})
+    due = {Release.AT_ONCE, Release.AT_END} if is_over else {Release.AT_ONCE}
+    released = CaveatList()
+    for caveat in report.caveats:
+        if caveat.rule.release in due:
+            values = caveat.values if caveat.rule.names_tensors else ()
+            released.add(caveat.kind, *values)
+    return report.model_copy(update={"caveats": tuple(released)})
 
 
 def without_free_text(report: UpdateReport) -> UpdateReport:

@@ -15,6 +15,8 @@ from fedcore.client.exit_status import ExitReason
 from fedcore.client.protection import Protection
 from fedcore.metrics.pooling import without_histograms
 from fedcore.protocol.causes import Departure, DepartureCause
+from fedcore.protocol.messages import OrderKind
+from fedcore.runs.caveat_sentences import describe_own_caveat
 from fedcore.tasks.code_digest import HashedFile, read_code
 from fedcore.tasks.sums import SumThreshold
 from fedcore.worker import allowlist
@@ -28,6 +30,7 @@ if TYPE_CHECKING:
     from fedcore.client.exit_status import ExitStatus
     from fedcore.client.lifecycle import Contribution
     from fedcore.client.options import WorkerOptions
+    from fedcore.protocol.caveats import Caveat
     from fedcore.protocol.messages import Hello, Order, SumOrder, UpdateReport, Welcome
     from fedcore.protocol.sums import Addend, SumLayout, TotalRequest
     from fedcore.tasks.context import Context
@@ -55,6 +58,8 @@ class Gate:
         """Reading it takes a while, so that is left until there is work to save or to restore."""
         self._started_ns = time.time_ns()  # before the task's code is imported
         self._protection = Protection()
+        self._adds_noise = False
+        self._logged_caveats: set[Caveat] = set()
 
     def read_policy(self) -> None:
         """Read the worker's policy, before the job's code is imported."""
@@ -68,6 +73,7 @@ class Gate:
 
     def admit_job(self, welcome: Welcome) -> tuple[Welcome, WorkerOptions]:
         """Refuse the job's terms, or return the terms and options with which to create the task."""
+        self._adds_noise = welcome.privacy is not None
         return welcome, self._options
 
     def open(self, protection: Protection) -> None:
@@ -151,9 +157,9 @@ class Gate:
         """Return the progress that a heartbeat reports."""
         return progress
 
-    def clear_report(self, order: Order, answer: Contribution) -> UpdateReport:  # noqa: ARG002 - for the subclass
+    def clear_report(self, order: Order, answer: Contribution) -> UpdateReport:
         """Return the report to send. With secure aggregation, its metrics go under the masks."""
-        report = answer.report
+        report = self._select_caveats(order, answer.report)
         if self._options.has_demands:
             # This worker distrusts the coordinator. Free text may quote the data, so it goes to the
             # worker's own log instead.
@@ -182,6 +188,22 @@ class Gate:
             return Departure(DepartureCause.LEFT).to_wire()
         message = status.fixed_message if self._options.has_demands else status.message
         return Departure.with_detail(status.reason, message).to_wire()
+
+    def _select_caveats(self, order: Order, report: UpdateReport) -> UpdateReport:
+        """Log the new caveats, and remove those that a worker which protects its data withholds."""
+        for caveat in report.caveats:
+            if caveat not in self._logged_caveats:
+                self._logged_caveats.add(caveat)
+                sentence = describe_own_caveat(caveat, "this worker")
+                log_event("caveat", at="warning", kind=caveat.kind, message=sentence)
+
+        distrusts_coordinator = self._options.has_demands
+        if not (distrusts_coordinator or self._protection.hides_metrics or self._adds_noise):
+            return report
+        # A hostile coordinator could order an evaluation after each round.
+        is_final_evaluation = order.kind is OrderKind.EVALUATE and not distrusts_coordinator
+        is_over = order.kind is OrderKind.FINISH or is_final_evaluation
+        return allowlist.with_released_caveats(report, is_over=is_over)
 
     def _select_metrics(self, report: UpdateReport) -> UpdateReport:
         """Remove the metrics that would leave a cautious worker without a mask."""

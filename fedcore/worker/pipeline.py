@@ -21,6 +21,7 @@ from fedcore.client.errors import WorkerExitError
 from fedcore.client.exit_status import after_stop
 from fedcore.client.lifecycle import Contribution
 from fedcore.client.task_runner import base_id, describe_training, ordered_epochs
+from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import Result
 from fedcore.worker.assembly import refuse_conflicts
@@ -354,7 +355,9 @@ class OrderPipeline:
         )
         if not self._saved_work.has_rare_checkpoints:
             return answer
-        return replace(answer, report=answer.report.model_copy(update={"rare_checkpoints": True}))
+        caveats = CaveatList(answer.report.caveats)
+        caveats.add(CaveatKind.RARE_CHECKPOINTS)
+        return replace(answer, report=answer.report.model_copy(update={"caveats": tuple(caveats)}))
 
     def _epochs(self, order: Order) -> float:
         """Return the epochs of an order; 0 if the job counts steps."""

@@ -22,7 +22,6 @@ from fedcore.aggregation.tensors.weights_file import WeightsFile
 from fedcore.client.activity import Activity
 from fedcore.client.errors import WorkerExitError
 from fedcore.client.options import WorkerOptions
-from fedcore.client.task_profile import read_notes
 from fedcore.engine.welcome import make_welcome
 from fedcore.privacy.client_level.clipped_sum import check_tensors
 from fedcore.privacy.task_runner import PrivateTaskRunner, runner_class
@@ -30,6 +29,7 @@ from fedcore.protocol.causes import is_permanently_declined
 from fedcore.protocol.messages import Base, Order, OrderKind, Welcome, WorkOrder
 from fedcore.protocol.seeds import init_seed, task_seed
 from fedcore.protocol.strategy import StepOrder
+from fedcore.runs.caveat_sentences import describe_own_caveat
 from fedcore.strategy.server import explain, load_strategy
 from fedcore.strategy.step import take_step
 from fedcore.tasks.context import temporary_state_dir
@@ -197,8 +197,8 @@ def train_briefly(
     loss = "" if report.train_loss is None else f", loss {report.train_loss:.4g}"
     samples = report.samples if runner.abilities.samples_unknown else runner.abilities.samples
     print(f"worker 0: {count(samples, 'sample')}; {done} in {seconds:.2f} s{loss}")
-    for warning in read_notes(runner.task).warnings:
-        print(f"warning: the script {warning}")
+    for caveat in runner.caveats:
+        print(f"warning: {describe_own_caveat(caveat, 'worker 0')}")
     return samples
 
 

@@ -34,16 +34,21 @@ class Counting:
         return Trained(weights, 1)
 
 
-def train(folder, task, fraction, min_fraction=0.1, *, limit=math.inf, clip_norm=None):
+def train(*arguments, **options):
     """Return the reported fraction, the trained weight, the statistic and the counter."""
+    report, trained = answer(*arguments, **options)
+    return report.fraction, *trained
+
+
+def answer(folder, task, fraction, min_fraction=0.1, *, limit=math.inf, clip_norm=None):
     runner = TaskRunner(lambda _: task, welcome(min_fraction=min_fraction), options(folder), folder)
     client = Client(runner, UploadSettings(clip_norm), folder)
     weights = {"w": np.zeros(1), "mean": np.zeros(1), "count": np.zeros(1, int)}
     file = WeightsFile.encode(weights, {"mean": "statistic"})
     work = WorkOrder(epochs=1, deadline_seconds=0, fraction=fraction, min_fraction=min_fraction)
     activity = Activity(1, train_limit_seconds=limit)
-    answer = client.train(Order(kind="train", round=1, work=work), file, activity)
-    return answer.report.fraction, *(file.tensor(name).item() for name in weights)
+    report = client.train(Order(kind="train", round=1, work=work), file, activity).report
+    return report, [file.tensor(name).item() for name in weights]
 
 
 @pytest.mark.parametrize("planned", [0.22, 0.25, 0.28])
@@ -106,10 +111,8 @@ def test_progress_in_another_unit_is_refused(tmp_path, reports, planned):
 @pytest.mark.parametrize(
     ("samples", "planned", "warnings"), [(4, 0.25, 1), (4, 1, 0), (1, 0.25, 0)]
 )
-def test_partial_work_with_a_lower_weight_is_warned_of(
-    tmp_path, capsys, samples, planned, warnings
-):
+def test_partial_work_with_a_lower_weight_is_warned_of(tmp_path, samples, planned, warnings):
     task = Counting()
     task.samples = lambda: samples
-    train(tmp_path, task, planned)
-    assert capsys.readouterr().err.count("Trained.samples") == warnings
+    report, _ = answer(tmp_path, task, planned)
+    assert [caveat.kind for caveat in report.caveats] == warnings * ["samples_undercounted"]

@@ -159,7 +159,8 @@ def test_jobs_run_in_turn_and_a_preempted_one_ends_with_the_same_model(
     status = first.status()
     assert status.completion_time <= second.status().start_time, "it has kept its place"
     assert status.result.sha256 == second.status().result.sha256
-    assert (status.result.workers_with_state, status.result.workers_lost_state) == (2, 0)
+    assert status.result.workers_with_state == 2
+    assert "state_lost" not in [caveat.kind for caveat in status.summary.caveats]
     assert (status.restarts, status.workers.disruptions) == (0, 0)
     check_that_pods_always_had_quota(history.pods, workloads)
 

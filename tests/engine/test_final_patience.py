@@ -12,8 +12,8 @@ from fedcore.engine.patience import MAJORITY_SECONDS, RESTART_SECONDS
 from fedcore.protocol.causes import Departure
 from fedcore.protocol.messages import OrderKind
 from fedcore.protocol.reasons import EndReason
-from fedcore.reporting.caveats import describe_caveats
 from fedcore.runs.account import for_status
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.summary import summarize
 
 ALL_KINDS = frozenset({OrderKind.INIT, OrderKind.TRAIN, OrderKind.EVALUATE, OrderKind.FINISH})
@@ -145,7 +145,7 @@ def assert_told(job, sentence):
     """Check the source of the final message and the report, and a cluster job's status."""
     summary = summary_of(job)
     assert sentence in describe_caveats(summary)
-    assert sentence in for_status(summary).absences
+    assert sentence in [caveat.message for caveat in for_status(summary).caveats]
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from fedcore import metrics
-from fedcore.reporting.caveats import describe_caveats
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary, summarize
 from fedcore.tasks import Evaluated, Trained
 from tests.reference.harness import run_job

@@ -15,6 +15,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from support.caveats import values_by_worker
+
 pytestmark = [pytest.mark.examples, pytest.mark.filterwarnings("default")]
 
 SCRIPTS = Path(__file__).with_name("exports")
@@ -90,5 +92,8 @@ def test_the_library_loads_the_global_model(tmp_path, monkeypatch, name):
     assert np.abs(loaded - untrained).max() > 1e-3
 
     # Only the Keras script fits a buffer to its site's data.
-    replaced = json.loads(Path("run/summary.json").read_text()).get("replaced_buffers", [])
-    assert replaced == (["sequential/normalization/mean"] if name == "keras" else [])
+    summary = json.loads(Path("run/summary.json").read_text())
+    replaced = values_by_worker(summary, "replaced_buffers").values()
+    assert sorted({name for names in replaced for name in names}) == (
+        ["sequential/normalization/mean"] if name == "keras" else []
+    )

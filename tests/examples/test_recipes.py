@@ -169,7 +169,7 @@ def test_a_job_with_a_killed_worker_is_fedavg_and_the_script_saves_its_model(tit
     assert done.returncode == 0, output
     summary = json.loads((tmp_path / "run/summary.json").read_text())
     assert summary["worker_restarts"] == 1, output
-    assert not summary.get("warnings")
+    assert not summary.get("caveats")
 
     delivered = load_file(tmp_path / "run/model.safetensors")
     sites, models = fedavg_by_hand(title, tmp_path, workers=2, rounds=ROUNDS, epochs=epochs)

@@ -7,8 +7,9 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks.errors import TaskRefusedError
+from support.caveats import workers_by_kind
 from tests.reference.jobs import Faults, Scenario
 
 pytestmark = [pytest.mark.examples, pytest.mark.fresh_process, pytest.mark.filterwarnings("ignore")]
@@ -243,7 +244,7 @@ def test_options_that_the_job_takes_over_are_turned_off_and_named(tmp_path):
     train = TRAIN.replace("fedcore.", "trainer.args.push_to_hub = True\nfedcore.")
     outcome = run(tmp_path, LANGUAGE + options + train + "trainer.push_to_hub()")
     summary = outcome.record.summary
-    assert set(summary["warnings"]) == {ModelWarning.NO_UPLOAD, ModelWarning.NO_BEST_MODEL}
+    assert set(workers_by_kind(summary)) == {CaveatKind.NO_UPLOAD, CaveatKind.NO_BEST_MODEL}
     assert not summary["workers_unfinished"]
 
 

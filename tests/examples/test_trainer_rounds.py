@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind
 from tests.reference.local_round.ways import Recipe, draw, draw_late
 
 pytestmark = [pytest.mark.examples, pytest.mark.fresh_process, pytest.mark.filterwarnings("ignore")]
@@ -81,7 +81,7 @@ def test_an_order_that_a_restart_changes_is_warned_of(tmp_path, monkeypatch, way
         text = text[: text.index("if IS_STREAM:")] + _OWN_BATCHES
     else:
         text = text.replace("\ntorch.manual_seed", f"{_OWN_ORDER}torch.manual_seed")
-    assert warnings_after_restart(tmp_path / "job", way, text) == (ModelWarning.OTHER_ROWS,)
+    assert warnings_after_restart(tmp_path / "job", way, text) == (CaveatKind.OTHER_ROWS,)
 
 
 _LOGS_BY_EPOCH = """\
@@ -92,7 +92,7 @@ _LOGS_BY_EPOCH = """\
 
 
 @pytest.mark.parametrize(
-    ("monitor", "expected"), [("mean", (ModelWarning.PARTIAL_SUMS,)), ("latest", ())]
+    ("monitor", "expected"), [("mean", (CaveatKind.PARTIAL_SUMS,)), ("latest", ())]
 )
 def test_a_plateau_that_watches_a_partial_mean_is_warned_of(tmp_path, monitor, expected):
     from tests.reference.local_round.interrupted import warnings_after_restart

@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from fedcore.reporting.caveats import describe_caveats
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
 from support.runs import TASK, Runs, children, wait_for_file
 from support.sum_faults_task import FAULTS

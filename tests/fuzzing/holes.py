@@ -196,7 +196,7 @@ POLICY_HOLES = {
     "a site says in which round it has trained nothing": PolicyHole(
         "script",
         "the records change.*warnings",
-        [(_GATE, "report = allowlist.without_idle_rounds(report)", "pass")],
+        [("fedcore/worker/allowlist.py", "if is_over else {Release.AT_ONCE}", "")],
     ),
     "a sum without thresholds lacks a site": PolicyHole(
         "pooled regression",

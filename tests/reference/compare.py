@@ -15,6 +15,7 @@ from safetensors.numpy import save_file
 
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.noise import rounded_gaussian
+from support.caveats import workers_by_kind
 from tests.reference import model
 from tests.reference.counts import check_counts
 from tests.reference.harness import needs_missing_studies, noise_source, run_job, sampling_key
@@ -122,7 +123,7 @@ def check(scenario):
 
     check_participation(scenario, job, record, timing, expected)
     assert_same_tensors(record.model, expected.models[-1], "the final model")
-    assert "workers_lost_state" not in record.summary
+    assert "state_lost" not in workers_by_kind(record.summary)
     assert "events_damaged" not in record.summary
     # Masks may withhold a worker's metrics, but only one that the job has refused may be missed.
     refused = set(range(job.clients)) - expected.clients.keys()

@@ -12,7 +12,7 @@ from contextlib import redirect_stderr
 from pathlib import Path
 
 from fedcore.engine.welcome import make_welcome
-from fedcore.reporting.caveats import describe_caveats
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
 from fedcore.spec import Spec
 from fedcore_studies.federation.offers import Offer

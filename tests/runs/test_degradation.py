@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 
 from fedcore.protocol.events import VersionEvaluated
-from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.html_page import render
 from fedcore.reporting.report_page import report_page
 from fedcore.reporting.run_history import RunHistoryBuilder
 from fedcore.reporting.views.final_message import final_lines
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.degradation import find_degradation
 from fedcore.runs.state import RunState
 from fedcore.runs.summary import RunSummary

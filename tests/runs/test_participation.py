@@ -5,9 +5,11 @@ import random
 import pytest
 
 from fedcore.protocol import events
-from fedcore.reporting.caveats import describe_caveats, describe_speed
+from fedcore.reporting.advice import describe_speed
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.participation import Participation
 from fedcore.runs.summary import RunSummary
+from support.caveats import workers_by_kind
 from support.events import make_event
 from tests.reference import harness
 from tests.reference.jobs import BASE, Faults, Scenario
@@ -142,5 +144,7 @@ def test_a_worker_that_saves_too_slowly_is_named(tmp_path, monkeypatch):
         raising=False,
     )
     summary = run(tmp_path, {})
-    assert summary.workers_saving_rarely == [f"worker-{index}" for index in range(4)]
+    assert workers_by_kind(summary.to_json()) == {
+        "rare_checkpoints": [f"worker-{index}" for index in range(4)]
+    }
     assert "saved checkpoints less often" in " ".join(describe_caveats(summary))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from fedcore.protocol.reasons import EndReason, Phase
-from fedcore.reporting.caveats import describe_caveats
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.summary import End, RunSummary, summarize
 from support.events import make_event
 

@@ -149,9 +149,7 @@ def personal_task(context):
     )
 
 
-def test_an_evaluator_warns_that_its_personal_layers_are_untrained(tmp_path, capsys, monkeypatch):
-    notes = tmp_path / "worker-2.notes"
-    monkeypatch.setenv("FEDCORE_NOTES_FILE", str(notes))
+def test_an_evaluator_warns_that_its_personal_layers_are_untrained(tmp_path, capsys):
     options = {
         "task.entrypoint": f"{__name__}:personal_task",
         "workers.evaluators": 1,
@@ -159,12 +157,8 @@ def test_an_evaluator_warns_that_its_personal_layers_are_untrained(tmp_path, cap
         "evaluation.baselines": False,
     }
     summary = run_job(Scenario(0, JOB | options, Faults()), tmp_path).summary
-    [record] = [
-        line for line in capsys.readouterr().err.splitlines() if "personal_untrained" in line
-    ]
-    assert "3.weight" in record
-    (tmp_path / "run/logs").mkdir(exist_ok=True)
-    notes.rename(tmp_path / "run/logs" / notes.name)
-    assert "Warning worker-2 evaluated with untrained personal layers" in "".join(
+    log = capsys.readouterr().err.splitlines()
+    assert any("personal_untrained" in line and "3.weight" in line for line in log)
+    assert "worker-2 evaluated with untrained personal layers" in "".join(
         final_lines(RunSummary.from_json(summary), [])
     )

@@ -7,7 +7,8 @@ from datetime import UTC, datetime, timedelta
 from typing import get_args
 
 from fedcore.protocol import events
-from fedcore.protocol.reasons import ModelWarning, Outcome, Phase, Result
+from fedcore.protocol.caveats import CaveatKind
+from fedcore.protocol.reasons import Outcome, Phase, Result
 
 START = datetime(2026, 11, 24, 9, 11, 3, tzinfo=UTC)
 _KINDS = {
@@ -25,7 +26,7 @@ _DEFAULTS = {
     Outcome: "full",
     Result: "accepted",
     Phase: "Succeeded",
-    ModelWarning: "saved only a local model",
+    CaveatKind: "saved_local",
 }
 
 

@@ -1,7 +1,8 @@
 """Leave notes for the command that has started this process, to be shown when the run ends.
 
 A note may quote the data, so it is not sent to the coordinator. It is appended as a JSON line to
-the file that ``FEDCORE_NOTES_FILE`` names, which only ``fedcore run`` sets.
+the file that ``FEDCORE_NOTES_FILE`` names, which only ``fedcore run`` sets. A warning without free
+text is a caveat instead (`fedcore.protocol.caveats`), which reaches every kind of user.
 """
 
 from __future__ import annotations
@@ -14,9 +15,7 @@ from typing import Literal
 
 NOTES_VARIABLE = "FEDCORE_NOTES_FILE"
 
-NoteKind = Literal[
-    "metric_dropped", "personal_untrained", "code_edited", "task_warning", "failed", "ended"
-]
+NoteKind = Literal["metric_dropped", "code_edited", "task_warning", "failed", "ended"]
 
 
 def leave_note(kind: NoteKind, text: str = "", file: str = "") -> None:

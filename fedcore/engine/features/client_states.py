@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from fedcore.engine.feature import Feature
-from fedcore.protocol.events import CheckpointsRare, ClientStateLost, EpochCutShort
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -21,28 +20,11 @@ class ClientStates(Feature):
     def __init__(self, state: SharedState) -> None:
         super().__init__(state)
         self._first_rounds: dict[int, int] = {}
-        self._recorded_losses: set[tuple[int, int]] = set()
-        """The worker's index and the round of each lost or partial state that has an event."""
-        self._rare_savers: set[int] = set()
-        """The workers for which `CheckpointsRare` has been recorded."""
 
     def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:
-        """Note a worker's first update with a client state, and record a lost state once."""
+        """Note a worker's first update with a client state."""
         if content.has_state and round_number > 0:
             self._first_rounds.setdefault(worker.index, round_number)
-        if content.rare_checkpoints and worker.index not in self._rare_savers:
-            self._rare_savers.add(worker.index)
-            self.state.record(CheckpointsRare(worker=worker.name))
-        last_counted = self.state.counted.get(worker.index, 0)
-        loss = (worker.index, last_counted)
-        if loss in self._recorded_losses:
-            return
-        if content.lost_state:
-            self._recorded_losses.add(loss)
-            self.state.record(ClientStateLost(worker=worker.name, round=last_counted))
-        elif content.skipped_rest:
-            self._recorded_losses.add(loss)
-            self.state.record(EpochCutShort(worker=worker.name, round=last_counted))
 
     def on_order(self, worker: Worker, order: Order) -> Order:
         """Set ``has_state`` if the worker saved a client state with its last aggregated update."""

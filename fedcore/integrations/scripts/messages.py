@@ -12,12 +12,12 @@ from dataclasses import asdict, dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from fedcore.protocol.caveats import CaveatList
 from fedcore.protocol.work_terms import WorkTerms
 
 if TYPE_CHECKING:
     from fedcore.integrations.scripts.export.check import ExportedModel
     from fedcore.integrations.scripts.opacus import PrivacySpent
-    from fedcore.protocol.reasons import ModelWarning
 
 JOB_VARIABLE = "FEDCORE_SCRIPT_JOB"
 """Environment variable with the `ScriptJob` as JSON."""
@@ -175,7 +175,7 @@ class ScriptEnd:
     epochs: int = 0
     steps: int = 0
     """How far it has come, by its own count or by the job's."""
-    warnings: list[ModelWarning] = field(default_factory=list)
+    caveats: CaveatList = field(default_factory=CaveatList)
     exported: ExportedModel | None = None
 
 
@@ -206,7 +206,7 @@ class ScriptSnapshot:
     """Whether an unchanged model would mean that the script has trained another one."""
     privacy_spent: PrivacySpent | None
     """None unless the script has trained with Opacus."""
-    warnings: set[ModelWarning]
+    caveats: CaveatList
     should_change: list[str] = field(default_factory=list)
     """After a round: the names of the tensors that training is expected to change."""
     has_stepped: bool = False

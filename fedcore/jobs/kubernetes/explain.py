@@ -14,7 +14,7 @@ from fedcore._util.text import count, join_names
 from fedcore.jobs.kubernetes.snapshot import round_outlook
 from fedcore.protocol.progress_response import Missing
 from fedcore.protocol.reasons import EndReason
-from fedcore.reporting.caveats import describe_note, recommend_compression
+from fedcore.reporting.advice import recommend_compression
 from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.explanations import (
     ENDS,
@@ -30,6 +30,7 @@ from fedcore.reporting.views.explanations import (
     upper_first,
 )
 from fedcore.reporting.views.round_outlook import describe_forecast
+from fedcore.runs.caveats import describe_note
 from fedcore.spec.status import HEARTBEAT_SECONDS
 
 if TYPE_CHECKING:
@@ -78,8 +79,7 @@ def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Re
         *_missing_workers(snapshot),
         _restarts(status),
         _deadline(status, now),
-        *snapshot.absences,
-        snapshot.state_loss,
+        *snapshot.caveats,
         *_results(snapshot, now, command),
     ]
     return [

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
-from fedcore._util.text import count
 from fedcore.jobs.kubernetes.pods import PodSummary, summarize_pods
 from fedcore.jobs.python_api.task_module import MODULE, STRATEGY_MODULE
 from fedcore.protocol.progress_response import RoundOutlook, WorkerProgress
@@ -99,19 +98,11 @@ class Snapshot:
         return completed
 
     @property
-    def absences(self) -> tuple[str, ...]:
-        """The coordinator's sentences about workers whose data the model lacks."""
-        return () if self.status.summary is None else self.status.summary.absences
-
-    @property
-    def state_loss(self) -> str:
-        """A sentence about the workers that lost their client state during a job that has ended.
-
-        Empty if none did.
-        """
-        lost = 0 if self.status.result is None else self.status.result.workers_lost_state
-        effect = "continued from the initial state, so the result differs from an undisturbed run"
-        return f"{count(lost, 'worker')} lost the client state and {effect}" if lost else ""
+    def caveats(self) -> list[str]:
+        """The coordinator's sentences about the flaws of the result."""
+        if self.status.summary is None:
+            return []
+        return [caveat.message for caveat in self.status.summary.caveats]
 
     @cached_property
     def attempts(self) -> dict[int | None, int]:

@@ -41,8 +41,8 @@ def summarize_status(snapshot: Snapshot, now: datetime) -> RunSummary:
         coordinator_restarts=status.coordinator.restarts,
     )
     _add_phase(summary, snapshot)
-    if snapshot.absences:
-        summary.message = "; ".join(filter(None, [summary.message, *snapshot.absences]))
+    if snapshot.caveats:
+        summary.stated_caveats = snapshot.caveats
     _add_metrics(summary, snapshot)
     _add_degradation(summary, snapshot)
     return summary
@@ -62,8 +62,7 @@ def _add_phase(summary: RunSummary, snapshot: Snapshot) -> None:
     if snapshot.end is not None and snapshot.result is not None:
         summary.phase = str(snapshot.result.phase)
         summary.reason = snapshot.end.reason
-        # The summary lists lost state by worker, but the status only counts the workers.
-        summary.message = "; ".join(filter(None, [snapshot.end.message, snapshot.state_loss]))
+        summary.message = snapshot.end.message
         summary.exit_code = snapshot.result.exit_code
         if snapshot.status.attempt_base > 1:
             scope = "the time counts from the last resume, but a report covers the whole run"

@@ -18,12 +18,13 @@ from fedcore.jobs.local.download import download
 from fedcore.jobs.local.launch import read_launch, start_in_background
 from fedcore.jobs.local.runs import RUNS, current_summary, find_run
 from fedcore.protocol.run_files import COMMAND_LINE, EVENTS, HUB_REQUEST, JOB
-from fedcore.reporting.caveats import describe_caveats, describe_speed
+from fedcore.reporting.advice import describe_speed
 from fedcore.reporting.shared_phrases import describe_progress
 from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.explanations import Remark
 from fedcore.reporting.views.final_message import explain_end
 from fedcore.reporting.write_report import read_summary
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.event_reader import read_end
 from fedcore.runs.event_tail import EventTail
 from fedcore.runs.locks import find_process

@@ -21,7 +21,7 @@ from fedcore.protocol.run_files import (
     SUMMARY,
     UPDATES,
 )
-from fedcore.reporting.caveats import describe_best_coverage, describe_caveats, describe_speed
+from fedcore.reporting.advice import describe_best_coverage, describe_speed
 from fedcore.reporting.interval_formatting import limits
 from fedcore.reporting.results_by_site import SiteResults
 from fedcore.reporting.shared_phrases import describe_phase, metric_source
@@ -30,6 +30,7 @@ from fedcore.reporting.validation_table import validation_table
 from fedcore.reporting.views.durations import span
 from fedcore.reporting.views.explanations import ENDS, Remark, reasoned
 from fedcore.reporting.views.terminal import align
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.event_reader import read_events
 from fedcore.runs.worker_notes import find_fatal_error, find_notes
 from fedcore.simulation.rejections import describe_rejections
@@ -304,7 +305,7 @@ def _intervals(summary: RunSummary) -> list[str]:
 
 
 def _worker_warnings(logs: Path) -> list[str]:
-    """Warn of dropped metrics, untrained layers and edits, and repeat the warnings of tasks."""
+    """Warn of dropped metrics and edits, and repeat the warnings of tasks."""
     warnings = []
     dropped = find_notes(logs, "metric_dropped")
     if dropped:
@@ -314,13 +315,6 @@ def _worker_warnings(logs: Path) -> list[str]:
             f"{first_names(workers, _FEW)} left out metrics at least once: "
             f"{first_names(sorted(names), _FEW)}. The metric_dropped records in {short(logs)}/ "
             "say why"
-        )
-
-    untrained = [note.worker for note in find_notes(logs, "personal_untrained")]
-    if untrained:
-        warnings.append(
-            f"{first_names(untrained, _FEW)} evaluated with untrained personal layers, so the "
-            "test metrics are misleading"
         )
 
     restarted = [note.worker for note in find_notes(logs, "code_edited")]

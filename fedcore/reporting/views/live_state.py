@@ -41,13 +41,14 @@ from fedcore.protocol.events import (
     WorkerWaiting,
     WorkerWarned,
 )
-from fedcore.protocol.reasons import ModelWarning, Outcome, Result
+from fedcore.protocol.reasons import Outcome, Result
 from fedcore.protocol.run_files import worker_name
-from fedcore.reporting.caveats import describe_note, describe_script_warning
 from fedcore.reporting.views.durations import countdown, span, stopwatch
 from fedcore.reporting.views.explanations import SIGNAL_EXITS, upper_first
 from fedcore.reporting.views.round_outlook import describe_outlook
 from fedcore.reporting.views.worker_status import WorkerState, WorkerStatus
+from fedcore.runs.caveat_sentences import describe_worker_caveats
+from fedcore.runs.caveats import describe_note
 from fedcore.spec.main_metric import leading_metric
 from fedcore.spec.quorum import required, sample_size
 
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
     from datetime import datetime
 
+    from fedcore.protocol.caveats import Caveat
     from fedcore.spec import Quorum, Spec
 
 _REMEMBERED_ROUNDS = 5
@@ -94,8 +96,8 @@ class LiveState:
     unknown there."""
     notes: dict[str, str] = field(default_factory=dict)
     """The latest note of each site."""
-    warned: dict[ModelWarning, list[str]] = field(default_factory=dict)
-    """The labels of the workers whose scripts have given each warning."""
+    caveats: dict[Caveat, None] = field(default_factory=dict)
+    """What workers have noticed, oldest first, with their labels."""
     repeated_error: str = ""
     """The exception that the coordinator keeps raising, if any."""
     _openings: deque[RoundOpened] = field(
@@ -165,8 +167,7 @@ class LiveState:
             case WorkerTimed():
                 worker.round_trip_s = event.round_trip_s
             case WorkerWarned():
-                labels = self.warned.get(event.warning, [])
-                self.warned[event.warning] = sorted({*labels, worker.label})
+                self.caveats[event.caveat.model_copy(update={"worker": worker.label})] = None
             case _:
                 self._feed_membership(event, worker)
                 _feed_process(event, worker)
@@ -246,10 +247,12 @@ class LiveState:
                 worker.change(WorkerState.WAITING, printable(event.reason) or _STARTING)
 
     def remarks(self) -> list[str]:
-        """Return a sentence for each site's note, script's warning, and repeated error."""
+        """Return a sentence for each site's note, kind of caveat, and repeated error."""
         remarks = [describe_note(site, note) for site, note in self.notes.items() if note]
-        for warning, labels in self.warned.items():
-            remarks.append(upper_first(describe_script_warning(warning, labels)))
+        for _, sentence in describe_worker_caveats(self.caveats):
+            # The name of a worker keeps its spelling.
+            starts_with_name = any(sentence.startswith(caveat.worker) for caveat in self.caveats)
+            remarks.append(sentence if starts_with_name else upper_first(sentence))
         if self.repeated_error:
             remarks.append(f"The coordinator keeps raising {self.repeated_error}; see its log")
         return remarks

@@ -23,7 +23,7 @@ from torch.utils.data import ConcatDataset, DataLoader
 
 from fedcore._util.process.launcher import thread_count
 from fedcore._util.process.log import log_event
-from fedcore._util.process.notes import leave_note
+from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks.batches import Batches, StepBatches
 from fedcore.tasks.client_methods import in_place_variant_of
 from fedcore.tasks.context import Context, current_context
@@ -46,6 +46,7 @@ from fedcore.tasks.torch.memory import (
     set_mmap_threshold,
 )
 from fedcore.tasks.torch.metrics import BatchMetrics, MetricsOption
+from fedcore.tasks.torch.model_checks import ModelChecks
 from fedcore.tasks.torch.optimizer_state import restore_optimizer, save_optimizer
 from fedcore.tasks.torch.precision import MasterWeights
 from fedcore.tasks.torch.scaffold import ControlVariates, has_control_variates
@@ -111,13 +112,13 @@ class TorchTask:
         vanish in float16. None: for a batch (input, ..., target) the output is
         ``module(input, ...)``; for a mapping it is ``module(**batch)``, and the target is the
         mapping; for a single tensor, the tensor is input and target.
-    share : "all", "trainable", patterns, or callable (name, tensor) -> bool
+    share : "all", "trainable", patterns, callable (name, tensor) -> bool, or None
         Which tensors of the module's ``state_dict`` are sent and averaged: all; all that training
         changes, which are the trainable parameters and the buffers outside frozen parts, as for
         adapters on a frozen model; or those whose name matches a pattern, such as ``"encoder.*"``.
         The others stay with the worker. Frozen ones must be the same on all workers and must not
         change, which is checked; the rest is personal, kept in ``context.state``, and exported to
-        ``personal.pt`` in ``context.state_dir``.
+        ``personal.pt`` in ``context.state_dir``. None: all, with a warning if most are frozen.
     schedule : callable (rounds) -> float, or None
         Learning rate multiplier as a function of completed rounds, which is fractional within a
         round: ``lambda rounds: 0.98**rounds``.
@@ -184,7 +185,7 @@ class TorchTask:
         eval_batch_size: int | None = None,
         collate_fn: Callable[[list[Any]], Any] | None = None,
         forward: Callable[[nn.Module, Any], tuple[Any, Any]] | None = None,
-        share: Share = "all",
+        share: Share | None = None,
         schedule: Callable[[float], float] | None = None,
         keep_optimizer_state: bool = False,
         clip_norm: float | None = None,
@@ -213,7 +214,8 @@ class TorchTask:
         self._eval_batch_size = eval_batch_size or batch_size
         self._collate = collate_fn
         self._forward = forward or _default_forward
-        self._share = share
+        self._share: Share = "all" if share is None else share
+        self._has_default_share = share is None
         self._schedule = schedule
         self._keeps_optimizer = keep_optimizer_state
         self._state: Weights = {} if context is None else context.state
@@ -223,10 +225,11 @@ class TorchTask:
         self._metrics = BatchMetrics(metrics, self._loss)
         self._loader_workers = loader_workers
 
-        # `_get_module` sets these three.
+        # `_get_module` sets these four.
         self._module: nn.Module | None = None
         self._sharing: TensorSharing
         self._frozen: FrozenTensors
+        self._checks: ModelChecks | None = None
 
         self._tensor_roles: dict[str, str] = {}
 
@@ -402,6 +405,9 @@ class TorchTask:
             name: _trained_array(masters.of(tensors[name]), original)
             for name, original in weights.items()
         }
+        if self._checks is not None:
+            self._checks.check_optimizer(trainable, optimizer)
+            self._checks.check_update(weights, trained)
         return Trained(trained | local_round.finish(), self.samples(), reported_loss)
 
     def _changing_tensors(self, module: nn.Module, masters: MasterWeights) -> dict[str, Tensor]:
@@ -513,6 +519,12 @@ class TorchTask:
             if self._context is not None and self._share != "all":
                 self._start_personal(module, self._context)
             self._frozen = FrozenTensors(module, self._sharing.frozen)
+            if self._context is not None:
+                tensors = named_tensors(module)
+                sent = {name: tensors[name] for name in self._sharing.sent}
+                self._checks = ModelChecks(
+                    self._context, sent, has_default_share=self._has_default_share
+                )
             self._module = module
         return self._module
 
@@ -529,7 +541,7 @@ class TorchTask:
             log_event(
                 "personal_untrained", at="warning", tensors=list_names(names), missing=str(exported)
             )
-            leave_note("personal_untrained")
+            context.caveats.add(CaveatKind.PERSONAL_UNTRAINED)
         self._initial_personal = from_state(module, names)
 
     def _new_module(self, seed: int) -> nn.Module:

@@ -78,7 +78,6 @@ def _finish(status: Status, job: Job, result: CoordinatorResult, now: datetime) 
         artifact=result.artifact,
         sha256=result.sha256,
         workers_with_state=result.workers_with_state,
-        workers_lost_state=result.workers_lost_state,
     )
     status = status.model_copy(
         update={"result": result_status, "summary": result.summary, "quorum_first_met_time": met_at}

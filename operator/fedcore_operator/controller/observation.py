@@ -16,7 +16,7 @@ from pydantic import ValidationError
 
 from fedcore._util.text import one_line
 from fedcore.protocol.reasons import EndReason
-from fedcore.spec.status import UNDELIVERED_SITES, SummaryStatus
+from fedcore.spec.status import MISSING_CHARS, UNDELIVERED_SITES, CaveatStatus, SummaryStatus
 from fedcore.spec.times import parse_time
 from fedcore_operator.api import names
 from fedcore_operator.api.conditions import Reason
@@ -243,7 +243,6 @@ class CoordinatorResult:
     undelivered: tuple[str, ...] = ()
     """Sites that lack the final model."""
     workers_with_state: int = 0
-    workers_lost_state: int = 0
     summary: SummaryStatus | None = None
 
 
@@ -439,7 +438,6 @@ def _parse_result(report: Mapping[str, Any]) -> CoordinatorResult | None:
         best_value=_typed(report, "best_value", float),
         undelivered=tuple(one_line(name)[:128] for name in sites if isinstance(name, str)),
         workers_with_state=_count(report, "workers_with_state"),
-        workers_lost_state=_count(report, "workers_lost_state"),
         summary=parse_summary(report.get("summary")),
     )
 
@@ -450,7 +448,12 @@ def parse_summary(raw: Any) -> SummaryStatus | None:
         summary = SummaryStatus.model_validate(raw)
     except ValidationError:
         return None
-    absences = tuple(one_line(sentence)[:_MESSAGE_CHARS] for sentence in summary.absences)
+    caveats = tuple(
+        CaveatStatus(
+            kind=one_line(caveat.kind)[:64], message=one_line(caveat.message)[:MISSING_CHARS]
+        )
+        for caveat in summary.caveats
+    )
     resumption = summary.resumption
     if resumption is not None:
         message = one_line(resumption.message)[:_MESSAGE_CHARS]
@@ -460,7 +463,7 @@ def parse_summary(raw: Any) -> SummaryStatus | None:
     if degradation is not None and not all(text.isprintable() for _, text in degradation):
         degradation = None
     return SummaryStatus(
-        rounds=summary.rounds, absences=absences, degradation=degradation, resumption=resumption
+        rounds=summary.rounds, caveats=caveats, degradation=degradation, resumption=resumption
     )
 
 

@@ -24,13 +24,13 @@ from fedcore.protocol.events import (
 from fedcore.protocol.reasons import Phase, Result
 from fedcore.protocol.run_files import EVENTS, REPORT, SUMMARY
 from fedcore.protocol.site_labels import site_of_label
-from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.html_page import Page, render
 from fedcore.reporting.model_plots import model_plots
 from fedcore.reporting.model_sections import model_sections
 from fedcore.reporting.report_page import describe_ending, list_sites
 from fedcore.reporting.run_history import RunHistoryBuilder
 from fedcore.reporting.strategy_files import result_files, results_section
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.event_reader import read_end, read_events
 from fedcore.runs.summary import RunSummary, summarize
 from fedcore.shipping.archive import pack_files

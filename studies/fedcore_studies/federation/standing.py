@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Literal, Self
 
 from fedcore._util.files.strict_model import Model
 from fedcore._util.text import count, one_line
-from fedcore.reporting.caveats import describe_note
+from fedcore.runs.caveats import describe_note
 from fedcore_studies.federation.offers import SiteState  # noqa: TC001 - pydantic reads the annotations
 
 if TYPE_CHECKING:

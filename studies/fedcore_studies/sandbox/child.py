@@ -172,6 +172,7 @@ class TaskServer:
         try:
             with self._progress, seeded_like(call.seed):
                 answer, arrays = getattr(self, f"_{call.method}")(arrays, **call.arguments)
+            answer.caveats = tuple(self._context.caveats)
             if isinstance(self._task, ScriptTask):
                 answer.notes = self._task.fedcore_notes
                 answer.is_paused = self._task.is_paused

@@ -13,6 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, GetPydanticSchema, TypeAdapte
 from fedcore.client.exit_status import PublicCause
 from fedcore.client.task_profile import NO_NOTES, OptionalMethod, ScriptNotes, TaskProfile
 from fedcore.integrations.scripts.opacus import PrivacySpent
+from fedcore.protocol.caveats import Caveat, CaveatKind
 from fedcore.tasks.seeds import ExportedSeed
 
 MAX_TEXT_CHARS = 2048
@@ -94,6 +95,8 @@ class TaskAnswer(_ChildMessage):
     declined: _Text | None = None
     noisy_sums: _Count = 0
     record_error: _Text | None = None
+
+    caveats: tuple[Caveat, ...] = Field((), max_length=len(CaveatKind), fail_fast=True)
 
     # A script.
     notes: ScriptNotes = NO_NOTES

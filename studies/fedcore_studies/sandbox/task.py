@@ -69,11 +69,12 @@ class IsolatedTask:
         self._state = context.state
         self._ledger = ledger
         self._sums = context.sums
+        self._caveats = context.caveats
         self.fedcore_notes = NO_NOTES
         self._description = TaskAnswer()
 
         values = {field.name: getattr(context, field.name) for field in fields(context)}
-        del values["log"], values["state"]
+        del values["log"], values["state"], values["caveats"]
         values["sums"] = context.sums.threshold
         self._description, arrays = self._call(
             "create", {}, entrypoint=entrypoint, context=values, spent=ledger.spent
@@ -201,6 +202,9 @@ class IsolatedTask:
         if isinstance(reply, TaskFailure):
             _raise_failure(reply)
         self.fedcore_notes = reply.notes
+        # A launcher's new child does not know the caveats of an earlier one, so those are kept.
+        self._caveats.forget_last_round()
+        self._caveats.extend(reply.caveats)
         return reply, arrays
 
     def _await_result(

@@ -16,12 +16,13 @@ from fedcore.engine.inputs_and_effects import JobEnd
 from fedcore.protocol.events import QuorumLost, QuorumRegained, RunStarted, current_time
 from fedcore.protocol.reasons import EndReason, Phase
 from fedcore.protocol.run_files import EVENTS
-from fedcore.reporting.caveats import describe_caveats
 from fedcore.runs import event_log
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.continuation import RunMismatchError, reopen_run
 from fedcore.runs.event_reader import read_events
 from fedcore.runs.state import RunState
 from fedcore.runs.summary import RunSummary, summarize
+from support.caveats import values_by_worker
 from tests.reference.compare import assert_same_tensors
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario, expand
@@ -179,12 +180,12 @@ def test_a_worker_does_not_train_from_a_damaged_or_outdated_state(tmp_path, opti
     ids=["plain", "sites"],
 )
 def test_the_loss_of_a_client_state_is_reported(tmp_path, options):
-    assert "workers_lost_state" not in run(tmp_path, options | {"rounds": 2}).summary
+    assert "caveats" not in run(tmp_path, options | {"rounds": 2}).summary
     shutil.rmtree(tmp_path / "state-1")
     summary = run(tmp_path, options | {"rounds": 4}).summary
-    assert (summary["phase"], summary["workers_lost_state"]) == (
+    assert (summary["phase"], values_by_worker(summary, "state_lost", int)) == (
         "Succeeded",
-        {"site-1" if options else "worker-1": 2},
+        {"site-1" if options else "worker-1": [2]},
     )
 
     with closing(event_log.EventLog(run_dir := Path(summary["run_dir"]))) as log:
@@ -192,10 +193,9 @@ def test_the_loss_of_a_client_state_is_reported(tmp_path, options):
             JobEnd(Phase.SUCCEEDED, EndReason.COMPLETED, "", 0)
         )
     message = json.loads((tmp_path / "message").read_text())
-    assert (message["workers_lost_state"], message["workers_with_state"]) == (
-        1,
-        len(list(tmp_path.glob("state-*"))),
-    )
+    [caveat] = message["summary"]["caveats"]
+    assert "-1 (after round 2) lost the client state" in caveat["message"]
+    assert message["workers_with_state"] == len(list(tmp_path.glob("state-*")))
 
 
 def test_a_run_without_any_checkpoint_does_not_start_over(tmp_path):

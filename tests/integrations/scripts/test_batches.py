@@ -11,8 +11,8 @@ from pydantic import ValidationError
 
 from fedcore.integrations.scripts.script_side.passes import without_restart
 from fedcore.integrations.scripts.worker_side.task import load_script
-from fedcore.protocol.reasons import ModelWarning
-from fedcore.reporting.caveats import describe_caveats
+from fedcore.protocol.caveats import CaveatKind
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
 from fedcore.spec import Spec
 from fedcore.tasks import Context, Work, WorkTerms
@@ -154,7 +154,7 @@ def assert_same_rows_despite_faults(tmp_path, monkeypatch, setup):
     whole = run(tmp_path / "whole", setup)
     disturbed = run(tmp_path / "disturbed", setup, restarts={2, 4, 5}, repeats={3, 6})
     assert disturbed.accepted == whole.accepted == alone(tmp_path / "alone", monkeypatch, setup)
-    assert ModelWarning.OTHER_ROWS not in disturbed.task.fedcore_notes.warnings
+    assert CaveatKind.OTHER_ROWS not in disturbed.task.caveats.kinds
     for name, array in whole.weights.items():
         np.testing.assert_array_equal(disturbed.weights[name], array)
 
@@ -206,7 +206,7 @@ for epoch in fedcore.epochs(100, model, optimizer, scheduler, loader):
 
 @pytest.mark.parametrize(
     ("counter", "warnings"),
-    [("next(own_counter)", (ModelWarning.RATE_JUMPED,)), ("7 * epoch + index", ())],
+    [("next(own_counter)", (CaveatKind.RATE_JUMPED,)), ("7 * epoch + index", ())],
 )
 def test_warns_of_a_rate_that_jumps_after_a_restart(tmp_path, counter, warnings):
     loop = f"""
@@ -216,7 +216,7 @@ for epoch in fedcore.epochs(100, model, optimizer, loader):
         optimizer.param_groups[0]["lr"] = 0.001 * 0.9 ** ({counter})
         step(batch)
 """
-    assert run(tmp_path, loop=loop, restarts={3}).task.fedcore_notes.warnings == warnings
+    assert run(tmp_path, loop=loop, restarts={3}).task.caveats.kinds == warnings
 
 
 COUNTS_ITS_STEPS = {
@@ -323,9 +323,9 @@ def test_a_restart_that_changes_the_rows_is_warned_of(tmp_path, loader, batches,
     loop = ENDLESS.format(batches=batches, batch=batch)
     whole = run(tmp_path / "whole", setup, loop)
     restarted = run(tmp_path / "restarted", setup, loop, restarts={5})
-    assert not whole.task.fedcore_notes.warnings
+    assert not whole.task.caveats.kinds
     assert (restarted.accepted != whole.accepted) == is_warned
-    assert (ModelWarning.OTHER_ROWS in restarted.task.fedcore_notes.warnings) == is_warned
+    assert (CaveatKind.OTHER_ROWS in restarted.task.caveats.kinds) == is_warned
 
 
 @pytest.mark.parametrize(
@@ -382,7 +382,7 @@ def test_a_stream_has_the_weight_of_a_full_round_and_counts_the_rows_that_it_has
         worker.restart()
         assert worker.train().samples == 20
         assert worker.task.fedcore_notes.rows == 12  # the rest of its 14 rows
-    assert worker.task.fedcore_notes.warnings == (ModelWarning.STREAM_WEIGHT,)
+    assert worker.task.caveats.kinds == (CaveatKind.STREAM_WEIGHT,)
 
 
 @pytest.mark.parametrize(("weighting", "is_warned"), [("samples", True), ("equal", False)])
@@ -428,7 +428,7 @@ def test_client_level_privacy_publishes_nothing_that_a_script_has_noted(tmp_path
     record = run_text(tmp_path, text, options=options).record
     assert record.summary["phase"] == "Succeeded", record.summary["message"]
     assert record.summary["epsilon"] > 0
-    assert not record.summary.get("warnings")
+    assert not record.summary.get("caveats")
     assert not any(event.get("train_loss") for event in record.events)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks.errors import TaskRefusedError
 from tests.integrations.scripts.test_batches import Worker
 from tests.reference.scripts.threads import script_threads
@@ -95,7 +95,7 @@ def _run(folder, before, after, observed, *, is_edit):
 def _resume(folder, before, after, observed):
     """Return what the two rounds after an edit observe."""
     worker = _run(folder, before, after, observed, is_edit=[True, True])
-    assert not worker.task.fedcore_notes.warnings
+    assert not worker.task.caveats.kinds
     return worker.accepted[2:]
 
 
@@ -132,8 +132,8 @@ def test_a_restart_without_an_edit_changes_no_setting(tmp_path, kind):
         workers.append(_run(tmp_path / name, before, loaded, observed, is_edit=[False, False]))
     same, stale = workers
     assert stale.accepted == same.accepted
-    assert not same.task.fedcore_notes.warnings
-    assert stale.task.fedcore_notes.warnings == (ModelWarning.OTHER_SETTINGS,)
+    assert not same.task.caveats.kinds
+    assert stale.task.caveats.kinds == (CaveatKind.OTHER_SETTINGS,)
 
 
 def test_a_setting_from_another_file_applies_with_the_next_edit(tmp_path):

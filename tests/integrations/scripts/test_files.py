@@ -13,7 +13,7 @@ from fedcore.integrations.scripts.files import ScriptFiles
 from fedcore.integrations.scripts.pickling import LatestArrays, dump_state, load_state, state_file
 from fedcore.integrations.scripts.script_side.state import wrap_model
 from fedcore.integrations.scripts.worker_side.task import load_script
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskSetupError
 from tests.reference.harness import run_job
@@ -284,4 +284,4 @@ def test_a_large_frozen_base_that_is_sent_by_default_gets_a_warning(
     trained = module if optimizes_base else module[1]
     model = wrap_model(module, share, [torch.optim.SGD(trained.parameters())])
     model.release()
-    assert model.warnings() == ({ModelWarning.FROZEN_BASE} if warns else set())
+    assert set(model.caveats().kinds) == ({CaveatKind.FROZEN_BASE} if warns else set())

@@ -30,8 +30,8 @@ def _notes(tmp_path, monkeypatch):
 @pytest.mark.parametrize(("index", "share", "notes"), [(1, "0.*", 1), (1, None, 0), (0, "0.*", 0)])
 def test_an_evaluator_with_personal_layers(tmp_path, index, share, notes):
     with script_threads(_SCRIPT.format(share=share), tmp_path):
-        load_script("train.py", tmp_path)(Context(index, 1, 0))
-    assert len(find_notes(tmp_path, "personal_untrained")) == notes
+        task = load_script("train.py", tmp_path)(Context(index, 1, 0))
+    assert task.caveats.kinds == notes * ("personal_untrained",)
 
 
 @pytest.mark.parametrize(("edit", "notes"), [("", 0), ("RATE = 100", 1)])

@@ -9,10 +9,11 @@ from textwrap import indent
 import numpy as np
 import pytest
 
-from fedcore.reporting.caveats import describe_caveats
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.locks import COORDINATOR_LOCK
 from fedcore.runs.summary import RunSummary
 from fedcore.tasks import WorkTerms
+from support.caveats import workers_by_kind
 from support.limits import HANG_SECONDS
 from tests.reference.jobs import Faults, Scenario
 
@@ -289,9 +290,9 @@ def test_clearing_the_state_is_the_remedy(tmp_path, optimizer, step):
 def test_the_result_has_a_warning_only_if_something_is_wrong(tmp_path, parts, warning):
     summary = run(tmp_path, **parts).record.summary
     assert summary["phase"] == "Succeeded", summary["message"]
-    assert list(summary.get("warnings", {})) == ([warning] if warning else [])
+    assert len(workers_by_kind(summary)) == bool(warning)
     caveats = " ".join(describe_caveats(RunSummary.from_json(summary)))
-    assert ("the script of" in caveats) == bool(warning)
+    assert not warning or f" {warning}" in caveats
     # With `fedcore.sync` alone, the script would go back to an earlier global model.
     assert ("do not reload" in caveats) == (warning == "reloaded a local model")
 
@@ -352,7 +353,7 @@ def test_an_array_that_the_estimator_replaces_is_refused(tmp_path):
 @pytest.mark.slow
 def test_a_constant_array_is_only_a_warning(tmp_path, capsys):
     summary = run_text(tmp_path, ESTIMATOR.format(intercept=""), 1).record.summary
-    assert list(summary["warnings"]) == ["left tensors unchanged"]
+    assert list(workers_by_kind(summary)) == ["unchanged"]
     assert "never changed: intercept;" in capsys.readouterr().err
 
 
@@ -431,7 +432,7 @@ def test_the_result_names_a_replaced_buffer(tmp_path, job):
     # This flag differs from the global model only after a restart.
     before = f"{FITTED}; site %= 2; model.has_started = nn.Buffer(torch.tensor(0.0))"
     summary = run(tmp_path, before, end="model.has_started.fill_(1)", **job).record.summary
-    assert summary["replaced_buffers"] == ["mean"]
+    assert {tuple(caveat["values"]) for caveat in summary["caveats"]} == {("mean",)}
     assert f"{REPLACED} (mean)" in " ".join(describe_caveats(RunSummary.from_json(summary)))
 
 

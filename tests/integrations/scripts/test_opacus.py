@@ -12,10 +12,11 @@ from fedcore.client.lifecycle import Client
 from fedcore.integrations.known_faults import warn_of_faults
 from fedcore.integrations.scripts.opacus import PrivacySpent, StepLedger
 from fedcore.integrations.scripts.worker_side.task import load_script
-from fedcore.reporting.caveats import describe_caveats
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
 from fedcore.tasks import Context, Work
 from fedcore.tasks.errors import TaskRefusedError
+from support.caveats import workers_by_kind
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.scripts.threads import run_script, script_threads
 
@@ -319,5 +320,5 @@ def test_a_known_fault_is_in_the_result_and_in_the_log(tmp_path, capsys):
     layer = "torch.nn.Conv1d(1, 1, 3, padding=1, padding_mode='reflect')"
     model = f"torch.nn.Sequential(torch.nn.Unflatten(1, (1, 2)), {layer}, torch.nn.Flatten())"
     summary = run_script(script(f"model = {model}"), job({}), tmp_path).record.summary
-    assert list(summary["warnings"]) == ["used a setting that its library gets wrong"]
+    assert list(workers_by_kind(summary)) == ["known_fault"]
     assert "padding_mode" in capsys.readouterr().err

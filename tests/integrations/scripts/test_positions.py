@@ -2,7 +2,8 @@
 
 import pytest
 
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind
+from support.caveats import workers_by_kind
 from tests.integrations.scripts.test_observations import run, run_text
 
 pytestmark = [pytest.mark.torch, pytest.mark.fresh_process]
@@ -69,7 +70,7 @@ def assert_rows_as_alone(folder, data, epoch, faults):
     exec(text, alone)
     outcome = run_text(folder, text, replicas=1, rounds=4, **faults)
     assert outcome.finished[0]["rows"].seen == alone["rows"].seen
-    assert "warnings" not in outcome.record.summary
+    assert "caveats" not in outcome.record.summary
 
 
 @pytest.mark.parametrize(
@@ -106,10 +107,10 @@ def test_a_hugging_face_stream_gives_the_same_rows(tmp_path, data, epoch, faults
 
 def test_a_round_without_a_step_is_reported_even_after_a_restart(tmp_path):
     outcome = run(tmp_path, start="steps = 0 if (site, epoch) == (0, 1) else 3", **RESTART)
-    assert outcome.record.summary["warnings"] == {ModelWarning.IDLE_ROUND: ["worker-0"]}
+    assert workers_by_kind(outcome.record.summary) == {CaveatKind.IDLE_ROUND: ["worker-0"]}
 
 
 def test_steps_at_a_rate_of_zero_are_not_reported(tmp_path):
     outcome = run(tmp_path, start="optimizer.param_groups[0]['lr'] = epoch / 10")
     assert outcome.record.summary["phase"] == "Succeeded"
-    assert "warnings" not in outcome.record.summary
+    assert "caveats" not in outcome.record.summary

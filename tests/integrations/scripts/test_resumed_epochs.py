@@ -5,7 +5,7 @@ import random
 import pytest
 
 from fedcore.integrations.scripts.script_side.loaders import loader_objects
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind
 from support.tiers import slow_except
 from tests.integrations.scripts.test_batches import (
     SCRIPT,
@@ -113,7 +113,7 @@ def test_generators_are_found_inside_the_wrappers_of_pytorch():
 def test_an_order_that_cannot_be_restored_is_warned_of(tmp_path, order, loader):
     setup = _SAMPLER.format(order=order, loader=loader)
     worker = run(tmp_path, setup, restarts={4})
-    assert worker.task.fedcore_notes.warnings == (ModelWarning.OTHER_ROWS,)
+    assert worker.task.caveats.kinds == (CaveatKind.OTHER_ROWS,)
 
 
 def test_a_stream_of_plain_numbers_that_differs_is_warned_of(tmp_path):
@@ -124,12 +124,12 @@ for epoch in fedcore.epochs(100, model, optimizer, samples=7):
         step(torch.tensor([row]))
 """
     worker = run(tmp_path, loop=loop, restarts={4})
-    assert worker.task.fedcore_notes.warnings == (ModelWarning.OTHER_ROWS,)
+    assert worker.task.caveats.kinds == (CaveatKind.OTHER_ROWS,)
 
 
 def test_random_transforms_are_no_other_rows(tmp_path):
     setup = "Rows.__getitem__ = lambda _, row: row + torch.rand(())"
-    assert not run(tmp_path, setup, restarts={2, 4}).task.fedcore_notes.warnings
+    assert not run(tmp_path, setup, restarts={2, 4}).task.caveats.kinds
 
 
 _LOGGING = """
@@ -153,12 +153,12 @@ def _resume_and_log(folder, restart_before, samples="samples=14", before="", wit
             worker.train()
         worker.restart()
         trained = worker.train()
-    return set(worker.task.fedcore_notes.warnings) - {ModelWarning.STREAM_WEIGHT}, trained
+    return set(worker.task.caveats.kinds) - {CaveatKind.STREAM_WEIGHT}, trained
 
 
 def test_a_sum_over_a_resumed_epoch_is_warned_of(tmp_path):
     warnings, _ = _resume_and_log(tmp_path, 3, after="fedcore.log(loss=total)")
-    assert warnings == {ModelWarning.PARTIAL_SUMS}
+    assert warnings == {CaveatKind.PARTIAL_SUMS}
 
 
 def test_metrics_of_single_batches_need_no_warning(tmp_path):
@@ -178,4 +178,4 @@ def test_samples_that_a_resumed_epoch_has_counted_do_not_change_the_weight(tmp_p
 
 def test_samples_that_were_first_counted_in_a_resumed_epoch_are_warned_of(tmp_path):
     warnings, _ = _resume_and_log(tmp_path, 3, samples="", after="fedcore.log(samples=total)")
-    assert warnings == {ModelWarning.PARTIAL_SUMS}
+    assert warnings == {CaveatKind.PARTIAL_SUMS}

@@ -320,11 +320,9 @@ def test_an_evaluator_overwrites_no_trained_model_and_warns_of_a_validation_spli
         "import torch" + WALK.replace("model, own, evaluate", f"model, {loader}, evaluate")
     )
     (saved := tmp_path / "final-1.npy").write_text("trained")
-    lines = []
-    task = load_script("train.py", tmp_path)(Context(0, 0, 0, {"args": "1"}, log=lines.append))
+    task = load_script("train.py", tmp_path)(Context(0, 0, 0, {"args": "1"}))
     assert task.evaluate({"w": np.ones(2)}).samples == 2
     task.finish({"w": np.ones(2)})
     assert saved.read_bytes() == b"trained"
-    assert any(line.startswith("warning: the script evaluated 2 samples") for line in lines) == (
-        training_samples > 2
-    )
+    expected = [("evaluated_part", (f"2 of {training_samples}",))] if training_samples > 2 else []
+    assert [(caveat.kind, caveat.values) for caveat in task.caveats] == expected

@@ -15,10 +15,11 @@ import fedcore
 from fedcore.integrations.scripts.script_side.model import TreeModel
 from fedcore.integrations.scripts.script_side.sync import EpochsAlone
 from fedcore.integrations.scripts.worker_side.task import load_script
-from fedcore.reporting.caveats import describe_caveats
+from fedcore.runs.caveats import describe_caveats
 from fedcore.runs.summary import RunSummary
 from fedcore.tasks import Context, Work, WorkTerms
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from support.caveats import values_by_worker
 from tests.reference.jobs import Faults, Scenario
 
 pytest.importorskip("torch")  # for the harness
@@ -60,6 +61,10 @@ for epoch in range({epochs}):
     model["w"] += 1
     fedcore.sync(model)
 """
+
+
+def is_cut_short(task):
+    return "epoch_cut_short" in task.caveats.kinds
 
 
 class Worker:
@@ -171,10 +176,10 @@ def test_the_rest_of_an_epoch_is_undone_with_its_update_and_survives_a_later_res
         assert worker.train(0, counts=False) == 10
         assert worker.train(0, counts=False) == 10
         worker.restart()
-        assert (worker.train(0), worker.task.fedcore_notes.skipped_rest) == (10, False)
+        assert (worker.train(0), is_cut_short(worker.task)) == (10, False)
         worker.restart()
-        assert (worker.train(0), worker.task.fedcore_notes.skipped_rest) == (10, True)
-        assert (worker.train(0), worker.task.fedcore_notes.skipped_rest) == (100, False)
+        assert (worker.train(0), is_cut_short(worker.task)) == (10, True)
+        assert (worker.train(0), is_cut_short(worker.task)) == (100, False)
 
 
 @pytest.mark.slow
@@ -199,7 +204,7 @@ def test_the_result_names_an_epoch_whose_rest_was_skipped(tmp_path, monkeypatch,
         options["security.secureAggregation.mode"] = masking
     record = run(tmp_path, INSIDE, options=options).record
     assert record.model["w"].item() == pytest.approx(1 + (111 + 12 + 111) / 3)
-    assert record.summary["epochs_cut_short"] == {"worker-1": [1]}
+    assert values_by_worker(record.summary, "epoch_cut_short", int) == {"worker-1": [1]}
     assert (
         "worker-1 was restarted, and skipped the code after fedcore.sync in the last epoch of "
         "round 1"
@@ -240,7 +245,7 @@ def test_a_constant_array_is_named_whatever_rounding_does_to_the_mean(tmp_path):
         task = Worker(tmp_path, epochs=1).task
         task.train({"w": np.zeros(1), "constant": np.array([0.1])}, Work(1, 0, 1))
         task.finish({"w": np.ones(1), "constant": np.array([0.1 + 0.1 + 0.1]) / 3})
-    assert task.fedcore_notes.warnings == ("left tensors unchanged",)
+    assert task.caveats.kinds == ("unchanged",)
 
 
 EVALUATED = {
@@ -277,7 +282,7 @@ def test_evaluations_between_rounds_change_nothing(tmp_path, loop):
         for counter in range(3):
             assert worker.train(0) == counter + 1
             assert worker.task.evaluate({"w": np.array([7.0])}).metrics == {"loss": 7}
-            assert not worker.task.fedcore_notes.skipped_rest
+            assert not is_cut_short(worker.task)
 
 
 SCALAR = "tree = {'w': np.float64(1)}\n"

@@ -25,6 +25,7 @@ from fedcore.reporting.views.explanations import (
     Remark,
     paragraphs,
 )
+from fedcore.runs.caveats import describe_caveats
 from fedcore_operator.api.conditions import Reason
 from fedcore_operator.controller.exit_causes import DISRUPTION_REASONS, OWN_LIMITS
 from support.fedjob_objects import NOW, VALID, ago, job, later, problem, running, snapshot, why
@@ -217,11 +218,13 @@ def test_advice_that_is_part_of_other_advice_is_given_too():
                 ("Complete", "True", "Completed", "20 rounds, accuracy 0.97"),
                 startTime=ago(400),
                 completionTime=ago(100),
-                result={"reason": "Completed", "workersLostState": 2},
+                summary={
+                    "caveats": [{"kind": "state_lost", "message": "worker-1 lost the client state"}]
+                },
             ),
             [
                 "Job mnist completed 100 s ago: 20 rounds, accuracy 0.97 in 5 min.",
-                "2 workers lost the client state",
+                "worker-1 lost the client state",
             ],
             id="complete",
         ),
@@ -237,9 +240,11 @@ def test_explains_the_state_of_a_job(raw, words):
 
 
 def test_a_lost_client_state_is_named_in_the_summary():
-    result = {"reason": "Completed", "rounds": 5, "workersLostState": 2}
-    raw = job(VALID, ("Complete", "True", "Completed", "5 rounds"), result=result)
-    assert "2 workers lost the client state" in summarize_status(snapshot(raw), NOW).message
+    summary = {"caveats": [{"kind": "state_lost", "message": "worker-1 lost the client state"}]}
+    raw = job(VALID, ("Complete", "True", "Completed", "5 rounds"), summary=summary)
+    assert describe_caveats(summarize_status(snapshot(raw), NOW)) == [
+        "worker-1 lost the client state"
+    ]
 
 
 def test_a_reason_it_does_not_know_is_said_as_it_is():

@@ -85,7 +85,6 @@ def test_a_completed_job():
         "artifact": "model.safetensors",
         "sha256": "ab",
         "workers_with_state": 0,
-        "workers_lost_state": 0,
     }
     assert condition(status, "Complete").message == "20 rounds, accuracy 0.9623"
 
@@ -168,9 +167,8 @@ def test_the_result_counts_the_workers_with_a_client_state(reported, expected):
         "final": True,
         "reason": "TaskFailed",
         "workers_with_state": reported,
-        "workers_lost_state": reported,
     }
     result = after(
         make_pod(exit=make_exit(1, result=_parse_result(report))), running_status()
     ).result
-    assert (result.workers_with_state, result.workers_lost_state) == (expected, expected)
+    assert result.workers_with_state == expected

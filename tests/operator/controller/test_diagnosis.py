@@ -359,7 +359,8 @@ def test_the_status_has_no_empty_lists():
 
 def test_a_success_names_who_never_took_part():
     run = Run().train()
-    status = run.end("Completed", summary={"absences": ["worker-2 took part\nin 0 of 5 rounds"]})
+    caveat = {"kind": "absences", "message": "worker-2 took part\nin 0 of 5 rounds"}
+    status = run.end("Completed", summary={"caveats": [caveat]})
     assert status.message == "m; worker-2 took part in 0 of 5 rounds"
     assert "worker-2 took part in 0 of 5 rounds" in run.why()
 

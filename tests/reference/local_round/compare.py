@@ -14,6 +14,7 @@ from fedcore.integrations.scripts.worker_side.task import ScriptTask
 from fedcore.protocol.strategy import CONTROL_PREFIX, GENERATION
 from fedcore.spec import Spec
 from fedcore.tasks import TorchTask
+from support.caveats import workers_by_kind
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, nest
 from tests.reference.local_round.plain_loop import PlainSite
@@ -111,7 +112,7 @@ def check(recipe, scenario, folder):
         assert any(cause in message for cause in refusals), message
         return {}
     assert record.summary["phase"] == "Succeeded", message
-    assert not record.summary.get("warnings"), record.summary["warnings"]
+    assert workers_by_kind(record.summary).keys() <= {"rare_checkpoints"}, record.summary["caveats"]
     fractions = _compare_rounds(recipe, spec, record, *recorded)
     _check_late_sites_return(scenario, fractions)
     return fractions

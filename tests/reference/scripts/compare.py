@@ -19,6 +19,7 @@ import numpy as np
 import torch
 
 from fedcore.integrations.scripts.script_side.sync import EpochsAlone
+from support.caveats import values_by_worker
 from tests.reference.scripts.idioms import draw, steps_after_training
 from tests.reference.scripts.threads import get_generators, run_script, set_generators
 
@@ -100,7 +101,7 @@ def fedavg(script, scenario, updates, cut_short):
     """Return the final weights, and the samples and loss of each update.
 
     ``updates`` has the epochs by round and worker, and ``cut_short`` is the summary's
-    ``epochs_cut_short``.
+    caveats ``epoch_cut_short``.
     """
     spec, first_rounds = scenario.spec, scenario.faults.first_rounds
     planned = (first_rounds or spec["rounds"]) * spec["workload.epochs"]
@@ -176,7 +177,7 @@ def check(script, scenario):
         odd := [event["epochs"] for event in events.values() if event["epochs"] not in allowed]
     ), f"updates of {odd} epochs"
     updates = {key: int(event["epochs"]) for key, event in events.items()}
-    cut_short = record.summary.get("epochs_cut_short", {})
+    cut_short = values_by_worker(record.summary, "epoch_cut_short", int)
     faults = scenario.faults
     is_disturbed = faults.worker_crashes or faults.coordinator_crashes or faults.first_rounds
     assert not cut_short or (is_disturbed and script.idioms["sync inside"]), f"skipped {cut_short}"

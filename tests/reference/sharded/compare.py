@@ -9,6 +9,7 @@ import pytest
 
 from fedcore.integrations.scripts.worker_side import progress
 from fedcore.integrations.scripts.worker_side.task import ScriptTask
+from support.caveats import workers_by_kind
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.local_round.interrupted import assert_same_bytes
@@ -57,7 +58,7 @@ def run(folder, text, spec, processes):
     ):
         record = run_job(Scenario(0, spec, faults), folder)
     assert record.summary["phase"] == "Succeeded", record.summary["message"]
-    assert not record.summary.get("warnings")
+    assert workers_by_kind(record.summary).keys() <= {"epoch_cut_short", "rare_checkpoints"}
     return record
 
 

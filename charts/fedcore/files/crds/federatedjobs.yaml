@@ -2040,13 +2040,23 @@ spec:
                     type: integer
                     minimum: 0
                     maximum: 1000000000
-                  absences:
-                    description: Sentences about the workers whose data is missing from the model or its final evaluation, or underrepresented.
+                  caveats:
+                    description: Flaws of the result, such as workers whose data is missing from the model. If they do not all fit, the last one counts the others.
                     type: array
-                    maxItems: 4
+                    maxItems: 16
                     items:
-                      type: string
-                      maxLength: 512
+                      description: A flaw of the result, which does not make the job fail.
+                      type: object
+                      properties:
+                        kind:
+                          description: Its kind as one word, for example saved_local or absences.
+                          type: string
+                          maxLength: 128
+                        message:
+                          description: What has happened, and what to do.
+                          type: string
+                          maxLength: 512
+                      required: [kind, message]
                     x-kubernetes-list-type: atomic
                   degradation:
                     description: Set if the model has ended far worse than it began.
@@ -2156,10 +2166,6 @@ spec:
                     maxLength: 64
                   workersWithState:
                     description: Number of workers that have saved a client state, which they need if the job is continued.
-                    type: integer
-                    minimum: 0
-                  workersLostState:
-                    description: Number of workers that lost their client state and continued from the initial state.
                     type: integer
                     minimum: 0
                 required: [reason]

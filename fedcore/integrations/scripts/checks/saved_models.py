@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from fedcore._util.files.project import is_tool_folder
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind, CaveatList
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -81,20 +81,21 @@ class SavedModels:
                 self._has_saved_local = True
         self._has_trained |= is_local
 
-    def warnings(self) -> list[ModelWarning]:
+    def caveats(self) -> CaveatList:
         """Return what is wrong, once the script has ended."""
         marker = self._read_marker()
         # These two come first, because the scan takes the model as it is now for a local one.
         has_reloaded = marker in self._local_markers
         has_saved_local = self._has_saved_local
         self.scan()
+        caveats = CaveatList()
         if marker != self._global_marker and marker in self._all_global_markers:
-            return [ModelWarning.RELOADED_EARLIER]
-        if has_reloaded:
-            return [ModelWarning.RELOADED_LOCAL]
-        if has_saved_local and not self._has_saved_global:
-            return [ModelWarning.SAVED_LOCAL]
-        return []
+            caveats.add(CaveatKind.RELOADED_EARLIER)
+        elif has_reloaded:
+            caveats.add(CaveatKind.RELOADED_LOCAL)
+        elif has_saved_local and not self._has_saved_global:
+            caveats.add(CaveatKind.SAVED_LOCAL)
+        return caveats
 
     def _list_files(self) -> Iterator[tuple[Path, tuple[int, int]]]:
         """Yield the path and the stamp of each file, those near the top first."""

@@ -18,7 +18,7 @@ from fedcore.integrations.scripts.checks.replayed_data import ReplayCheck
 from fedcore.integrations.scripts.messages import WaitingPlace
 from fedcore.integrations.scripts.script_side.passes import Lookahead, without_restart
 from fedcore.integrations.scripts.script_side.stages import LoopStage
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
@@ -105,14 +105,14 @@ class BatchLoop:
         self.checks = [self._rate_check, self._replay_check]
         """They compare a resumed epoch with its first part, so they belong to the client state."""
 
-    def warnings(self) -> set[ModelWarning]:
+    def caveats(self) -> CaveatList:
         """Return what has gone wrong when an epoch was resumed."""
-        warnings = set()
+        caveats = CaveatList()
         if self._rate_check.has_jumped:
-            warnings.add(ModelWarning.RATE_JUMPED)
+            caveats.add(CaveatKind.RATE_JUMPED)
         if self._replay_check.has_differed:
-            warnings.add(ModelWarning.OTHER_ROWS)
-        return warnings
+            caveats.add(CaveatKind.OTHER_ROWS)
+        return caveats
 
     # -- before the first batch --------------------------------------------------------------------
 

@@ -55,7 +55,7 @@ from fedcore.integrations.scripts.script_side.report import TrainingReport
 from fedcore.integrations.scripts.script_side.schedules import Schedules
 from fedcore.integrations.scripts.script_side.stages import LoopStage, ScriptPosition
 from fedcore.integrations.scripts.script_side.state import wrap_model
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
 from fedcore.tasks.labels import labels_fingerprint
 from fedcore.tasks.local_round import LocalRound
@@ -160,7 +160,7 @@ class Loop:
         # The parts of the loop.
         if samples is None:
             samples = self.count_samples()
-        self.report = TrainingReport(samples, self.model.warnings())
+        self.report = TrainingReport(samples, self.model.caveats())
         self.schedules = Schedules(objects)
         self.batches = BatchLoop(self)
         self._saved_models = SavedModels(self.model.marker, self.job.argv[1:])
@@ -248,7 +248,7 @@ class Loop:
         # What follows its batches is mostly a mean, of which the first batches are missing.
         has_metrics = any(value is not None for value in metrics.values())
         if has_metrics and self.batches.is_resumed and self.stage is LoopStage.AFTER_BATCHES:
-            self.report.warnings.add(ModelWarning.PARTIAL_SUMS)
+            self.report.caveats.add(CaveatKind.PARTIAL_SUMS)
 
         self.log(metrics, None if samples is None else self._complete_samples(samples))
 
@@ -264,7 +264,7 @@ class Loop:
         if self.report.knows_samples:
             assert self.report.samples is not None
             return self.report.samples
-        self.report.warnings.add(ModelWarning.PARTIAL_SUMS)
+        self.report.caveats.add(CaveatKind.PARTIAL_SUMS)
         return samples
 
     def log(self, metrics: dict[str, Any], samples: int | None = None) -> None:
@@ -584,7 +584,7 @@ class Loop:
         work = self.round.work
         extra = self.round.finish()
         should_change = self.model.before_send()
-        self.report.warnings |= self.batches.warnings()
+        self.report.caveats.extend(self.batches.caveats())
         if self.report.samples is None and work.steps is not None:
             self.report.weigh_stream(work.steps, self.job.processes)
 
@@ -616,11 +616,11 @@ class Loop:
             metrics=self.report.metrics.means(),
             must_change=self.model.must_change(self.position.rounds),
             privacy_spent=self.handover.opacus.spent(),
-            warnings=set(self.report.warnings),
+            caveats=self.report.caveats,
         )
 
     def describe_end(self) -> ScriptEnd:
-        """Return how far the ended script has come, with warnings about its own models.
+        """Return how far the ended script has come, with caveats about its own models.
 
         After an export, return only the exported model. If `leave` has caught an error, raise it.
         """
@@ -628,13 +628,13 @@ class Loop:
             raise self._error_on_leaving
         if self._export is not None:
             return ScriptEnd(exported=self._export.finish())
-        warnings = self._saved_models.warnings()
+        caveats = self._saved_models.caveats()
         if self.job.replicas > 1 and self.model.has_local_average():
-            warnings.append(ModelWarning.LOCAL_AVERAGE)
+            caveats.add(CaveatKind.LOCAL_AVERAGE)
         # The worker needs these counts to explain an early end. The script's own count is higher if
         # it has repeated epochs, and the job's is higher after a restart or skipped epochs.
         epochs = max(self.epochs_run, self.position.epoch)
-        return ScriptEnd(epochs=epochs, steps=self.batches.steps_so_far(), warnings=warnings)
+        return ScriptEnd(epochs=epochs, steps=self.batches.steps_so_far(), caveats=caveats)
 
     # -- the loop's own part of the client state ---------------------------------------------------
 

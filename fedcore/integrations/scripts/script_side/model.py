@@ -9,13 +9,13 @@ import numpy as np
 
 from fedcore.integrations.scripts.checks.saved_models import MARKER_VALUES, choose_marker_tensor
 from fedcore.integrations.scripts.script_side.trees import map_leaves, named_leaves
+from fedcore.protocol.caveats import CaveatList
 from fedcore.protocol.strategy import CONTROL_PREFIX
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from fedcore.protocol.reasons import ModelWarning
     from fedcore.tasks.local_round import GradientRule, LocalRound
     from fedcore.tasks.task import Weights, Work
 
@@ -64,9 +64,9 @@ class ScriptModel:
         """Call ``on_step`` after each step that counts; return False if steps cannot be seen."""
         return False
 
-    def warnings(self) -> set[ModelWarning]:
+    def caveats(self) -> CaveatList:
         """Return what is wrong with the model before any training."""
-        return set()
+        return CaveatList()
 
     def rebind(self, model: Any) -> None:
         """Accept the model of a later call of `fedcore.sync`, or raise `TaskRefusedError`."""

@@ -1,4 +1,4 @@
-"""What a script reports with its update: the number of samples, metrics and warnings."""
+"""What a script reports with its update: the number of samples, metrics and caveats."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from fedcore.integrations.scripts.script_side.metrics import LoggedMetrics
 from fedcore.integrations.scripts.script_side.passes import RowCount
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.tasks.errors import TaskRefusedError
 
 if TYPE_CHECKING:
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
 class TrainingReport:
     """Collects the report of one process. ``samples`` is None until the number is known."""
 
-    def __init__(self, samples: int | None, warnings: set[ModelWarning]) -> None:
+    def __init__(self, samples: int | None, caveats: CaveatList) -> None:
         self.samples = samples
         self.knows_samples = samples is not None
         """False while ``samples`` is None, or only stands in for the size of a stream."""
-        self.warnings = warnings
+        self.caveats = caveats
         self.metrics = LoggedMetrics()
         self.rows = RowCount()
         self._epoch_with_samples: int | None = None
@@ -56,4 +56,4 @@ class TrainingReport:
     def weigh_stream(self, steps: int, processes: int) -> None:
         """Take the rows of a full round as the samples of data whose size is unknown."""
         self.samples = steps * self.rows.per_step * processes
-        self.warnings.add(ModelWarning.STREAM_WEIGHT)
+        self.caveats.add(CaveatKind.STREAM_WEIGHT)

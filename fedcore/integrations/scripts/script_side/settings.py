@@ -14,7 +14,7 @@ from fedcore._util.process.log import log_event
 from fedcore.integrations.scripts.script_side import link
 from fedcore.integrations.scripts.script_side.loaders import is_torch
 from fedcore.integrations.scripts.script_side.schedules import reacts_to_metric, without_schedules
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
@@ -54,7 +54,7 @@ class InitialSettings:
         # An old checkpoint cannot be told from an edited configuration file, so the user decides.
         self._applied = old
         if any(new != restored.get(name) for name, new in changed.items()):
-            link.process.loop.report.warnings.add(ModelWarning.OTHER_SETTINGS)
+            link.process.loop.report.caveats.add(CaveatKind.OTHER_SETTINGS)
         return {}
 
 

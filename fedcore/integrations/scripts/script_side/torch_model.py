@@ -18,9 +18,10 @@ from fedcore.integrations.scripts.script_side import step_hooks
 from fedcore.integrations.scripts.script_side.model import ScriptModel
 from fedcore.integrations.scripts.script_side.optimizers import AddedGroups, PendingGradients
 from fedcore.integrations.scripts.script_side.settings import InitialSettings
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.tasks.errors import TaskRefusedError
 from fedcore.tasks.torch.fedprox import ProximalTerm
+from fedcore.tasks.torch.model_checks import is_mostly_frozen
 from fedcore.tasks.torch.precision import half_precision_parameters
 from fedcore.tasks.torch.scaffold import ControlVariates, has_control_variates
 from fedcore.tasks.torch.shards import own_shard
@@ -34,10 +35,6 @@ if TYPE_CHECKING:
 
     from fedcore.tasks.local_round import GradientRule, LocalRound
     from fedcore.tasks.task import Weights, Work
-
-_MIN_FROZEN_BYTES = 4 * 2**20
-_MIN_FROZEN_SHARE = 0.75
-"""A frozen base below this size, or this share of an update, is not worth a warning."""
 
 
 class TorchModel(ScriptModel):
@@ -141,23 +138,16 @@ class TorchModel(ScriptModel):
         if any(optimizer is counted for counted in self._counted_optimizers):
             self._on_step()
 
-    def warnings(self) -> set[ModelWarning]:
+    def caveats(self) -> CaveatList:
         """Return what is wrong with the model before any training."""
-        warnings = set()
+        caveats = CaveatList()
         if half_precision_parameters(self._module):
-            warnings.add(ModelWarning.HALF_PRECISION)
-        if self._has_default_share and self._is_mostly_frozen():
-            warnings.add(ModelWarning.FROZEN_BASE)
-        return warnings
-
-    def _is_mostly_frozen(self) -> bool:
-        """Return whether an update mostly consists of parameters that no optimizer holds."""
+            caveats.add(CaveatKind.HALF_PRECISION)
         tensors = named_tensors(self._module)
-        sizes = {
-            name: tensors[name].numel() * tensors[name].itemsize for name in self._sharing.sent
-        }
-        frozen_bytes = sum(sizes[name] for name, role in self.roles.items() if role == "constant")
-        return frozen_bytes >= max(_MIN_FROZEN_BYTES, _MIN_FROZEN_SHARE * sum(sizes.values()))
+        sent = {name: tensors[name] for name in self._sharing.sent}
+        if self._has_default_share and is_mostly_frozen(sent, self.roles):
+            caveats.add(CaveatKind.FROZEN_BASE)
+        return caveats
 
     def must_change(self, rounds: int) -> bool:  # noqa: ARG002 - a warm-up may start at a rate of 0
         """Return whether an optimizer has stepped parameters that the script has not passed."""

@@ -40,7 +40,7 @@ from fedcore.integrations.scripts.trainers.training import (
     weighted,
     worker_folder,
 )
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind
 from fedcore.tasks import Evaluated
 
 if TYPE_CHECKING:
@@ -313,7 +313,7 @@ class _LightningEpochs:
         elif not self._training.is_over:
             self._end_short_epoch()
         if self._training.batches.is_resumed and self._schedules_by_epoch_mean():
-            self._training.report.warnings.add(ModelWarning.PARTIAL_SUMS)
+            self._training.report.caveats.add(CaveatKind.PARTIAL_SUMS)
         fit_loop.on_advance_end()
         fit_loop.on_iteration_done()
         refuse_stop(trainer.should_stop)

@@ -37,7 +37,7 @@ from fedcore.integrations.scripts.trainers.training import (
     worker_folder,
 )
 from fedcore.metrics import ratio
-from fedcore.protocol.reasons import ModelWarning
+from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.tasks import Evaluated
 from fedcore.tasks.labels import labels_fingerprint
 
@@ -64,8 +64,8 @@ def federate(trainer: Any, options: dict[str, Any]) -> None:
         _check_options(trainer, resume_from_checkpoint)
         if trainer.lr_scheduler is None:
             _stretch_schedule(args)
-        warnings = _turn_off_options(trainer)
-        epochs = _TransformersEpochs(trainer, options, warnings)
+        caveats = _turn_off_options(trainer)
+        epochs = _TransformersEpochs(trainer, options, caveats)
         # After the Trainer's own flow, but before the callbacks that show or store the epoch.
         trainer.callback_handler.callbacks.insert(1, epochs)
         with patch.multiple(trainer, _run_epoch=epochs.run, training_step=epochs.training_step):
@@ -109,17 +109,17 @@ def _stretch_schedule(args: Any) -> None:
         args.max_steps = job.steps
 
 
-def _turn_off_options(trainer: Any) -> set[ModelWarning]:
-    """Turn off the options that the job takes over, and return the warnings that say so."""
-    warnings = set()
+def _turn_off_options(trainer: Any) -> CaveatList:
+    """Turn off the options that the job takes over, and return the caveats that say so."""
+    caveats = CaveatList()
     if trainer.args.push_to_hub:
         trainer.args.push_to_hub = False
         trainer.push_to_hub = lambda *_args, **_kwargs: None  # such scripts also call it at the end
-        warnings.add(ModelWarning.NO_UPLOAD)
+        caveats.add(CaveatKind.NO_UPLOAD)
     if trainer.args.load_best_model_at_end:
         trainer.args.load_best_model_at_end = False
-        warnings.add(ModelWarning.NO_BEST_MODEL)
-    return warnings
+        caveats.add(CaveatKind.NO_BEST_MODEL)
+    return caveats
 
 
 def _schedules(trainer: Any) -> list[Schedule]:
@@ -174,10 +174,10 @@ class _TransformersTraining(Training):
 class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformers is not installed for the type checker
     """Runs all epochs of the job in place of the Trainer's first one."""
 
-    def __init__(self, trainer: Any, options: dict[str, Any], warnings: set[ModelWarning]) -> None:
+    def __init__(self, trainer: Any, options: dict[str, Any], caveats: CaveatList) -> None:
         self._trainer = trainer
         self._options = options
-        self._warnings = warnings
+        self._caveats = caveats
         self._schedules = _schedules(trainer)
         self._original_run_epoch = trainer._run_epoch
         self._original_training_step = trainer.training_step
@@ -205,7 +205,7 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
             samples=None if is_stream else trainer.num_examples(loader),
             evaluate=None if trainer.eval_dataset is None else lambda: _evaluate(trainer),
         )
-        training.report.warnings |= self._warnings
+        training.report.caveats.extend(self._caveats)
 
         callbacks = trainer.callback_handler
         is_first_epoch = True

@@ -189,8 +189,8 @@ class ScriptProcesses:
         """Note that the script has ended, or raise `TaskSetupError` if the job still needs it."""
         if self.may_end:
             self.has_ended = True
-            # Often only one process saves, so keep the first end that has warnings.
-            if not self.end.warnings:
+            # Often only one process saves, so keep the first end that has caveats.
+            if not self.end.caveats:
                 self.end = end
             return
         self.close()

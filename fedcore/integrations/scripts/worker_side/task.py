@@ -14,7 +14,6 @@ from fedcore._util.process.log import log_event
 from fedcore._util.process.notes import leave_note
 from fedcore._util.text import count
 from fedcore.client.task_profile import ScriptNotes
-from fedcore.integrations.scripts.checks.fitted_buffers import ReplacedBuffers
 from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
 from fedcore.integrations.scripts.messages import (
     ScriptCheckpoint,
@@ -35,9 +34,10 @@ from fedcore.integrations.scripts.worker_side.processes import ScriptProcesses, 
 from fedcore.integrations.scripts.worker_side.progress import ProgressJudge
 from fedcore.integrations.scripts.worker_side.round_checkpoints import RoundCheckpoints
 from fedcore.integrations.scripts.worker_side.states import ScriptStates
-from fedcore.protocol.reasons import MAX_NAMED_BUFFERS, ModelWarning
+from fedcore.protocol.caveats import CaveatKind, CaveatList
 from fedcore.protocol.strategy import CONTROL_PREFIX
 from fedcore.tasks.errors import TaskRefusedError, TaskSetupError
+from fedcore.tasks.fitted_buffers import ReplacedBuffers
 from fedcore.tasks.project_lookup import find_script
 from fedcore.tasks.task import Evaluated, Trained, Weights, Work
 
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from fedcore.tasks.context import Context
 
 _WARNED = "warned/"
-"""Prefix of the keys in the client state that keep a round's warnings through a restart."""
+"""Prefix of the keys in the client state that keep a round's caveats through a restart."""
 
 
 def load_script(path: str, search_dir: Path | None) -> Callable[[Context], ScriptTask]:
@@ -98,6 +98,7 @@ class ScriptTask:
             self._folder = copy_project(folder, context.state_dir, context.data_dir)
             self._job = replace(self._job, writable=writable_folders(folder, context.state_dir))
         self.fedcore_notes = ScriptNotes()
+        self.caveats = context.caveats
         self._unchanged: list[str] | None = None
         """The tensors that should train, but that no round has changed. None before the first."""
         self._irreversible_round: int | None = None
@@ -116,12 +117,11 @@ class ScriptTask:
         self._buffers = ReplacedBuffers(context.state, self.roles())
         for warning in self._description.known_faults:
             context.log(f"warning: {warning}")
-            self._warn([ModelWarning.KNOWN_FAULT])
-        self._warn(self._description.snapshot.warnings)
+            self.caveats.add(CaveatKind.KNOWN_FAULT)
+        self.caveats.extend(self._description.snapshot.caveats)
         # A worker that never trains would evaluate with random personal layers.
         if context.evaluate_only and self._description.personal:
-            log_event("personal_untrained", at="warning", tensors=len(self._description.personal))
-            leave_note("personal_untrained")
+            self.caveats.add(CaveatKind.PERSONAL_UNTRAINED)
 
     def _start_script(self) -> ScriptProcesses:
         self._files.weights.unlink(missing_ok=True)  # sharded processes write into the same file
@@ -284,12 +284,12 @@ class ScriptTask:
     def _observe_round(
         self, snapshots: Sequence[ScriptSnapshot], base: Weights, trained: Weights
     ) -> None:
-        """Update the notes. Both models have the same names, shapes and dtypes."""
+        """Update the caveats and the notes. Both models have the same names, shapes and dtypes."""
         first = snapshots[0]
-        warnings = set(first.warnings)
+        caveats = CaveatList(first.caveats)
 
         if not first.has_stepped and self._is_idle(base, trained):
-            warnings.add(ModelWarning.IDLE_ROUND)
+            caveats.add(CaveatKind.IDLE_ROUND)
 
         # Follow the buffers that the global model has replaced, and training leaves alone.
         self._buffers.after_round(map_arrays(self._initial_weights), base, trained)
@@ -299,12 +299,14 @@ class ScriptTask:
             self._unchanged = first.should_change
         self._unchanged = _find_unchanged(self._unchanged, base, trained)
 
-        # Keep the warnings in the client state, and put them into the notes.
-        for warning in warnings:
-            self._context.state[_WARNED + warning.name] = np.ones((), bool)
-        self._recall_warnings()
+        # Keep the kinds in the client state too, which survives a restart.
+        for kind in caveats.kinds:
+            self._context.state[_WARNED + kind.name] = np.ones((), bool)
+        self.caveats.extend(caveats)
+        self._recall_caveats()
+
         rows = None if first.rows is None else sum(snapshot.rows or 0 for snapshot in snapshots)
-        self.fedcore_notes = replace(self.fedcore_notes, whole_epochs=first.whole_epochs, rows=rows)
+        self.fedcore_notes = ScriptNotes(whole_epochs=first.whole_epochs, rows=rows)
 
     def _is_idle(self, base: Weights, trained: Weights) -> bool:
         """Return whether a round has changed no parameter, of any shape and dtype."""
@@ -313,27 +315,19 @@ class ScriptTask:
         names = parameters or list(trained)
         return _find_unchanged(names, base, trained) == names
 
-    def _recall_warnings(self) -> None:
-        """Add the warnings that the client state has kept."""
-        state = self._context.state
-        self._warn([warning for warning in ModelWarning if _WARNED + warning.name in state])
+    def _recall_caveats(self) -> None:
+        """Add the caveats that the client state has kept from an earlier process."""
+        known = self.caveats.kinds
+        for kind in CaveatKind:
+            if _WARNED + kind.name in self._context.state and kind not in known:
+                self.caveats.add(kind)
 
     def _warn_of_replaced_buffers(self) -> None:
         """Call this at the end of the job. Until then, a later round may still train a buffer."""
         replaced = self._buffers.names()
         if replaced:
-            named = tuple(replaced[:MAX_NAMED_BUFFERS])
-            self.fedcore_notes = replace(self.fedcore_notes, replaced_buffers=named)
-            self._warn([ModelWarning.REPLACED_BUFFERS])
+            self.caveats.add(CaveatKind.REPLACED_BUFFERS, *replaced)
             self._context.log(f"the global model replaced these buffers: {', '.join(replaced)}")
-
-    def _warn(self, warnings: Iterable[ModelWarning]) -> None:
-        """Add warnings to the worker's next report, and log those that are new."""
-        known = self.fedcore_notes.warnings
-        new = [warning for warning in warnings if warning not in known]
-        for warning in new:
-            log_event("script_warning", at="warning", script=str(warning))
-        self.fedcore_notes = replace(self.fedcore_notes, warnings=(*known, *new))
 
     def _run_rest_of_epoch(self, weights: Weights, *, is_over: bool) -> None:
         """Let a script that has paused in `fedcore.sync` end its epoch with the global model.
@@ -362,10 +356,8 @@ class ScriptTask:
         # An evaluator does not train, so a script that splits its rows wastes most of them.
         training_samples = self.samples() or 0
         if self._context.evaluate_only and evaluated.samples < training_samples:
-            self._context.log(
-                f"warning: the script evaluated {count(evaluated.samples, 'sample')}, but loaded "
-                f"{training_samples} for training; to evaluate all rows, see "
-                "docs/guides/validation.md"
+            self.caveats.add(
+                CaveatKind.EVALUATED_PART, f"{evaluated.samples} of {training_samples}"
             )
         return evaluated
 
@@ -379,7 +371,7 @@ class ScriptTask:
         """
         if self._context.evaluate_only:
             return
-        self.fedcore_notes = replace(self.fedcore_notes, skipped_rest=False)
+        self.caveats.forget_last_round()
         try:
             self._run_rest_of_epoch(weights, is_over=True)
             # A script without `fedcore.epochs` gets the final model again if it trains on.
@@ -388,15 +380,15 @@ class ScriptTask:
                 script.may_end = True
                 script.ask(ScriptCommand.FINISH)
             self._script.wait()
-            self._warn(self._script.end.warnings)
+            self.caveats.extend(self._script.end.caveats)
             self.exported = self._script.end.exported
         finally:
             self._script = None  # it starts again if the job is extended
         self._delete_files_except(())  # the last round's checkpoint
-        self._recall_warnings()
+        self._recall_caveats()
         self._warn_of_replaced_buffers()
         if self._unchanged:
-            self._warn([ModelWarning.UNCHANGED])
+            self.caveats.add(CaveatKind.UNCHANGED)
             self._context.log(
                 f"warning: these tensors never changed: {', '.join(self._unchanged)}; train them "
                 "in place, or pass the new ones to fedcore.sync"
@@ -414,8 +406,9 @@ class ScriptTask:
             self._script = self._start_script()
         # Only the process that has paused can run the rest of its epoch.
         can_resume = self._script.place is WaitingPlace.IN_SYNC and self._script.states == states
-        skipped_rest = self._states.is_mid_epoch() and not can_resume
-        self.fedcore_notes = replace(self.fedcore_notes, skipped_rest=skipped_rest)
+        self.caveats.forget_last_round()
+        if self._states.is_mid_epoch() and not can_resume:
+            self.caveats.add(CaveatKind.EPOCH_CUT_SHORT)
         self._send_model(self._script, weights, states)
         return self._script
 

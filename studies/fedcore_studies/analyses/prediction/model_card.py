@@ -18,10 +18,10 @@ from jinja2 import Template
 from fedcore._util.files.fingerprint import hash_file
 from fedcore._util.text import one_line
 from fedcore.protocol.run_files import BEST_MODEL, EVENTS, JOB, MODEL, RESULTS, SITE_REPORT
-from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.interval_formatting import with_interval
 from fedcore.reporting.shared_phrases import is_test_metric, metric_source
 from fedcore.reporting.write_report import read_summary
+from fedcore.runs.caveats import describe_caveats
 from fedcore.spec.loading import load_job
 from fedcore.version import build_version
 from fedcore_studies.analyses.base.result import RESULT_FILE, AnalysisResult

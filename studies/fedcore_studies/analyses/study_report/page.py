@@ -9,7 +9,6 @@ from fedcore._util.files.sync import write_atomically
 from fedcore._util.text import count, join_names, metric_value
 from fedcore.protocol.reasons import EndReason
 from fedcore.protocol.run_files import REPORT
-from fedcore.reporting.caveats import describe_caveats
 from fedcore.reporting.html_page import Page, Picture, Section, Table, picture, render_template
 from fedcore.reporting.interval_formatting import describe_intervals, limits, name_method
 from fedcore.reporting.model_plots import ScoreDetail, SiteGains, model_plots
@@ -18,6 +17,7 @@ from fedcore.reporting.results_by_site import site_results
 from fedcore.reporting.shared_phrases import metric_source
 from fedcore.reporting.strategy_files import result_files, results_section
 from fedcore.reporting.write_report import can_draw, read_spec, write_report
+from fedcore.runs.caveats import describe_caveats
 from fedcore.spec.main_metric import main_first
 from fedcore.tasks.errors import InvalidParameterError
 from fedcore_studies.analyses.study_report.cohorts import group_by_cohort

@@ -15,9 +15,9 @@ from fedcore.jobs.local.runs import find_hub_job
 from fedcore.jobs.preparation import raise_problems, refusing_project
 from fedcore.protocol.auth.keys import show_fingerprint
 from fedcore.protocol.run_files import HUB_REQUEST, JOB
-from fedcore.reporting.caveats import describe_note
 from fedcore.reporting.views.explanations import Remark
 from fedcore.reporting.write_report import read_summary
+from fedcore.runs.caveats import describe_note
 from fedcore.runs.continuation import RunMismatchError, check_same_run
 from fedcore.runs.event_tail import EventTail
 from fedcore.spec.loading import Draft, apply, check_draft

@@ -35,7 +35,7 @@ _RANDOM = {
 file does not mention."""
 _FAILED = {f"crashed: {PublicCause.FAILED}", f"invalid: {PublicCause.INVALID}"}
 _WAITS = f"invalid: {PublicCause.FAILURES}"
-_FINAL_REPORT = ("scores", "declined", "baseline_problem", "warnings")
+_FINAL_REPORT = ("scores", "declined", "baseline_problem", "caveats")
 _DECLINED = {"declined; the reason is in its own log", PublicCause.POLICY, PublicCause.FAILED}
 
 
@@ -157,7 +157,7 @@ def _documented_bits(history, sent):
                 *_listed_names(history, message),
                 *first.items(),
                 *scored,
-                *(message.get("warnings", ()) if move.kind == "finish" else ()),
+                *(one["kind"] for one in message.get("caveats", ()) if move.kind == "finish"),
             }
             # An empty update leaves the members of later sums open.
             if not history.needs_all and history.may_be_empty(move.model):

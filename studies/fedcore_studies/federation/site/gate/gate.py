@@ -730,9 +730,6 @@ class PolicyGate(Gate):
     def clear_report(self, order: Order, answer: Contribution) -> UpdateReport:
         """Return the allowlisted fields of a report, once the audit log has them on disk."""
         report = allowlist.only(super().clear_report(order, answer), allowlist.PLAIN_REPORT)
-        # That an update is zero says something about the records, which its masks have to hide.
-        if order.kind is not OrderKind.FINISH:
-            report = allowlist.without_idle_rounds(report)
         report = _with_rounded_fraction(report)
         # Most steps of secure aggregation send keys or masked metrics, but no update.
         is_step_without_update = order.kind is OrderKind.SUM and answer.body is None

@@ -1,6 +1,6 @@
 """Notice buffers that a site may have fitted to its own data, and that the global model replaces.
 
-A script may store the mean of its targets in the model, and subtract that mean from its data. The
+Code may store the mean of its targets in the model, and subtract that mean from its data. The
 global model has one site's value, so its predictions are shifted for all other sites. A worker sees
 this by itself: the first global model changes the buffer, and training then leaves it alone.
 """
@@ -32,19 +32,22 @@ _LEARNED = {
 get its values from the global model."""
 
 
+def list_fittable(roles: Mapping[str, str]) -> list[str]:
+    """Return the names of the tensors with these roles that a site may have fitted to its data."""
+    return [
+        name for name, role in roles.items() if role in _LEARNED and not _LEARNED[role].search(name)
+    ]
+
+
 class ReplacedBuffers:
-    """Keeps their names in ``context.state``, as a vector of bytes, to survive a restart."""
+    """Keeps their names in ``client_state``, as a vector of bytes."""
 
     def __init__(self, client_state: Weights, roles: Mapping[str, str]) -> None:
         self._client_state = client_state
-        self._candidates = [
-            name
-            for name, role in roles.items()
-            if role in _LEARNED and not _LEARNED[role].search(name)
-        ]
+        self._candidates = list_fittable(roles)
 
     def after_round(self, own: Weights, received: Weights, trained: Weights) -> None:
-        """Compare the script's initial model, a round's global model, and its result.
+        """Compare the worker's own initial model, a round's global model, and its result.
 
         All have the same names, shapes and dtypes.
         """

@@ -1,0 +1,51 @@
+"""Record the caveats of workers, with the first report that has them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fedcore.engine.feature import Feature
+from fedcore.protocol.caveats import CaveatKind, CaveatList
+from fedcore.protocol.events import WorkerWarned
+
+if TYPE_CHECKING:
+    from fedcore.engine.membership import Worker
+    from fedcore.engine.state import SharedState
+    from fedcore.protocol.messages import ReportContent
+
+
+class WorkerCaveats(Feature):
+    """Records each kind once for each worker, or once for each round if it is about one.
+
+    A restarted coordinator may repeat it.
+    """
+
+    def __init__(self, state: SharedState) -> None:
+        super().__init__(state)
+        self._recorded: set[tuple[int, CaveatKind, int | None]] = set()
+        """The worker's index, the kind, and the round that it is about."""
+
+    def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:  # noqa: ARG002 - the signature of the hook
+        """Record the caveats that are new."""
+        caveats = CaveatList(content.caveats)
+        # The report has a flag for this, because strategies act on it.
+        if content.lost_state:
+            caveats.add(CaveatKind.STATE_LOST)
+
+        for caveat in caveats:
+            values = list(caveat.values)
+            about_round = None
+            if caveat.rule.is_about_a_round:
+                about_round = self.state.counted.get(worker.index, 0)
+                values = [str(about_round)]
+            key = (worker.index, caveat.kind, about_round)
+            if key not in self._recorded and self._matters(caveat.kind):
+                self._recorded.add(key)
+                event = WorkerWarned(worker=worker.name, kind=caveat.kind, values=values or None)
+                self.state.record(event)
+
+    def _matters(self, kind: CaveatKind) -> bool:
+        spec = self.state.spec
+        if kind is CaveatKind.STREAM_WEIGHT:
+            return spec.workers.trainers > 1 and not spec.aggregation.has_equal_weights
+        return True
