@@ -133,18 +133,21 @@ class SumsAcrossSites(Feature):
     def on_sum(self, worker: Worker, request: TotalRequest) -> TotalReply:
         """Take a worker one step closer to its total, and return the reply."""
         name = request.layout.name
-        if name not in self._totals:
-            if self._is_too_late(worker):
-                return TotalReply(refusal=f"the global model was made without the sum {name!r}")
-            if not worker.trains:
-                return _WAIT
-            try:
-                reply = self._collect(worker, request)
-            except _FailedSumError as error:
-                self.state.stop(EndRequest(EndReason.NON_RETRYABLE_EXIT, printable(str(error))))
-                return _WAIT
-            if reply is not None:
-                return reply
+        if name in self._totals:
+            return self._hand_out(name)
+        if self._is_too_late(worker):
+            return TotalReply(refusal=f"the global model was made without the sum {name!r}")
+        # An evaluator adds nothing to a sum.
+        if not worker.trains:
+            return _WAIT
+        try:
+            return self._collect(worker, request)
+        except _FailedSumError as error:
+            self.state.stop(EndRequest(EndReason.NON_RETRYABLE_EXIT, printable(str(error))))
+            return _WAIT
+
+    def _hand_out(self, name: str) -> TotalReply:
+        """Return the reply that has a finished total."""
         total = self._totals[name]
         self._record(total)
         return TotalReply(total=dump_totals([total]))
@@ -157,8 +160,8 @@ class SumsAcrossSites(Feature):
         # A worker that trains is live only once it has made all its sums.
         return not worker.trains and state.members.live_count > 0
 
-    def _collect(self, worker: Worker, request: TotalRequest) -> TotalReply | None:
-        """Return what a worker has to do next, or None if its request has completed the sum."""
+    def _collect(self, worker: Worker, request: TotalRequest) -> TotalReply:
+        """Return what a worker has to do next, or the total if its request has completed it."""
         self._askers[worker.index] = _Asker(worker.session, request.layout)
         self.state.awaited_sums[worker.index] = request.layout.name
         self._check_job(request.layout)
@@ -182,7 +185,7 @@ class SumsAcrossSites(Feature):
         # 3. Add the values up.
         self._store(self._add_values(request.layout))
         self._attempt = _Attempt(attempt.number, {})
-        return None
+        return self._hand_out(request.layout.name)
 
     @property
     def _members(self) -> set[int]:

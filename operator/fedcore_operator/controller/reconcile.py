@@ -100,34 +100,41 @@ def reconcile(
     """Decide what to do about a job, given as its user has last edited it."""
     # Times in the API have whole seconds, and a status should read back as it was written.
     now = now.replace(microsecond=0)
-    before = requested.status
+    stored = requested.status
     if requested.deleting:
-        return Decision(before)
+        return Decision(stored)
 
-    # Choose the spec to act on. All steps below see only that one.
+    # 1. Choose the spec to act on. If an edit is refused, that is the last accepted one.
     verdict = judge_spec(requested, observed, settings)
-    status = set_accepted(requested, verdict, observed, now)
-    job = requested
-    if not takes_effect(verdict) and observed.last_accepted is not None:
-        job = replace(observed.last_accepted, status=before)
+    judged = set_accepted(requested, verdict, observed, now)
+    effective = _job_in_effect(requested, observed, is_accepted=takes_effect(verdict))
 
-    if isinstance(job, RejectedJob):
-        status = without_heartbeat(status).model_copy(update={"phase": status.phase or "Pending"})
-        decision = Decision(status, events=verdict_and_end_events(before, status))
-    elif not is_finished(before):
-        decision = _before_end(status, requested, job, observed, settings, now)
+    # 2. Decide, according to how far the job has come.
+    if isinstance(effective, RejectedJob):
+        idle = without_heartbeat(judged).model_copy(update={"phase": judged.phase or "Pending"})
+        decision = Decision(idle, events=verdict_and_end_events(stored, idle))
+    elif not is_finished(stored):
+        decision = _before_end(judged, requested, effective, observed, settings, now)
     elif asks_to_continue(requested) and takes_effect(verdict):
-        decision = _continue(status, job, observed, settings, now)
+        decision = _continue(judged, effective, observed, settings, now)
     else:
-        decision = _after_end(status, requested, job, observed, settings, now)
-        events = verdict_and_end_events(before, status) + decision.events
-        decision = replace(decision, events=events)
+        after_end = _after_end(judged, requested, effective, observed, settings, now)
+        events = verdict_and_end_events(stored, judged) + after_end.events
+        decision = replace(after_end, events=events)
 
-    # A job that asks for more keeps its result until its new pods are accepted. Meanwhile its
-    # diagnosis is about that request.
-    if asks_to_continue(requested):
-        job = requested
-    return replace(decision, status=diagnose(decision.status, job, observed, settings, now))
+    # 3. Explain the result. A job that asks for more keeps its result until its new pods are
+    #    accepted. Meanwhile its diagnosis is about that request.
+    diagnosed = requested if asks_to_continue(requested) else effective
+    return replace(decision, status=diagnose(decision.status, diagnosed, observed, settings, now))
+
+
+def _job_in_effect(
+    requested: Job | RejectedJob, observed: Observation, *, is_accepted: bool
+) -> Job | RejectedJob:
+    """Return the job with the spec to act on, and with the status that was read."""
+    if is_accepted or observed.last_accepted is None:
+        return requested
+    return replace(observed.last_accepted, status=requested.status)
 
 
 def _before_end(
@@ -139,12 +146,13 @@ def _before_end(
     now: datetime,
 ) -> Decision:
     """Decide about a job that had not ended when it was read."""
+    stored = job.status
     status = _next_status(status, job, observed, settings, now)
     status = status.model_copy(
         update={"observed_resume_count": job.spec.resume_count, "phase": phase(status)}
     )
     status = set_heartbeat(status, job, now)
-    events = job_events(job, job.status, status)
+    events = job_events(job, stored, status)
     if not is_finished(status):
         actions = plan_actions(status, job, observed, settings, now)
         return Decision(status, actions, events, requeue_at(status, job, observed, settings, now))
@@ -166,8 +174,9 @@ def _after_end(
     now: datetime,
 ) -> Decision:
     """Decide about a job that has ended: deliver its model to sites that return, and clean up."""
+    stored = job.status
     status = set_delivery(status, job, observed, settings, now)
-    events = tuple(delivery_events(job.status, status))
+    events = tuple(delivery_events(stored, status))
     times = [next_cleanup(status, job, observed, now), next_delivery(status, now)]
 
     accepted = condition(status, ConditionType.ACCEPTED)
@@ -213,6 +222,11 @@ def _next_status(
     status: Status, job: Job, observed: Observation, settings: OperatorSettings, now: datetime
 ) -> Status:
     """Return the status of a job that had not ended, after all steps that apply to it."""
+    # What the job was doing when it was read. `status` changes with each step.
+    stored = job.status
+    was_inactive = stored.start_time is None or is_true(stored, ConditionType.SUSPENDED)
+    was_waiting_for_kueue = waits_for_kueue(stored)
+
     # A result counts even if the job is being suspended.
     status = apply_result(status, job, observed, now)
     if is_finished(status):
@@ -223,16 +237,16 @@ def _next_status(
     status = start(status, job, now)
     if not is_active(status, job):
         return _without_pods(dequeue(status), job, observed, why_inactive(job), now)
-    was_inactive = job.status.start_time is None or is_true(job.status, ConditionType.SUSPENDED)
     if was_inactive:
         status = _prepare_pods(status, job, settings, now)
 
+    # Follow its admission by Kueue.
     status = follow_workload(status, job, observed, settings, now)
     if is_finished(status):
         return status
     if waits_for_kueue(status):
         return _without_pods(status, job, observed, "the job waits in its queue", now)
-    if waits_for_kueue(job.status):
+    if was_waiting_for_kueue:
         status = _with_reader(status, job, settings)
 
     # A gang's admission comes before the restarts, since a worker that has ended had a node too.

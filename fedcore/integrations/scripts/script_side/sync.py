@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
 from fedcore.integrations.scripts.script_side.link import current_job
@@ -240,6 +241,24 @@ class _PlainValues:
         self.by_position = state
 
 
+class _SyncStage(Enum):
+    """What the latest call of `sync` has told a script that has no other loop."""
+
+    NEW = auto()  # nothing yet
+    STARTED = auto()  # where to begin
+    TRAINING = auto()  # where to go on after an epoch
+    OVER = auto()  # that the job has ended
+
+
+_NEXT_STAGE = {
+    _SyncStage.NEW: _SyncStage.STARTED,
+    _SyncStage.STARTED: _SyncStage.TRAINING,
+    _SyncStage.TRAINING: _SyncStage.TRAINING,
+    _SyncStage.OVER: _SyncStage.OVER,
+}
+"""The stage after a call, unless the job has ended during it."""
+
+
 class _SyncLoop(Loop):
     """The loop of a script that only calls `sync`."""
 
@@ -256,8 +275,9 @@ class _SyncLoop(Loop):
         assert job is not None
         passed = unwrap_loaders(list(filter(has_state, objects)))
         self._plain = _PlainValues(objects)
-        self._last_result: Synced | None = None
-        self._calls = 0
+        self._sync_stage = _SyncStage.NEW
+        self._unread: set[str] = set()
+        """The attributes of the latest result that the script has not read."""
         stateful = [self._plain, *with_schedules(passed, job.length)]
         super().__init__(
             model, *stateful, samples=samples, evaluate=evaluate, share=share, agree=agree
@@ -265,6 +285,7 @@ class _SyncLoop(Loop):
 
     def sync(self, objects: Sequence[Any]) -> Synced:
         """End the current epoch, if there is one, and wait until the script may go on."""
+        # 1. Refuse a script that would lose state, or never stop.
         plain = _PlainValues(objects).by_position
         if plain.keys() != self._plain.by_position.keys():
             raise TaskRefusedError("pass the same plain values to every call of fedcore.sync")
@@ -272,23 +293,24 @@ class _SyncLoop(Loop):
         self._check_result_was_used()
         self._refuse_endless_training()
 
+        # 2. End the step or the epoch. At the end of a round, this waits for the next model.
         self._plain.by_position = plain
         if self.is_between_steps:
             self.batches.sync()
         else:
             self.advance()
-        self._calls += 1
+        self._sync_stage = _SyncStage.OVER if self.is_over else _NEXT_STAGE[self._sync_stage]
 
-        # The loop may have restored earlier plain values, which replace those that were passed.
+        # 3. The loop may have restored earlier plain values, which replace those that were passed.
         restored = dict(enumerate(objects)) | self._plain.by_position
-        self._last_result = _result(self, list(restored.values()))
-        return self._last_result
+        result = _result(self, list(restored.values()))
+        self._unread = result._unread  # noqa: SLF001 - not for users; it shrinks as they read
+        return result
 
     @property
     def follows_epochs(self) -> bool:
         """Whether the script has read `Synced.epochs` after its latest call, and not only once."""
-        assert self._last_result is not None
-        return self._calls > 1 and "epochs" not in self._last_result._unread  # noqa: SLF001 - not for users
+        return self._sync_stage is _SyncStage.TRAINING and "epochs" not in self._unread
 
     def sees_state_between_batches(self) -> bool:
         """Return False if the script has values that reach the loop only with the next `sync`."""
@@ -298,12 +320,9 @@ class _SyncLoop(Loop):
 
     def _check_result_was_used(self) -> None:
         """Refuse a script that has trained on with its local arrays instead of the new ones."""
-        if self._last_result is None:
-            return
-        unread = self._last_result._unread  # noqa: SLF001 - not for users
-        if "model" in unread and not self.model.loads_in_place:
+        if "model" in self._unread and not self.model.loads_in_place:
             raise TaskRefusedError("go on with the new tree in fedcore.sync(...).model")
-        if "objects" in unread and self._plain.by_position:
+        if "objects" in self._unread and self._plain.by_position:
             raise TaskRefusedError("go on with the restored values in fedcore.sync(...).objects")
 
     def _refuse_endless_training(self) -> None:
@@ -312,14 +331,15 @@ class _SyncLoop(Loop):
         After a restart or missed rounds, a script's loop may have epochs left when the job ends. It
         may run them, and gets the final model again after each.
         """
-        knows_job_is_over = self._last_result is not None and self._last_result.is_over
+        if self._sync_stage is not _SyncStage.OVER:
+            return
         if self.job.steps:
             # Each call of `sync` counts as an epoch. Allow for one in the last batch, one after the
             # batches, and one after the loop.
             limit: float = self.position.epoch + _CALLS_AFTER_STEPS
         else:
             limit = self.job.epochs or 0
-        if knows_job_is_over and self.epochs_run >= limit:
+        if self.epochs_run >= limit:
             raise TaskRefusedError(
                 "the script trains on after the job's last round; size its loop with {epochs}, or "
                 "stop when fedcore.sync(...).is_over"

@@ -44,6 +44,20 @@ if TYPE_CHECKING:
 _POLL_SECONDS = 0.1
 _EXIT_SECONDS = 5
 
+_AFTER_A_ROUND = {WaitingPlace.BETWEEN_EPOCHS, WaitingPlace.IN_BATCHES, WaitingPlace.IN_SYNC}
+_NEXT_PLACES = {
+    # It trains a round, or gets the final model.
+    WaitingPlace.AT_START: {*_AFTER_A_ROUND, WaitingPlace.ENDING},
+    WaitingPlace.BETWEEN_EPOCHS: {*_AFTER_A_ROUND, WaitingPlace.ENDING},
+    WaitingPlace.IN_BATCHES: {*_AFTER_A_ROUND, WaitingPlace.ENDING},
+    # It runs the rest of its epoch, with the next model or with the final one.
+    WaitingPlace.IN_SYNC: {WaitingPlace.BETWEEN_EPOCHS, WaitingPlace.ENDING},
+    # A script without `fedcore.epochs` may train on, and then gets the final model again.
+    WaitingPlace.ENDING: {WaitingPlace.ENDING, WaitingPlace.ENDED},
+    # Each of its processes reports the end.
+    WaitingPlace.ENDED: {WaitingPlace.ENDED},
+}
+
 
 class TrainingObservers(NamedTuple):
     """What answers the reports of a script while it trains."""
@@ -62,12 +76,9 @@ class ScriptProcesses:
         self._sums = sums
         self._name = job.argv[0]
         self._job = job
-        self.place = WaitingPlace.AT_START
+        self._place = WaitingPlace.AT_START
         self.states: list[bytes] | None = None
         """The states with which the processes have come to that place, if they were collected."""
-        self.may_end = False
-        """Whether the script has been told that the job is over."""
-        self.has_ended = False
         self.end = ScriptEnd()
         self.descriptions: list[Description] = []
         self._connections: list[Connection] = []
@@ -83,6 +94,21 @@ class ScriptProcesses:
             self._accept(listener, job.processes)
         # Wait until each process has run up to its loop, and has described itself.
         self.descriptions = self._await_loop()
+
+    @property
+    def place(self) -> WaitingPlace:
+        """Where the script is."""
+        return self._place
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the script has run to its end."""
+        return self._place is WaitingPlace.ENDED
+
+    def move_to(self, place: WaitingPlace) -> None:
+        """Note that the script has come to one of its `_NEXT_PLACES`."""
+        assert place in _NEXT_PLACES[self._place], f"{self._place} cannot lead to {place}"
+        self._place = place
 
     def _await_loop(self) -> list[Description]:
         """Give the processes their sums across sites, until all have described their loop."""
@@ -187,8 +213,8 @@ class ScriptProcesses:
 
     def _accept_end(self, end: ScriptEnd) -> None:
         """Note that the script has ended, or raise `TaskSetupError` if the job still needs it."""
-        if self.may_end:
-            self.has_ended = True
+        if self._place in {WaitingPlace.ENDING, WaitingPlace.ENDED}:
+            self.move_to(WaitingPlace.ENDED)
             # Often only one process saves, so keep the first end that has caveats.
             if not self.end.caveats:
                 self.end = end

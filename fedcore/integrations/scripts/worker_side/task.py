@@ -18,6 +18,7 @@ from fedcore.integrations.scripts.files import ScriptFiles, map_arrays
 from fedcore.integrations.scripts.messages import (
     ScriptCheckpoint,
     ScriptCommand,
+    ScriptEnd,
     ScriptSnapshot,
     ScriptWork,
     WaitingPlace,
@@ -279,7 +280,7 @@ class ScriptTask:
         if WaitingPlace.IN_SYNC in places and len(places) > 1:
             raise TaskRefusedError("call fedcore.sync in all of the script's processes")
         # With shards of different lengths, only some of them may be at the end of an epoch.
-        script.place = WaitingPlace.IN_BATCHES if len(places) > 1 else places.pop()
+        script.move_to(WaitingPlace.IN_BATCHES if len(places) > 1 else places.pop())
 
     def _observe_round(
         self, snapshots: Sequence[ScriptSnapshot], base: Weights, trained: Weights
@@ -329,6 +330,14 @@ class ScriptTask:
             self.caveats.add(CaveatKind.REPLACED_BUFFERS, *replaced)
             self._context.log(f"the global model replaced these buffers: {', '.join(replaced)}")
 
+    def _warn_of_unchanged_tensors(self) -> None:
+        if self._unchanged:
+            self.caveats.add(CaveatKind.UNCHANGED)
+            self._context.log(
+                f"warning: these tensors never changed: {', '.join(self._unchanged)}; train them "
+                "in place, or pass the new ones to fedcore.sync"
+            )
+
     def _run_rest_of_epoch(self, weights: Weights, *, is_over: bool) -> None:
         """Let a script that has paused in `fedcore.sync` end its epoch with the global model.
 
@@ -340,8 +349,7 @@ class ScriptTask:
         assert script.states is not None
         has_counted = script.states == self._states.saved()
         self._send_model(script, weights, script.states)
-        script.place = WaitingPlace.BETWEEN_EPOCHS
-        script.may_end = is_over
+        script.move_to(WaitingPlace.ENDING if is_over else WaitingPlace.BETWEEN_EPOCHS)
         script.states = script.ask(ScriptCommand.RESUME, [is_over] * self._job.processes)
         if has_counted and not script.has_ended:
             self._states.amend(script.states)
@@ -373,26 +381,27 @@ class ScriptTask:
             return
         self.caveats.forget_last_round()
         try:
-            self._run_rest_of_epoch(weights, is_over=True)
-            # A script without `fedcore.epochs` gets the final model again if it trains on.
-            while self._script is None or not self._script.has_ended:
-                script = self._load(weights)
-                script.may_end = True
-                script.ask(ScriptCommand.FINISH)
-            self._script.wait()
-            self.caveats.extend(self._script.end.caveats)
-            self.exported = self._script.end.exported
+            end = self._run_to_end(weights)
         finally:
             self._script = None  # it starts again if the job is extended
+        self.exported = end.exported
         self._delete_files_except(())  # the last round's checkpoint
+
+        # Add the caveats that only the end of the job shows.
+        self.caveats.extend(end.caveats)
         self._recall_caveats()
         self._warn_of_replaced_buffers()
-        if self._unchanged:
-            self.caveats.add(CaveatKind.UNCHANGED)
-            self._context.log(
-                f"warning: these tensors never changed: {', '.join(self._unchanged)}; train them "
-                "in place, or pass the new ones to fedcore.sync"
-            )
+        self._warn_of_unchanged_tensors()
+
+    def _run_to_end(self, weights: Weights) -> ScriptEnd:
+        """Give the script the final model until it has ended, and return what it says then."""
+        self._run_rest_of_epoch(weights, is_over=True)
+        while self._script is None or not self._script.has_ended:
+            script = self._load(weights)
+            script.move_to(WaitingPlace.ENDING)
+            script.ask(ScriptCommand.FINISH)
+        self._script.wait()
+        return self._script.end
 
     def _load(self, weights: Weights) -> ScriptProcesses:
         """Give the script the global model and its client state, and start it if necessary."""

@@ -42,6 +42,20 @@ class BestSplit(NamedTuple):
     """The sums of the right child."""
 
 
+class _Candidates(NamedTuple):
+    """Possible splits, by the bins of a histogram. Each array is int64 of shape (candidates,)."""
+
+    start: NDArray[np.int64]
+    """The first bin that goes right."""
+    stop: NDArray[np.int64]
+    """The end of the bins that go right."""
+    missing: NDArray[np.int64]
+    """One more bin that goes right: that of the missing values, or an empty one."""
+    feature: NDArray[np.int64]
+    default_left: NDArray[np.int64]
+    """1 if missing values go left, and otherwise 0."""
+
+
 class SplitFinder:
     """Scores nodes. *Sums* are int64 of shape (..., 2): gradient and Hessian, in multiples of
     ``units``.
@@ -63,9 +77,7 @@ class SplitFinder:
         self._min_child_weight = min_child_weight
         self._bounds = np.cumsum([0, *widths])
 
-        # A candidate is a column of five numbers: the start and the end of the bins that go right,
-        # one more bin that does, the feature, and whether missing values go left.
-        blocks = []
+        by_feature = []
         empty_bin = self._bounds[-1]  # the one after the histogram
         self._sorted = []
         for feature, is_categorical in enumerate(categorical):
@@ -74,15 +86,23 @@ class SplitFinder:
             starts, stops, default_left = list_ranges(len(bins))
             missing = np.where(default_left, empty_bin, bins[-1] + 1)
             features = np.full_like(starts, feature)
-            blocks.append([bins[0] + starts, bins[0] + stops, missing, features, default_left])
+            by_feature.append(
+                _Candidates(
+                    start=bins[0] + starts,
+                    stop=bins[0] + stops,
+                    missing=missing,
+                    feature=features,
+                    default_left=default_left.astype(np.int64),
+                )
+            )
             if is_categorical and len(bins) > _MAX_ONE_HOT:
                 self._sorted.append(bins)
-        self._candidates = np.hstack(blocks)
+        self._candidates = _Candidates(*map(np.concatenate, zip(*by_feature, strict=True)))
 
         # Without missing values, a number's candidates that send them left repeat earlier ones.
-        *_, features, default_left = self._candidates
-        is_distinct = (default_left == 0) | np.array(categorical)[features]
-        self._distinct = self._candidates.compress(is_distinct, axis=1)
+        sends_missing_right = self._candidates.default_left == 0
+        is_distinct = sends_missing_right | np.array(categorical)[self._candidates.feature]
+        self._distinct = _Candidates(*(array[is_distinct] for array in self._candidates))
 
     def total(self, histogram: NDArray[np.int64]) -> NDArray[np.int64]:
         """Return the sums of a node, given int64 of shape (bins, 2)."""
@@ -103,21 +123,23 @@ class SplitFinder:
 
         ``histogram`` is int64 of shape (bins, 2).
         """
+        # 1. Order the categories of each feature by weight, so that a range of them is split off.
         order = np.arange(len(histogram))
         total = self.total(histogram)
         for bins in self._sorted:
             order[bins] = bins[np.argsort(self.weight(histogram[bins]), kind="stable")]
+        ordered = histogram.take(order, 0) if self._sorted else histogram
+
+        # 2. Find the candidate with the highest gain.
         has_missing_values = histogram[self._bounds[1:] - 1].any()
         candidates = self._candidates if has_missing_values else self._distinct
-        if self._sorted:
-            histogram = histogram.take(order, 0)
-        ordered = np.require(histogram, requirements=["C", "A"])
-
         below = np.empty((len(order) + 2, 2), np.int64)
-        chosen, gain = self._search(below, ordered, total, candidates[:3], min_gain)
+        chosen, gain = self._search(below, ordered, total, candidates, min_gain)
         if chosen < 0:
             return None
-        start, stop, missing, feature, default_left = candidates[:, chosen].tolist()
+
+        # 3. Describe it by the bins of its feature, in their original order.
+        start, stop, missing, feature, default_left = (int(array[chosen]) for array in candidates)
         goes_right = np.zeros(len(order), bool)
         goes_right[order[start:stop]] = True
         right = _right_sums(below, start, stop, missing)
@@ -128,7 +150,7 @@ class SplitFinder:
         below: NDArray[np.int64],
         histogram: NDArray[np.int64],
         total: NDArray[np.int64],
-        candidates: NDArray[np.int64],
+        candidates: _Candidates,
         min_gain: float,
     ) -> tuple[int, float]:
         """Return the index of the best candidate or -1, and its gain.
@@ -138,13 +160,15 @@ class SplitFinder:
         """
         if kernels is not None:
             limits = np.array([*self._units, self._l2, self._min_child_weight], np.float64)
-            return kernels.best_split(below, histogram, total, candidates, limits, min_gain)
+            aligned = np.require(histogram, requirements=["C", "A"])
+            right_bins = np.stack([candidates.start, candidates.stop, candidates.missing])
+            return kernels.best_split(below, aligned, total, right_bins, limits, min_gain)
         np.cumsum(histogram, axis=0, out=below[1:-1])
         below[0] = 0
         below[-1] = below[-2]
         if not self._is_enough(total):
             return -1, min_gain
-        right = _right_sums(below, *candidates)
+        right = _right_sums(below, candidates.start, candidates.stop, candidates.missing)
         gains = self._score(total - right) + self._score(right) - self._score(total)
         if gains.max() > min_gain:
             return int(gains.argmax()), float(gains.max())
