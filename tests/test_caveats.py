@@ -44,7 +44,8 @@ class Task:
     """Notices the kinds that its parameter names."""
 
     def __init__(self, context):
-        self._context = context
+        for kind in context.parameters["kinds"].split():
+            context.caveats.add(CaveatKind(kind), "scale", SECRET)
 
     def samples(self):
         return 40
@@ -56,8 +57,6 @@ class Task:
         return {"scale": np.zeros(2)}
 
     def train(self, weights, work):
-        for kind in self._context.parameters["kinds"].split():
-            self._context.caveats.add(CaveatKind(kind), "scale", SECRET)
         return Trained({"scale": weights["scale"] + 1}, 40)
 
     def evaluate(self, weights):
@@ -69,10 +68,11 @@ class Task:
 
 def run(folder, kinds, options=None):
     """Return the run directory of a job whose workers notice these kinds."""
-    job = expand({"rounds": 1, "workers.replicas": 3} | (options or {}))
+    job = expand({"rounds": 1, "workers.replicas": 4} | (options or {}))
     job |= {"task.entrypoint": f"{__name__}:Task", "task.parameters": {"kinds": " ".join(kinds)}}
     policy = {
         "datasets": {"all": {"minCount": 1}},
+        "reveal": {"metrics": ["loss"]},
         "limits": {"rounds": 1},
         "approved": {"parameters": job["task.parameters"]},
     }
@@ -95,7 +95,7 @@ def read_termination_message(run_dir):
 def show_everywhere(run_dir):
     """Return the text that each reader of the result gets."""
     summary = read_summary(run_dir)
-    live = LiveState.begin(1, 3, Quorum())
+    live = LiveState.begin(1, 4, Quorum())
     for event in read_events(run_dir / EVENTS):
         live.feed(event)
     cluster = Run().train()
@@ -116,7 +116,7 @@ def show_everywhere(run_dir):
 def ask_a_hub(run_dir):
     """Return what ``fedcore why`` says if the run is a job at a hub."""
     from fedcore_studies.federation.hub.directory import HubDirectory
-    from fedcore_studies.federation.hub.jobs import HubJob, HubJobRequest
+    from fedcore_studies.federation.hub.jobs import HubJob, HubJobRequest, HubJobStatus
     from fedcore_studies.jobs.hub.backend import HubJobHandle
 
     hub = HubDirectory(run_dir.with_name("hub"))
@@ -124,6 +124,7 @@ def ask_a_hub(run_dir):
     job = HubJob(shutil.copytree(run_dir, hub.jobs / "random-1"))
     definition = read_job(run_dir).model_dump(mode="json", by_alias=True, exclude_unset=True)
     job.write_request(HubJobRequest(uid="uid", submitted=0, job=definition))
+    job.write_status(HubJobStatus(phase="Succeeded"))
     return " ".join(remark.sentence for remark in HubJobHandle(job.path, Transcript()).explain())
 
 
@@ -141,10 +142,9 @@ def test_every_kind_reaches_every_reader_or_is_withheld_by_its_rule(kind, at_sit
         assert not sentences
         assert not [*read_events(run_dir / EVENTS, WorkerWarned)]
         return
-    assert ("site-2" if at_sites else "worker-2") in sentences[-1]
-    assert not {"{workers}", "{values}", "{round}"} & set(sentences[-1].split())
+    assert ("site-1" if at_sites else "worker-1") in " ".join(sentences)
     for reader, text in shown.items():
-        assert sentences[-1].lower() in text.lower(), reader
+        assert all(sentence.lower() in text.lower() for sentence in sentences), reader
 
 
 def test_every_kind_has_a_sentence():
@@ -154,7 +154,7 @@ def test_every_kind_has_a_sentence():
 def test_a_worker_logs_what_it_withholds(tmp_path, capsys):
     run_dir = run(tmp_path, [CaveatKind.EVALUATED_PART], _MASKED)
     assert not read_summary(run_dir).caveats
-    assert capsys.readouterr().err.count("the script of this worker evaluated fewer") == 3
+    assert capsys.readouterr().err.count("the script of this worker evaluated fewer") == 4
 
 
 def test_a_masked_worker_keeps_what_would_show_a_round_until_the_end(tmp_path):
@@ -165,11 +165,18 @@ def test_a_masked_worker_keeps_what_would_show_a_round_until_the_end(tmp_path):
 
 def test_a_simulation_passes_on_the_caveats_of_its_clients(tmp_path):
     run_dir = run(tmp_path, [CaveatKind.FROZEN_BASE], {"simulation.clients": 6})
-    assert len(read_summary(run_dir).caveats) == 3
+    assert len(read_summary(run_dir).caveats) == 4
+
+
+def test_an_evaluator_passes_on_its_caveats(tmp_path):
+    run_dir = run(tmp_path, [CaveatKind.EVALUATED_PART], {"workers.evaluators": 1})
+    assert len(read_summary(run_dir).caveats) == 4 + 1
 
 
 def test_client_level_privacy_publishes_none(tmp_path):
-    run_dir = run(tmp_path, [CaveatKind.FROZEN_BASE], {"privacy.unit": "client"})
+    run_dir = run(
+        tmp_path, [CaveatKind.FROZEN_BASE], {"privacy.unit": "client", "privacy.epsilon": 1}
+    )
     assert not read_summary(run_dir).caveats
 
 

@@ -42,7 +42,6 @@ from fedcore.protocol.messages import (
     REPORT_HEADER,
     FaultCode,
     Hello,
-    Message,
     NextReply,
     NextRequest,
     Order,
@@ -55,6 +54,7 @@ from fedcore.protocol.messages import (
 from fedcore.protocol.reasons import Rejection, Result, Uncompressed
 from fedcore.protocol.run_files import worker_name
 from fedcore.protocol.sums import TotalRequest
+from fedcore.protocol.wire import Message
 from fedcore.version import build_version
 
 if TYPE_CHECKING:

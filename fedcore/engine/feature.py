@@ -71,6 +71,9 @@ class Feature:
     def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:
         """Observe a worker's report, before the engine decides whether to accept it."""
 
+    def on_evaluator_report(self, worker: Worker, content: ReportContent) -> None:
+        """Note any report of a worker that only evaluates. No round protocol screens it."""
+
     def on_accept(self, worker: Worker, kind: OrderKind, content: ReportContent) -> None:
         """Observe a report that counts: a valid one for ``train``, or any for ``finish``."""
 

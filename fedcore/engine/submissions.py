@@ -120,6 +120,8 @@ class Submissions:
                 return False
 
     def _submit_from_evaluator(self, worker: Worker, submission: msg.SubmitUpdate) -> SubmitReply:
+        for feature in self._features:
+            feature.on_evaluator_report(worker, submission.content)
         self.discard_upload(submission)
         if self._final.is_for(submission.round):
             return self._final.accept(worker, submission)

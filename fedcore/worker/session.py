@@ -42,7 +42,6 @@ from fedcore.protocol.messages import (
     FaultCode,
     HeartbeatReply,
     Hello,
-    Message,
     NextReply,
     NextRequest,
     Order,
@@ -55,7 +54,7 @@ from fedcore.protocol.messages import (
 from fedcore.protocol.methods import method_label
 from fedcore.protocol.reasons import Result
 from fedcore.protocol.sums import TotalReply, TotalRequest
-from fedcore.protocol.wire import to_struct
+from fedcore.protocol.wire import Message, to_struct
 from fedcore.version import build_version
 from fedcore.worker.contract import find_breach
 from fedcore.worker.errors import ModelGoneError, SessionLostError

@@ -195,8 +195,8 @@ POLICY_HOLES = {
     ),
     "a site says in which round it has trained nothing": PolicyHole(
         "script",
-        "the records change.*warnings",
-        [("fedcore/worker/allowlist.py", "if is_over else {Release.AT_ONCE}", "")],
+        "the records change.*caveats",
+        [("worker/allowlist.py", "if is_over else {Release.AT_ONCE}", "")],
     ),
     "a sum without thresholds lacks a site": PolicyHole(
         "pooled regression",

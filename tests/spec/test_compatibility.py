@@ -59,7 +59,7 @@ def test_options_that_work_together(parts):
             "it currently needs a worker for each client",
         ),
         ({"transport": {"exactBytes": 0}}, "needs secure aggregation"),
-        ({"aggregation": {"algorithm": "median"}}, "allowed: fedavg, trimmedmean"),
+        ({"aggregation": {"algorithm": "krum"}}, "allowed: fedavg, trimmedmean"),
         (
             {"aggregation": {**TRIMMED, "parameters": {"momentum": "0.5"}}},
             "fedadam has trim, group, learningRate",

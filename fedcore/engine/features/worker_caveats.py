@@ -27,6 +27,13 @@ class WorkerCaveats(Feature):
 
     def on_report(self, worker: Worker, round_number: int, content: ReportContent) -> None:  # noqa: ARG002 - the signature of the hook
         """Record the caveats that are new."""
+        self._record(worker, content)
+
+    def on_evaluator_report(self, worker: Worker, content: ReportContent) -> None:
+        """Record the caveats that are new."""
+        self._record(worker, content)
+
+    def _record(self, worker: Worker, content: ReportContent) -> None:
         caveats = CaveatList(content.caveats)
         # The report has a flag for this, because strategies act on it.
         if content.lost_state:

@@ -166,6 +166,9 @@ class WaitingPlace(Enum):
     BETWEEN_EPOCHS = auto()
     IN_BATCHES = auto()
     IN_SYNC = auto()
+    # No script reports these two. Its worker knows them.
+    ENDING = auto()  # it has been told that the job is over
+    ENDED = auto()
 
 
 @dataclass(frozen=True, slots=True)

@@ -442,11 +442,12 @@ def test_a_requested_metric_that_no_site_sends_is_named(tmp_path):
 
 @pytest.mark.parametrize("steps", [None, 5])
 def test_a_trial_takes_one_step(tmp_path, capsys, steps):
+    welcome = {"session": "", "run_id": "trial", "index": 0, "heartbeat_seconds": 5}
     terms = {"replicas": 1, "seed": 0, "parameters": {}, "planned_epochs": 3, "local_steps": steps}
     options = {"coordinator": "http://localhost", "entrypoint": "train.py", "job_dir": tmp_path}
     job = {"initial_weights": None, "step_order": None, "has_client_privacy": False, "epochs": 1}
     with script_threads(SCRIPT.format(setup="", loop=LOOP), tmp_path):
-        trial._run_trial({"options": options, "terms": terms, **job})
+        trial._run_trial({"options": options, "welcome": welcome | terms, **job})
     assert "trained one step" in capsys.readouterr().out
     assert len((tmp_path / "trained").read_text().splitlines()) == 1
 

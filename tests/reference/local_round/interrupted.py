@@ -172,7 +172,7 @@ def assert_same_bytes(folder, text, spec, seed, fraction=None, **options):
     assert disturbed.resumed_at, "no checkpoint was used"
     assert disturbed.model == whole.model
     for report, expected in zip(disturbed.reports, whole.reports, strict=True):
-        assert (report.fraction, report.warnings) == (expected.fraction, expected.warnings)
+        assert (report.fraction, report.caveats) == (expected.fraction, expected.caveats)
         np.testing.assert_allclose(report.train_loss or 0, expected.train_loss or 0, rtol=1e-5)
         assert report.train_metrics == expected.train_metrics
 
@@ -207,7 +207,7 @@ def warnings_after_restart(folder, way, text):
         worker.train(1)
         worker.start()
         worker.train(2)
-    return worker.reports[-1].warnings
+    return tuple(caveat.kind for caveat in worker.reports[-1].caveats)
 
 
 def _to_vector(model):

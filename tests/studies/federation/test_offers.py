@@ -171,7 +171,10 @@ def test_each_field_of_an_offer_is_bounded(offer, field, value):
     ("change", "why"),
     [
         ({"indexes": [1, 1]}, "a slot is listed twice"),
-        ({"settings": {"a": "x" * MAX_OFFER_BYTES}}, "an offer may have at most"),
+        (
+            {"settings": {"compression": json.dumps("x" * MAX_OFFER_BYTES)}},
+            "an offer may have at most",
+        ),
     ],
 )
 def test_so_is_the_offer_as_a_whole(offer, change, why):

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from fedcore.engine.evaluation import summarize_evaluation
+from fedcore.engine.scheme_traits import SchemeTraits
 from fedcore.metrics.pooling import ClientMetrics
 from fedcore.protocol.run_files import EVENTS, JOB, REPORT, RESULTS, SUMMARY
 from fedcore.reporting.write_report import rebuild, write_report
@@ -108,6 +109,7 @@ def evaluate(slots, own, tests=None):
     }
     state = SimpleNamespace(
         spec=Spec.model_validate_json(json.dumps(fields)),
+        traits=SchemeTraits(),
         server_metrics={},
         stage=None,
         has_noisy_metrics=False,
