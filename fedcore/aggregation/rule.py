@@ -56,7 +56,7 @@ class AggregationRule:
 
     def check_parameters(self) -> list[str]:
         """Return the problems with the parameters, each as ``NAME: problem``."""
-        owner = self.algorithm.name
+        owner = self.algorithm.name  # named in the message about an unknown parameter
         known = list(self.algorithm.defaults)
         invalid = self.algorithm.check_parameters(self._algorithm_parameters)
         if self.optimizer is not None:
@@ -112,7 +112,7 @@ class _MeanRound:
     def finish(
         self, write: Write, write_state: Write | None = None, *, last: Sequence[UpdateFile] = ()
     ) -> CheckedLayout:
-        del write_state
+        del write_state  # without a server optimizer, there is no state to write
         # This raises if there are no updates, so it must come before the header is written.
         pieces = self._mean.pieces(*last)
         writer = SafetensorsWriter(self._base.layout, write)

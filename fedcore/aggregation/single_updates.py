@@ -68,6 +68,7 @@ class SingleUpdates:
                 yield self._read_block(tensor, start, min(length, tensor.values - start))
 
     def _read_block(self, tensor: Tensor, start: int, length: int) -> UpdateBlock:
+        """Read ``length`` values of a tensor from each update, as one row of raw bits each."""
         dtype = dtype_of(tensor)
         bits = np.empty((len(self._files), length), dtype.unsigned)
         for row, file in zip(bits, self._files, strict=True):
@@ -92,8 +93,8 @@ class SingleUpdates:
             bits = np.empty(len(result), dtype.unsigned)
             dtype.store(result, bits)
 
-            # Keep the values on which all updates agree. A mean of equal float64 or large int64
-            # values can differ from them.
+            # Where all updates agree, copy their value exactly. Rounding could otherwise change it,
+            # even in a mean of equal float64 or large int64 values.
             first = block.bits[0]
             is_unanimous = (block.bits == first).all(axis=0)
             bits[is_unanimous] = first[is_unanimous]

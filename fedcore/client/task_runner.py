@@ -100,7 +100,7 @@ class TaskRunner:
         The worker's options, such as the data directory.
     state_dir : Path
         Folder in which the task keeps its state. It is created if the task asks for it.
-    rounded : callable (samples) -> int
+    round_sample_count : callable (samples) -> int
         Rounds a sample count to the precision that the site is willing to reveal.
     is_baseline : bool
         See `fedcore.tasks.Context`.
@@ -123,7 +123,7 @@ class TaskRunner:
         welcome: Welcome,
         options: WorkerOptions,
         state_dir: Path,
-        rounded: Callable[[int], int] = int,
+        round_sample_count: Callable[[int], int] = int,
         *,
         is_baseline: bool = False,
         sums: Sums | None = None,
@@ -140,7 +140,10 @@ class TaskRunner:
         self._worker_index = welcome.index
         self._secret = seed_secret(options, private=welcome.privacy is not None)
         self._has_own_clip_norm = options.clip_norm is not None
-        self._checks_roles = options.has_demands or self._has_own_clip_norm
+        distrusts_coordinator = options.has_demands
+        self._checks_roles = distrusts_coordinator or self._has_own_clip_norm
+        """Whether to refuse a global model that marks a tensor as untrained although the task does
+        not. Such a tensor would escape clipping or weighting; see `check_roles`."""
         self.state: Weights = {}
         """The task's ``context.state``."""
 
@@ -168,7 +171,7 @@ class TaskRunner:
         if self._trains:
             _check_workload(context.terms, profile)
         # The check of the privacy settings also gives the sample counts to tell the coordinator.
-        samples, eval_samples = self._admit_privacy(welcome, options, profile, rounded)
+        samples, eval_samples = self._admit_privacy(welcome, options, profile, round_sample_count)
         if self._trains and welcome.methods is not None:
             self._check_methods(welcome.methods)
 
@@ -265,7 +268,7 @@ class TaskRunner:
         welcome: Welcome,
         options: WorkerOptions,
         profile: TaskProfile,
-        rounded: Callable[[int], int],  # noqa: ARG002 - for the subclass
+        round_sample_count: Callable[[int], int],  # noqa: ARG002 - for the subclass
     ) -> tuple[int, int]:
         """Check that job, worker and task agree on differential privacy.
 
@@ -409,7 +412,7 @@ class TaskRunner:
             return report
         with self._user_code("training"):
             training = read_training(trained)
-        # A task that has stopped early may count only the samples that it has seen.
+        # Warn if a task that has stopped early reports only the samples that it has seen.
         abilities = self.abilities
         has_fewer_samples = not abilities.samples_unknown and training.samples < abilities.samples
         if report.fraction < 1 and has_fewer_samples:
@@ -571,7 +574,7 @@ class TaskRunner:
         return report
 
     def annotate(self, report: UpdateReport, layout: Layout) -> UpdateReport:
-        """Add what has been noted about the task, whose model has this layout."""
+        """Return the report with the task's notes and caveats. ``layout`` is the global model's."""
         if read_notes(self._task).whole_epochs:
             report = report.model_copy(update={"whole_epochs": True})
         if not self.caveats:
@@ -579,7 +582,8 @@ class TaskRunner:
 
         caveats = CaveatList(self.caveats)
         for caveat in self.caveats:
-            # Only names that the coordinator has sent go back to it.
+            # Replace the caveat by one with only the tensor names that are in the global model,
+            # so that the coordinator gets back nothing but names that it has sent.
             if caveat.rule.names_tensors:
                 caveats.add(caveat.kind, *(name for name in layout.names if name in caveat.values))
         return report.model_copy(update={"caveats": tuple(caveats)})

@@ -113,7 +113,8 @@ class Aggregator:
         self._keeps_state = scheme.spec.aggregation.rule.keeps_state
         self._versions = versions
         self._release = release
-        # A pass over the model takes many temporary arrays, and is much slower on fresh pages.
+        # Have the allocator reuse freed memory. A pass over the model takes many temporary arrays,
+        # and is much slower on fresh pages.
         keep_freed_memory()
 
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="aggregator")
@@ -439,6 +440,7 @@ class Aggregator:
         OSError
             The run directory cannot be written.
         """
+        # First add the updates that are still queued, so that the sum is complete.
         self._adding = asyncio.get_running_loop().create_task(self._add_rest(self._adding))
         await self._adding
         await asyncio.get_running_loop().run_in_executor(self._thread, self._scheme.hold_sum, state)

@@ -135,6 +135,7 @@ class ReplyPlanner:
 
         strategy_needs_each_reply = request is not None and not request.call.is_additive
         keeps_replies = self._rule.needs_each_update or strategy_needs_each_reply
+        # A worker of a simulation then uploads its clients' single replies together, as a bundle.
         has_bundles = keeps_replies and self._spec.simulation is not None
         # A masked update or a sum of updates cannot be clipped.
         clip_norm = None if self._codec.additive else self._spec.aggregation.clip_norm
@@ -197,6 +198,7 @@ class ReplyPlanner:
         return self._scheme.has_exact_sums and not keeps_files
 
     def _reducer(self, base: BaseVersion, stored: StoredVersion) -> RoundAggregation:
+        """Start the next round's aggregation, with the server optimizer's stored state, if any."""
         optimizer_state = None
         if stored.optimizer is not None:
             optimizer_state = StoredFile(stored.optimizer, open_reader(stored.algorithm_state_path))

@@ -368,12 +368,12 @@ class Runtime:
         return shutil.disk_usage(self.spool.folder.parent).free
 
     def _check_room(self, upload: Upload | None) -> None:
-        """Raise like `check_room`, now that the model is known. A strategy may create its own."""
+        """Raise like `check_room` if the initial model needs more disk or memory than there is."""
         model = self._start_file or upload
         if model is None:
-            return
+            return  # a strategy creates the model, so its size is not known yet
         free_bytes = self.free_disk_bytes()
-        # The file of this upload will be used for later ones, which the estimate includes.
+        # Count this upload's file as free: later uploads reuse it, and the estimate includes them.
         if upload is not None and isinstance(upload.file, SpoolFile):
             free_bytes += upload.size_bytes
         check_room(self._scheme, model.checked.layout, free_bytes)

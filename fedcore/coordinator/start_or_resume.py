@@ -256,6 +256,7 @@ class RunOpener:
             self._log_start(event_log, engine)
         else:
             self._log_resume(event_log, engine, past, resumed)
+        # A checkpoint has a fingerprint of the log up to that point, which must still match.
         if resumed is not None and not event_log.begins_with(*resumed.state["events"]):
             event_log.append(EventsDamaged())
         _log_damage(event_log, recovery, versions)

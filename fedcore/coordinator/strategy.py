@@ -308,6 +308,7 @@ class StrategyAggregator(Aggregator):
             write_state(answer.strategy_state)
             return checked
 
+        # In the checkpoint, the strategy's notes replace the order that it has now carried out.
         new_state = {name: value for name, value in state.items() if name != ORDER}
         new_state[NOTES] = asdict(answer.notes)
         return self._versions.commit(version, write_body, new_state, sync)

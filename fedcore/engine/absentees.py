@@ -54,7 +54,8 @@ def _is_needed(state: SharedState, current: Round, index: int) -> bool:
     if index in current.stalled:
         return False
     if participant.answered is Answered.ACCEPTED:
-        return state.traits.offers_keys_first  # then its update is still to come
+        # With secure aggregation, that answer had only its keys, and its update is still to come.
+        return state.traits.offers_keys_first
     return participant.answered is None
 
 

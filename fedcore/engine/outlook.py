@@ -70,7 +70,7 @@ def worker_progress(state: SharedState, now: float) -> list[WorkerProgress]:
 
 
 def _shows_reports(state: SharedState) -> bool:
-    """Return whether the fractions that workers report may be shown.
+    """Return whether the progress that each worker reports, as a fraction, may be shown.
 
     Client-level privacy publishes nothing about a single client. In a simulation, the fractions
     would also reveal how many clients were sampled.

@@ -155,10 +155,11 @@ class Sessions:
         participant = current.participants[worker.index]
         participant.waited_for = False  # until `_rejoin_round` has seen it back in time
 
-        # Without a checkpoint, the task begins again, and may well hang at the same place.
+        # Stop counting on a stalled worker in this round, unless it has a checkpoint. Its task
+        # would begin again, and may well hang at the same place.
         if has_stalled and not state.patience.has_checkpoint(worker.index, current.number):
             current.stalled.add(worker.index)
-        # The keys that the previous process has offered for a masked sum have died with it.
+        # Withdraw the keys that the previous process offered for a masked sum: they died with it.
         has_offered = state.traits.offers_keys_first and worker.index in current.counted
         if has_offered and state.stage is Stage.OPEN:
             current.withdraw(worker.index)

@@ -120,6 +120,7 @@ class Submissions:
                 return False
 
     def _submit_from_evaluator(self, worker: Worker, submission: msg.SubmitUpdate) -> SubmitReply:
+        """Take an evaluator's metrics, of the final model or an earlier one. Discard any upload."""
         for feature in self._features:
             feature.on_evaluator_report(worker, submission.content)
         self.discard_upload(submission)

@@ -16,9 +16,13 @@ def make_welcome(
 ) -> Welcome:
     """Return the reply to a registration.
 
-    Without ``worker``, return only the terms of the job, which all workers share, and with which a
-    trial or an export creates the task of worker 0. They differ for an ``evaluator``, which is a
-    position among the workers that only evaluate.
+    There are three cases:
+
+    - With ``worker``: the job's terms for that worker, with its session and index.
+    - With neither ``worker`` nor ``evaluator``: only the terms, which all workers that train share.
+      A trial or an export creates the task of worker 0 from them.
+    - With only ``evaluator``, a position among the workers that only evaluate: the terms for that
+      evaluator, which lack those for updates.
 
     `Feature.on_register` may extend the reply.
     """

@@ -56,11 +56,12 @@ class PrivateTaskRunner(TaskRunner):
         welcome: Welcome,
         options: WorkerOptions,
         profile: TaskProfile,
-        rounded: Callable[[int], int],
+        round_sample_count: Callable[[int], int],
     ) -> tuple[int, int]:
         """Open the privacy budget, and return the sample counts that may be published.
 
-        They count the training and the validation data. ``rounded`` is how the site rounds a count.
+        They count the training and the validation data. ``round_sample_count`` is how the site
+        rounds a count.
         """
         plan = welcome.privacy
         assert plan is not None
@@ -89,7 +90,7 @@ class PrivateTaskRunner(TaskRunner):
                 welcome,
                 profile.samples,
                 profile.private_batch_size,
-                rounded,
+                round_sample_count,
                 patients,
             )
         return self._budget.samples, public_count(self._eval_records, self._eval_patients)

@@ -177,7 +177,11 @@ class CaveatList:
 
 
 def drop_unknown_kinds(caveats: Any) -> Any:
-    """Return a report's list without a newer worker's kinds, which must not invalidate it."""
+    """Return a report's raw list of caveats without those of an unknown kind.
+
+    A newer worker may send such kinds, which must not invalidate its report. Anything malformed is
+    passed on, for validation to refuse.
+    """
     if not isinstance(caveats, list):
         return caveats
     known = tuple(CaveatKind)

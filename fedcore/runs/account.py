@@ -39,13 +39,14 @@ def for_status(
 
 def _first_caveats(summary: RunSummary, max_bytes: int) -> tuple[CaveatStatus, ...]:
     """Return as many caveats as fit, followed by the number of the others."""
-    # A status has fields of its own for the sites, which stay current after the job's end.
+    # Leave out those about sites. The status has fields for them, which stay current after the end.
     caveats = [
         CaveatStatus(kind=kind, message=sentence[:MISSING_CHARS])
         for kind, sentence in list_caveats(summary)
         if kind != SITES
     ]
     shown: list[CaveatStatus] = []
+    # Reserve bytes and one entry for the last line, which counts the caveats that are left out.
     free_bytes = max_bytes - _REMAINDER_BYTES
     for caveat in caveats[: MAX_CAVEATS - 1]:
         free_bytes -= len(json.dumps(caveat.to_api()) + ", ")

@@ -137,6 +137,7 @@ def describe_own_caveat(caveat: Caveat, worker: str) -> str:
 
 
 def _describe_kind(template: str, caveats: Sequence[Caveat]) -> list[str]:
+    """Return the sentences for caveats of one kind, by filling in that kind's template."""
     values_by_worker: dict[str, list[str]] = {}
     for caveat in caveats:
         values_by_worker.setdefault(caveat.worker, []).extend(caveat.values)
@@ -150,7 +151,10 @@ def _describe_kind(template: str, caveats: Sequence[Caveat]) -> list[str]:
 
 
 def _describe_rounds(template: str, rounds_by_worker: dict[str, list[str]]) -> list[str]:
-    """Return the sentences for caveats that are about rounds. Only the coordinator knows these."""
+    """Return a sentence for each worker if the template names a round, and else one for all.
+
+    A worker's list of rounds may be empty, since only the coordinator fills it in.
+    """
     if "{round}" in template:
         return [
             template.format(

@@ -36,6 +36,7 @@ def describe_caveats(summary: RunSummary, omitted_metrics: Collection[str] = ())
 
     ``omitted_metrics`` were computed, but are withheld from this summary.
     """
+    # A summary that was made from a job's status already has the coordinator's sentences.
     if summary.stated_caveats:
         return summary.stated_caveats
     return [sentence for _, sentence in list_caveats(summary, omitted_metrics)]
@@ -44,7 +45,7 @@ def describe_caveats(summary: RunSummary, omitted_metrics: Collection[str] = ())
 def list_caveats(
     summary: RunSummary, omitted_metrics: Collection[str] = ()
 ) -> list[tuple[str, str]]:
-    """Return the sentences of `describe_caveats`, each after its kind, and the gravest first."""
+    """Return the caveats of `describe_caveats` as pairs of kind and sentence, the gravest first."""
     return [
         *_of_kind("degradation", _about_degradation(summary)),
         *_of_kind("final_evaluation", describe_final_evaluation(summary)),
@@ -77,8 +78,8 @@ def describe_absences(summary: RunSummary) -> Iterator[str]:
     labels = []
     for name, worker in summary.participation.items():
         missed = worker.rounds_selected - worker.rounds_counted
-        is_much = missed >= max(_MIN_MISSED_ROUNDS, _MIN_MISSED_SHARE * worker.rounds_selected)
-        if is_much and name not in summary.workers_left_out:
+        missed_many = missed >= max(_MIN_MISSED_ROUNDS, _MIN_MISSED_SHARE * worker.rounds_selected)
+        if missed_many and name not in summary.workers_left_out:
             labels.append(
                 f"{name} (counted in {worker.rounds_counted} of {worker.rounds_selected} rounds)"
             )
@@ -86,7 +87,8 @@ def describe_absences(summary: RunSummary) -> Iterator[str]:
         yield f"the model underrepresents the data of {first_names(labels, _MAX_NAMES)}"
 
     lacked = summary.last_round_lacked
-    if lacked.keys() - set(summary.workers_left_out):
+    not_named_above = lacked.keys() - set(summary.workers_left_out)
+    if not_named_above:
         yield (
             f"the last round lacked {first_names(list(lacked), _MAX_NAMES)}, with "
             f"{sum(lacked.values()):.0%} of the samples; to make up for that, add a round"

@@ -348,7 +348,7 @@ class RunState:
             case FinishFailed():
                 self.unfinished[event.worker] = event.reason
             case WorkerWarned():
-                self.caveats[event.caveat] = None
+                self.caveats[event.caveat] = None  # the dict serves as an ordered set
             case ModelDelivered():
                 self._deliver_model(event)
             case SumMade():
@@ -447,10 +447,14 @@ class RunState:
             self.trainers[event.worker] = None
 
     def _continue_run(self, event: RunContinued) -> None:
+        """Update the state for a run that had ended, and has been started again."""
+        # Remember that the previous end was an early stop. It has discarded the round that was
+        # open, so the coordinator must not resume that round from a stored sum.
         if event.reason in EARLY_STOPS:
             self.stopped_early = True
         self.unfinished = {}
-        # The code may have been corrected. Otherwise the workers repeat what they have noticed.
+        # Keep only the caveats about past rounds. The others may have been fixed in the code; if
+        # not, the workers report them again.
         self.caveats = {caveat: None for caveat in self.caveats if caveat.rule.is_about_a_round}
         self.traffic.add(event)
 

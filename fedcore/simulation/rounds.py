@@ -47,7 +47,7 @@ class SimulatedRounds(Feature):
         self._counts: Counter[str] = Counter()
 
     def on_register(self, hello: Hello, welcome: Welcome) -> Welcome:  # noqa: ARG002 - the signature of the hook
-        """Tell a process which clients are its own."""
+        """Tell a worker which simulated clients it runs, and how to add up their updates."""
         spec = self.state.spec
         clip = None if spec.client_privacy is None else spec.client_privacy.clip
         sums = ClientSums(

@@ -509,8 +509,8 @@ def _merge_reports(order: Order, reports: Collection[UpdateReport]) -> UpdateRep
 
     Each mean is weighted by the samples of the clients that reported it.
     """
-    # The report has two counts. `eval_clients`, which `evaluation_fields` supplies, adds up the
-    # 1 that each evaluation gets here. The report's `clients` includes those without an evaluation.
+    # Count each evaluation as one client; `evaluation_fields` reports the total as `eval_clients`.
+    # The field `clients` below also counts those without an evaluation.
     evaluations = (
         ClientMetrics.of_evaluation(report)._replace(clients=1)
         for report in reports

@@ -131,7 +131,7 @@ class SumsAcrossSites(Feature):
     # -- a request ---------------------------------------------------------------------------------
 
     def on_sum(self, worker: Worker, request: TotalRequest) -> TotalReply:
-        """Take a worker one step closer to its total, and return the reply."""
+        """Answer a worker that asks for a sum across sites: with the total, or what to do next."""
         name = request.layout.name
         if name in self._totals:
             return self._hand_out(name)
@@ -169,7 +169,8 @@ class SumsAcrossSites(Feature):
 
         # 1. Wait for all workers. If one was restarted meanwhile, begin again.
         sessions = {index: asker.session for index, asker in self._current_askers().items()}
-        if not sessions.keys() >= self._members:
+        have_all_asked = sessions.keys() >= self._members
+        if not have_all_asked:
             return _WAIT
         if sessions != self._attempt.sessions:
             self._check_members(request.layout.name, sessions)

@@ -51,10 +51,12 @@ class ReplacedBuffers:
 
         All have the same names, shapes and dtypes.
         """
+        # The first round finds the replaced buffers. Later rounds only shorten the stored list.
         if _KEY in self._client_state:
             replaced = self.names()
         else:
             replaced = [name for name in self._candidates if _differs(own[name], received[name])]
+        # Drop those that training changes, since they are evidently meant to be learned.
         left_alone = [name for name in replaced if np.array_equal(trained[name], received[name])]
         self._client_state[_KEY] = np.frombuffer(json.dumps(left_alone).encode(), np.uint8)
 

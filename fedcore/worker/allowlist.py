@@ -93,7 +93,10 @@ def only(message: _Message, fields: Collection[str]) -> _Message:
 
 
 def with_released_caveats(report: UpdateReport, *, is_over: bool) -> UpdateReport:
-    """Return a report with only what `fedcore.protocol.caveats.RULES` lets leave by now."""
+    """Return a report with only the caveats that `fedcore.protocol.caveats.RULES` lets leave.
+
+    Some may leave only once the job ``is_over``. Of their values, only names of tensors are kept.
+    """
     if not report.caveats:
         return report
     due = {Release.AT_ONCE, Release.AT_END} if is_over else {Release.AT_ONCE}

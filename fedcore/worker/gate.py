@@ -55,7 +55,8 @@ class Gate:
     def __init__(self, options: WorkerOptions) -> None:
         self._options = options
         self._code: dict[str, HashedFile] = {}
-        """Reading it takes a while, so that is left until there is work to save or to restore."""
+        """The task's source files with their hashes. Reading them takes a while, so this is empty
+        until there is work to save or to restore."""
         self._started_ns = time.time_ns()  # before the task's code is imported
         self._protection = Protection()
         self._adds_noise = False
@@ -200,7 +201,8 @@ class Gate:
         distrusts_coordinator = self._options.has_demands
         if not (distrusts_coordinator or self._protection.hides_metrics or self._adds_noise):
             return report
-        # A hostile coordinator could order an evaluation after each round.
+        # Some caveats may leave only at the end of the job. Take an order to evaluate for the end
+        # only if the coordinator is trusted: a hostile one could send it after each round.
         is_final_evaluation = order.kind is OrderKind.EVALUATE and not distrusts_coordinator
         is_over = order.kind is OrderKind.FINISH or is_final_evaluation
         return allowlist.with_released_caveats(report, is_over=is_over)

@@ -353,6 +353,8 @@ class OrderPipeline:
             seconds=answer.report.seconds,
             loss=answer.report.train_loss,
         )
+
+        # Add a caveat if the worker saves checkpoints less often than the job asks.
         if not self._saved_work.has_rare_checkpoints:
             return answer
         caveats = CaveatList(answer.report.caveats)

@@ -77,6 +77,7 @@ def _main() -> None:
 
 
 def _run_trial(trial: dict[str, Any]) -> None:
+    """Run the trial that `try_task` has described, in the process that it has started."""
     welcome = Welcome.model_validate(trial["welcome"])
     options = WorkerOptions.model_validate({**trial["options"], "state_dir": temporary_state_dir()})
     initial_weights = trial["initial_weights"]
@@ -85,7 +86,8 @@ def _run_trial(trial: dict[str, Any]) -> None:
         _try_strategy(options, welcome, initial_weights, StepOrder(**step_order), trial["epochs"])
         return
     file = _try_training(options, welcome, initial_weights, trial["epochs"])
-    # The tensors of a start file get their roles from the coordinator.
+    # Check that the tensors suit client-level privacy. Skip a start file, whose tensors get their
+    # roles only at the coordinator.
     if trial["has_client_privacy"] and initial_weights is None:
         check_tensors(file.layout)
 
@@ -164,8 +166,10 @@ def train_briefly(
     work = WorkOrder(epochs=_ONE_BATCH, deadline_seconds=0)
     is_script = welcome.planned_epochs is not None
     if is_script and welcome.local_steps is None:
-        # A script is stopped as early as it can be. If it refuses a fraction, the trial shows that.
-        amount = epochs if epochs % 1 else 1.0
+        # Order one epoch, but let the script stop as early as it can. If the job has a fractional
+        # number of epochs, order that instead, so that the trial shows whether the script refuses.
+        is_fractional = epochs % 1 != 0
+        amount = epochs if is_fractional else 1.0
         work = WorkOrder(
             epochs=amount, fraction=_ONE_BATCH, min_fraction=_ONE_BATCH, deadline_seconds=0
         )

@@ -39,7 +39,10 @@ class PlainScheme(Scheme):
         return self.spec.aggregation.rule.collect(base, seed=f"{self.spec.seed}:{round_number}")
 
     def sum_sizes(self, layout: Layout, *, has_one_pass: bool) -> SumSizes:
-        """Return the size of the exact sums, if they have to last between two passes."""
+        """Return the size of the running sums that are kept while updates arrive.
+
+        There are none if one pass over the model adds all updates, or if each update is kept.
+        """
         if has_one_pass or self.spec.aggregation.rule.needs_each_update:
             return SumSizes(running=0)
         sizes = [

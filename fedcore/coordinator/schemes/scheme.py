@@ -101,8 +101,8 @@ class Scheme(ABC):
         """Return the accumulator of a round's weighted mean."""
 
     def _collect_updates(self, base: BaseVersion, round_number: int) -> Mean:
-        """Return an accumulator that shows the algorithm each update."""
-        # Validation refuses such a job. If it ever fails to, the protection still holds.
+        """Refuse to show the algorithm each update. A scheme that may do so overrides this."""
+        # Validation already refuses such a job. This is a second line of defense.
         raise InvalidResultError(
             f"{self.spec.aggregation.algorithm} needs each update, but this job protects them; "
             "set aggregation.algorithm to fedavg"

@@ -114,13 +114,14 @@ def estimate_disk(scheme: Scheme, layout: Layout) -> DiskNeeds:
 
     # 2. Uploads: those that are being added, and those that arrive meanwhile.
     upload_bytes = scheme.upload_bytes(layout)
-    uploads = workers
+    uploads = workers  # an algorithm that needs each update keeps them all
     if not spec.aggregation.rule.needs_each_update:
         uploads = min(workers, MAX_WAITING_UPDATES + 1 + Limits().upload_slots)
     uploads_in_memory = MEMORY_BYTES // max(upload_bytes, 1)
     uploads_on_disk = max(uploads - uploads_in_memory, 0)
 
     # 3. The sums of a round: those that do not fit in memory, and those that are stored anyway.
+    #    A few updates can all wait until the round closes, and are then added in one pass.
     has_one_pass = workers <= MAX_WAITING_UPDATES and spec.simulation is None
     sums = scheme.sum_sizes(layout, has_one_pass=has_one_pass)
     sum_bytes = max(sums.running - SUM_MEMORY_BYTES, 0) + sums.stored

@@ -17,8 +17,11 @@ if TYPE_CHECKING:
 
 
 def algorithm_fields(spec: Spec) -> list[str]:
-    """Return the job's fields that need `Hello.algorithm_terms`."""
-    # The planned epochs are only for scripts, which no other worker than ours can run.
+    """Return the paths of the job's fields that a worker must not silently ignore.
+
+    If there are any, the job admits only workers that promise this with `Hello.algorithm_terms`.
+    """
+    # Leave out the planned epochs. They concern only scripts, which only FedCore's worker runs.
     binding_terms = spec.work_terms.model_copy(update={"planned_epochs": None})
     fields = [field.path for field in list_used_fields(binding_terms)]
     workers_apply_weights = spec.masking is not None or spec.simulation is not None

@@ -34,14 +34,16 @@ class WorkerCaveats(Feature):
         self._record(worker, content)
 
     def _record(self, worker: Worker, content: ReportContent) -> None:
+        """Record an event for each caveat of a report that is new and matters to this job."""
         caveats = CaveatList(content.caveats)
-        # The report has a flag for this, because strategies act on it.
+        # Turn lost state into a caveat. It arrives as a flag, because strategies act on it.
         if content.lost_state:
             caveats.add(CaveatKind.STATE_LOST)
 
         for caveat in caveats:
             values = list(caveat.values)
             about_round = None
+            # Such a caveat concerns the last round in which the worker's update has counted.
             if caveat.rule.is_about_a_round:
                 about_round = self.state.counted.get(worker.index, 0)
                 values = [str(about_round)]

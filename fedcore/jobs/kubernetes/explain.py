@@ -71,7 +71,7 @@ def explain(snapshot: Snapshot, now: datetime, command: CommandMaker) -> list[Re
 
     problems = [_describe_problem(problem, status, now, command) for problem in status.problems]
     headline = _headline(snapshot, now, command)
-    # The advice about a cause is more to the point than that about the end which it has led to.
+    # Drop the headline's advice if a problem has its own: advice on the cause is more useful.
     if status.reason in _ENDS_OF_PROCESSES and any(problem.advice for problem in problems):
         headline = Remark(headline.sentence)
     facts = [

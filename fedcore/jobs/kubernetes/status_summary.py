@@ -59,12 +59,14 @@ def _add_degradation(summary: RunSummary, snapshot: Snapshot) -> None:
 
 
 def _add_phase(summary: RunSummary, snapshot: Snapshot) -> None:
+    """Set the summary's phase, and its reason, message and exit code where they apply."""
     if snapshot.end is not None and snapshot.result is not None:
         summary.phase = str(snapshot.result.phase)
         summary.reason = snapshot.end.reason
         summary.message = snapshot.end.message
         summary.exit_code = snapshot.result.exit_code
-        if snapshot.status.attempt_base > 1:
+        was_resumed = snapshot.status.attempt_base > 1
+        if was_resumed:
             scope = "the time counts from the last resume, but a report covers the whole run"
             summary.message = "; ".join(filter(None, [summary.message, scope]))
     elif is_at_rest(snapshot):

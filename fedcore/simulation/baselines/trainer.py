@@ -235,7 +235,8 @@ class BaselineTrainer:
     def _create_runner(
         self, create_task: Callable[[Context], Task], index: int, folder: Path, clients: int = 1
     ) -> TaskRunner:
-        # FedProx would only slow down a model that is trained in one place.
+        """Create the task of a baseline that stands for the data of ``clients`` clients."""
+        # Turn off FedProx, which would only slow down a model that is trained in one place.
         changes: dict[str, Any] = {"index": index, "proximal_mu": 0.0}
         # The pooled model takes as many steps as its clients together.
         if self._welcome.local_steps is not None:

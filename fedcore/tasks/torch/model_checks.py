@@ -37,22 +37,31 @@ class ModelChecks:
     def __init__(
         self, context: Context, sent: Mapping[str, Tensor], *, has_default_share: bool
     ) -> None:
+        """Note what the checks need to know about the module before it is trained.
+
+        ``has_default_share`` means that the user did not pass ``share``. Only then is sending
+        mostly frozen tensors worth a warning.
+        """
         self._context = context
         self._roles = tensor_roles(sent)
         self._sends_frozen_base = has_default_share and is_mostly_frozen(sent, self._roles)
-        # A fitted buffer depends on the records, of which a private job says nothing without noise.
+        # Watch the buffers that the site may have fitted to its data, such as a mean. A private job
+        # skips this, because the warning would depend on the records and have no noise.
         fittable = [] if context.private else list_fittable(self._roles)
         self._own_buffers = {name: np.array(to_array(sent[name])) for name in fittable}
-        """Their values before the first global model, until the first round has used them."""
+        """Copies of those buffers from before the global model was loaded. `check_update` drops
+        them after the first round."""
 
     def check_optimizer(self, trainable: Mapping[str, Tensor], optimizer: Optimizer) -> None:
         """After a round, look for parameters that have had gradients, but no optimizer."""
-        held = {id(tensor) for group in optimizer.param_groups for tensor in group["params"]}
-        # Only the optimizer clears gradients, so the others still have theirs.
+        optimized_ids = {
+            id(tensor) for group in optimizer.param_groups for tensor in group["params"]
+        }
+        # The optimizer clears the gradients of its own parameters, so only the others have any.
         unchanged = [
             name
             for name, tensor in trainable.items()
-            if id(tensor) not in held and tensor.grad is not None
+            if id(tensor) not in optimized_ids and tensor.grad is not None
         ]
         if unchanged and CaveatKind.UNCHANGED not in self._context.caveats.kinds:
             self._context.caveats.add(CaveatKind.UNCHANGED)
@@ -68,8 +77,9 @@ class ModelChecks:
         if not self._own_buffers:
             return
 
+        # Warn of the site's buffers that the global model has overwritten and training left alone.
         buffers = ReplacedBuffers({}, self._roles)
         buffers.after_round(self._own_buffers, received, trained)
-        self._own_buffers = {}
+        self._own_buffers = {}  # check only the first round
         if buffers.names():
             self._context.caveats.add(CaveatKind.REPLACED_BUFFERS, *buffers.names())

@@ -516,6 +516,7 @@ class TorchTask:
         if self._module is None:
             module = self._new_module(self._seed).to(self._device)
             self._sharing = TensorSharing(module, self._share)
+            # Tensors that are not shared may be personal: trained, but kept by this worker.
             if self._context is not None and self._share != "all":
                 self._start_personal(module, self._context)
             self._frozen = FrozenTensors(module, self._sharing.frozen)
@@ -537,7 +538,7 @@ class TorchTask:
             tensors = torch.load(exported, map_location="cpu", weights_only=True)
             module.load_state_dict(tensors, strict=False)
         elif names and context.evaluate_only:
-            # This worker never trains, so it would evaluate with random personal layers.
+            # Warn that this worker, which never trains, evaluates with random personal layers.
             log_event(
                 "personal_untrained", at="warning", tensors=list_names(names), missing=str(exported)
             )

@@ -459,7 +459,7 @@ def parse_summary(raw: Any) -> SummaryStatus | None:
         message = one_line(resumption.message)[:_MESSAGE_CHARS]
         resumption = resumption.model_copy(update={"message": message})
     degradation = summary.degradation
-    # Escaping control characters could make a text too long for the status.
+    # Drop it if it has control characters. Escaping them could make it too long for the status.
     if degradation is not None and not all(text.isprintable() for _, text in degradation):
         degradation = None
     return SummaryStatus(

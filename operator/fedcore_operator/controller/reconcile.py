@@ -111,6 +111,7 @@ def reconcile(
 
     # 2. Decide, according to how far the job has come.
     if isinstance(effective, RejectedJob):
+        # No spec is usable, so only update the status.
         idle = without_heartbeat(judged).model_copy(update={"phase": judged.phase or "Pending"})
         decision = Decision(idle, events=verdict_and_end_events(stored, idle))
     elif not is_finished(stored):
@@ -177,19 +178,20 @@ def _after_end(
     stored = job.status
     status = set_delivery(status, job, observed, settings, now)
     events = tuple(delivery_events(stored, status))
-    times = [next_cleanup(status, job, observed, now), next_delivery(status, now)]
+    requeue_times = [next_cleanup(status, job, observed, now), next_delivery(status, now)]
 
     accepted = condition(status, ConditionType.ACCEPTED)
     cannot_continue = accepted is not None and accepted.reason == Reason.CANNOT_CONTINUE
     expires_at = expiry(status, job)
     if asks_to_continue(requested) and not cannot_continue:
-        # What keeps the job from continuing may go away, so its TTL must not delete it.
-        times.append(now + _INACTIVE_INTERVAL)
+        # Look again later, even if its TTL has expired: what keeps it from continuing may go away.
+        requeue_times.append(now + _INACTIVE_INTERVAL)
     elif expires_at is not None and now >= expires_at:
         return Decision(status, (Delete(KIND, job.name, job.uid),), events)
 
     actions = plan_actions(status, job, observed, settings, now)
-    return Decision(status, actions, events, min(filter(None, times), default=None))
+    earliest_requeue = min(filter(None, requeue_times), default=None)
+    return Decision(status, actions, events, earliest_requeue)
 
 
 def _continue(
@@ -246,10 +248,13 @@ def _next_status(
         return status
     if waits_for_kueue(status):
         return _without_pods(status, job, observed, "the job waits in its queue", now)
+    # Kueue has just admitted the job, so its nodes are known. Describe a pod that can read the
+    # coordinator's volume there.
     if was_waiting_for_kueue:
         status = _with_reader(status, job, settings)
 
-    # A gang's admission comes before the restarts, since a worker that has ended had a node too.
+    # Mark a queued job as admitted once a worker has a node. Do so before the restarts, since a
+    # worker that has ended had a node too.
     status = admit(status, job, observed, now)
     status = restart_coordinator(status, job, observed, now)
     if is_finished(status):

@@ -432,7 +432,7 @@ class Offer(_Request):
                 raise ValidationError.from_exception_data(
                     "Offer", [{"type": "extra_forbidden", "loc": (name,), "input": text}]
                 )
-        WorkTerms.model_validate(_parse_settings(settings))
+        WorkTerms.model_validate(_parse_settings(settings))  # raises if a value is invalid
         return settings
 
     @model_validator(mode="after")

@@ -228,6 +228,7 @@ def _find_revealing_settings(
     # A limit can restart only the slowest site, and a restart can change how it shuffles.
     if is_training and offer.has_stall_limit:
         yield "task.stallSeconds"
+    # Add the settings of local training that only a study with `resultsBySite` allows.
     for field in list_used_fields(offer.work_terms):
         if field.study_class is StudyClass.BY_SITE:
             yield field.path
@@ -255,21 +256,27 @@ def _has_standard_slots(cohort: CohortTerms, workers_per_site: int) -> bool:
 def _check_fixed_settings(terms: StudyTerms, offer: Offer) -> Iterator[TermDifference]:
     """Yield the settings of a training job that are not exactly those of the terms.
 
-    A limit would not do: the models of two jobs within it can differ by a single batch.
+    Comparing the models of two nearly equal jobs can reveal single records. So an upper limit would
+    not do: two jobs within it could differ by a single batch.
     """
     start_file = offer.initial_weights
+    # An offer has the hash of its start file, None if there is no file, or "" if the hash is unset.
     if start_file == "":
         start_file = "a file without task.initialWeightsSha256"
     is_compressed = any(name in offer.settings for name in _COMPRESSION_SETTINGS)
+
+    # For each term, pair the value that the job asks for with the one that was agreed.
     fixed: dict[str, tuple[Any, Any]] = {
         "epochs": (offer.epochs, terms.epochs),
         "initialWeightsSha256": (start_file, terms.initial_weights_sha256),
-        # Two nearly equal models differ in the few rows for which a ReLU switches.
+        # These two change the model only slightly. Updates from nearly equal models differ mainly
+        # by the few records for which a ReLU switches, and so expose those records.
         "serverOptimizer": (offer.server_optimizer, terms.server_optimizer),
         "compression": (is_compressed, terms.compression),
-        # The worker holds the coordinator to this setting, which is a JSON text.
+        # Take the seed from the settings, which the worker enforces. Their values are JSON texts.
         "seed": (offer.settings.get("seed", "0"), json.dumps(terms.seed)),
     }
+    # Add the settings of local training that a study fixes.
     work_terms = offer.work_terms
     for term, field in JOB_FIELDS.items():
         if field.study_class is StudyClass.FIXED:

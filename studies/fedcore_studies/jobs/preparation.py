@@ -234,16 +234,22 @@ def _check_offer(project: PreparedProject, folder: Path) -> None:
     spec = project.spec
     raise_problems(project.draft, find_site_objections(spec))
     entrypoint = spec.task.worker_entrypoint
+
+    # 1. Check that the sites can review the files that are shipped to them.
     shipped: Sequence[str] = ()
     if project.archive is not None and project.for_sites:
         from fedcore_studies.federation.site.job_code import check_reviewable  # slow to import
 
         check_reviewable(project.archive.data)
         shipped = project.archive.names
+
+    # 2. Look for mistakes in the parameters of a built-in analysis, or else in the task's code.
     source = find_source(entrypoint)
     if source == "built-in":
-        # The extra `tables` may be installed only on the cluster.
-        if not (find_spec("formulaic") and find_spec("polars")):
+        # Skip the check if this machine lacks the packages that it needs (the extra `tables`).
+        # That is no error, since they may be installed only on the cluster.
+        has_table_packages = find_spec("formulaic") and find_spec("polars")
+        if not has_table_packages:
             return
         context = Context(**context_arguments(make_welcome(spec, "")))
         mistake = check_entrypoint(entrypoint, context=context)
@@ -251,7 +257,10 @@ def _check_offer(project: PreparedProject, folder: Path) -> None:
             raise_problems(project.draft, [("task", mistake.describe(within="task"))])
     else:
         _check_code(entrypoint, folder, shipped)
-    if source == "hub" and not shipped:
+
+    # 3. Sites already have FedCore's analyses and examples. The hub has to send any other code.
+    needs_shipped_code = source == "hub"
+    if needs_shipped_code and not shipped:
         raise ProjectError(
             f"sites run only code that they have reviewed, but {entrypoint} is not in the "
             "project; add a file that imports it, and name that"

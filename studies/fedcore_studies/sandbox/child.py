@@ -167,11 +167,13 @@ class TaskServer:
         """Wait for a call and answer it. Raise `ConnectionError` if the worker has gone."""
         text, arrays = channel.receive(self._connection, math.inf, {}, max_json_bytes=math.inf)
         call = TaskCall.model_validate_json(text)
+        # Take over the client state from the worker. Do so in place, since the task holds the dict.
         self._state.clear()
         self._state.update(arrays["state"])
         try:
             with self._progress, seeded_like(call.seed):
-                answer, arrays = getattr(self, f"_{call.method}")(arrays, **call.arguments)
+                handler = getattr(self, f"_{call.method}")  # such as `_create`
+                answer, arrays = handler(arrays, **call.arguments)
             answer.caveats = tuple(self._context.caveats)
             if isinstance(self._task, ScriptTask):
                 answer.notes = self._task.fedcore_notes
@@ -184,6 +186,7 @@ class TaskServer:
     def _create(
         self, _arrays: ArrayGroups, entrypoint: str, context: dict[str, Any], spent: list[Any]
     ) -> _Result:
+        """Create the task, and describe it. ``spent`` is the privacy that it has used so far."""
         # 1. Rebuild the context from JSON.
         for name in "job_dir", "state_dir", "data_dir":
             context[name] = context[name] and Path(context[name])
@@ -195,7 +198,8 @@ class TaskServer:
         if context["data_dir"] is not None:
             os.environ["FEDCORE_DATA"] = str(context["data_dir"])
 
-        # 2. Import the code, which has a seed of its own, and create the task.
+        # 2. Import the code and create the task. The import is seeded separately, so go back to the
+        #    secret seed in between, if there is one.
         create_task = load_code(entrypoint, context["job_dir"], current_secret())
         restore_secret_seed()
         with creating_task(self._context):

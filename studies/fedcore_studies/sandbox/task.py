@@ -73,6 +73,8 @@ class IsolatedTask:
         self.fedcore_notes = NO_NOTES
         self._description = TaskAnswer()
 
+        # Have the child create the task. Send the context as JSON, without the live objects, which
+        # the child makes for itself.
         values = {field.name: getattr(context, field.name) for field in fields(context)}
         del values["log"], values["state"], values["caveats"]
         values["sums"] = context.sums.threshold
@@ -188,21 +190,24 @@ class IsolatedTask:
     def _exchange(
         self, call: TaskCall, groups: ArrayGroups, work: Work
     ) -> tuple[TaskAnswer, ArrayGroups]:
+        """Send a call to the child, and return its answer. Raise an error if it has failed."""
+        # Trained weights may be received into the memory of those that were sent.
         reusable = groups["weights"] if call.method == "train" else {}
-        self._process.expect_progress()
+        self._process.expect_progress()  # start the clock that detects a stall
         try:
             self._process.send(call, groups)
             reply, arrays = self._await_result(work, reusable)
-        except TaskRefusedError:  # a sum across sites
+        except TaskRefusedError:  # a sum across sites was refused, and the child still waits for it
             self._process.kill()
             raise
         except ValueError as error:
             self._reject(str(error))
-        self._process.allow_rest()
+        self._process.allow_rest()  # stop that clock
         if isinstance(reply, TaskFailure):
             _raise_failure(reply)
         self.fedcore_notes = reply.notes
-        # A launcher's new child does not know the caveats of an earlier one, so those are kept.
+        # Add to the known caveats instead of replacing them: a launcher may have started a new
+        # child, which lacks the earlier ones. Drop only those about the previous round.
         self._caveats.forget_last_round()
         self._caveats.extend(reply.caveats)
         return reply, arrays

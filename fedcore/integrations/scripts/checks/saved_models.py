@@ -82,9 +82,12 @@ class SavedModels:
         self._has_trained |= is_local
 
     def caveats(self) -> CaveatList:
-        """Return what is wrong, once the script has ended."""
+        """Return a caveat if the ended script has reloaded an old model, or saved only local ones.
+
+        A model is recognized by its marker: the bytes of a few of its weights.
+        """
         marker = self._read_marker()
-        # These two come first, because the scan takes the model as it is now for a local one.
+        # Read these two before the scan, which counts any model but the latest global one as local.
         has_reloaded = marker in self._local_markers
         has_saved_local = self._has_saved_local
         self.scan()

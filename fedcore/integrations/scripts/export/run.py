@@ -135,7 +135,8 @@ def export_script(
 
 
 def _first_workers_context(spec: Spec, data: Path | None, state_dir: Path) -> Context:
-    welcome = make_welcome(spec, "")
+    """Return the context that worker 0 of the job would give the script."""
+    welcome = make_welcome(spec, run_id="")
     if data is None and "{data}" in welcome.parameters.get("args", ""):
         raise ExportError(
             "the script loads data before it builds the model; pass --data with a few stand-in "

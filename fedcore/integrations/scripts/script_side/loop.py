@@ -150,7 +150,7 @@ class Loop:
         """Whether the model is the final one."""
         self.round = LocalRound(Work(epochs=0, seed=0, round=0), steps=None)
         self._rule_state: Weights = {}
-        """What the rules keep between rounds, such as control variates."""
+        """What the gradient rules keep between rounds, such as SCAFFOLD's control variates."""
         self._has_rest_of_epoch = False
         """Whether `fedcore.sync` has ended the last epoch, and the code after it has yet to run."""
         self._hash_after_pause = ""
@@ -165,7 +165,8 @@ class Loop:
         self.batches = BatchLoop(self)
         self._saved_models = SavedModels(self.model.marker, self.job.argv[1:])
         self._export = ExportCheck(self.model) if self.job.is_export else None
-        # The loop itself is iterable and would be taken for data, so this stands in for it.
+        # Save the loop's counters with the script's state. Pass a stand-in, because the loop itself
+        # is iterable and would be taken for data.
         counters = SimpleNamespace(state_dict=self.state_dict, load_state_dict=self.load_state_dict)
         self.handover = Handover(self.job, self.model, objects, [counters, *self.batches.checks])
         self._link = link.WorkerLink()
@@ -241,11 +242,11 @@ class Loop:
 
     def log_for_script(self, metrics: dict[str, Any], samples: int | None) -> None:
         """Carry out `fedcore.log`, but do not trust what a resumed epoch has added up."""
-        # The top of a resumed epoch runs a second time, and has been logged before.
+        # Ignore what a resumed epoch logs before its batches: that code has already run once.
         if self.stage is LoopStage.BEFORE_BATCHES and self.position.is_within_epoch:
             metrics = {}
 
-        # What follows its batches is mostly a mean, of which the first batches are missing.
+        # Warn of what it logs after its batches: usually a mean, which lacks the earlier batches.
         has_metrics = any(value is not None for value in metrics.values())
         if has_metrics and self.batches.is_resumed and self.stage is LoopStage.AFTER_BATCHES:
             self.report.caveats.add(CaveatKind.PARTIAL_SUMS)
@@ -409,12 +410,17 @@ class Loop:
     def begin_round(self, order: ScriptWork) -> None:
         """Prepare the training from the global model that has been loaded."""
         self._check_script_has_steps_left()
+        # Drop the cached arrays of the last saved state, which training is about to change.
         self.handover.state.latest_arrays.forget()
+
+        # Set up the round, with the rules that correct its gradients, such as FedProx's.
         extra = self.handover.read_arrays() if order.has_extra else {}
         work = self._link.rebuild_work(order, extra, self)
         rules = self.model.gradient_rules(work, self.job.terms.proximal_mu, self._rule_state)
         self.round = LocalRound(work, self._count_steps(work), rules, self.position)
+        # Have the model apply these rules, if there are any, to each of the script's steps.
         self.model.follow(self.round if rules else None)
+
         self.report.begin_round()
         if order.checkpoint is not None:
             self._load_checkpoint(order.checkpoint)
@@ -583,7 +589,7 @@ class Loop:
         # 1. End the round, and complete its report.
         work = self.round.work
         extra = self.round.finish()
-        should_change = self.model.before_send()
+        names_to_change = self.model.before_send()  # the tensors that training should have changed
         self.report.caveats.extend(self.batches.caveats())
         if self.report.samples is None and work.steps is not None:
             self.report.weigh_stream(work.steps, self.job.processes)
@@ -591,15 +597,15 @@ class Loop:
         # 2. Write the model and the client state.
         snapshot = replace(
             self._snapshot(extra),
-            should_change=should_change,
+            should_change=names_to_change,
             has_stepped=self.model.has_stepped(),
             whole_epochs=not self.round.stops_within_epochs,
             rows=None if work.steps is None else self.report.rows.different,
         )
 
         # 3. Free memory for the worker, which now reads the weights.
-        self.model.follow(None)
-        self.round = LocalRound(work, steps=None)  # without the rules, which copy the model
+        self.model.follow(None)  # stop applying the gradient rules
+        self.round = LocalRound(work, steps=None)  # drop the rules, which hold a copy of the model
         self.model.drop_gradients()  # the next round restores those that it needs
         release_freed_memory()
         return snapshot

@@ -33,13 +33,18 @@ from fedcore.tasks.seeds import SeedSecret, seeded
 def main() -> None:
     """Run the script, and tell the worker how it has ended."""
     job = ScriptJob.from_json(os.environ.pop(JOB_VARIABLE))
+    # A baseline or an export may write only to the listed folders.
     if job.writable:
         confine(job.writable)
     _end_with_worker()
+
+    # Connect to the worker, which expects this process's rank as the first message.
     connection = Client(job.socket, "AF_UNIX")
     rank = int(os.environ["RANK"]) if job.processes > 1 else 0
     connection.send((ScriptReply.DONE, rank))
     link.attach(job, connection)
+
+    # Run the script as ``python script.py`` would, but with seeded random generators.
     sys.argv = job.argv
     # The script's folder takes the place of the working directory, which ``python -m`` has added.
     if not sys.flags.safe_path:

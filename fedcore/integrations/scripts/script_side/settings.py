@@ -41,17 +41,23 @@ class InitialSettings:
         return self._code, self._applied
 
     def find_edits(self, saved: _Origin, restored: Mapping[Any, Any]) -> _Settings:
-        """Return the settings that replace restored ones, given the result of `save` with them."""
+        """Return the settings that the user has edited, which override the ``restored`` ones.
+
+        ``saved`` is what `save` returned in the process that stored the restored settings.
+        """
         old_code, old = saved
         changed = {
             name: new for name, new in self._own.items() if name not in old or new != old[name]
         }
+        # If the code or its arguments have changed, take the differences for edits.
         if old_code != self._code:
             return {
                 name: _merge(name, restored.get(name), old.get(name), new)
                 for name, new in changed.items()
             }
-        # An old checkpoint cannot be told from an edited configuration file, so the user decides.
+
+        # Otherwise keep the restored settings, and only warn. The differences may come from an
+        # edited configuration file, but just as well from an old checkpoint that the script loads.
         self._applied = old
         if any(new != restored.get(name) for name, new in changed.items()):
             link.process.loop.report.caveats.add(CaveatKind.OTHER_SETTINGS)

@@ -250,7 +250,7 @@ class _SyncStage(Enum):
     OVER = auto()  # that the job has ended
 
 
-_NEXT_STAGE = {
+_STAGE_AFTER_CALL = {
     _SyncStage.NEW: _SyncStage.STARTED,
     _SyncStage.STARTED: _SyncStage.TRAINING,
     _SyncStage.TRAINING: _SyncStage.TRAINING,
@@ -275,6 +275,7 @@ class _SyncLoop(Loop):
         assert job is not None
         passed = unwrap_loaders(list(filter(has_state, objects)))
         self._plain = _PlainValues(objects)
+        """The objects that cannot be restored in place. The loop saves them as one more object."""
         self._sync_stage = _SyncStage.NEW
         self._unread: set[str] = set()
         """The attributes of the latest result that the script has not read."""
@@ -284,7 +285,11 @@ class _SyncLoop(Loop):
         )
 
     def sync(self, objects: Sequence[Any]) -> Synced:
-        """End the current epoch, if there is one, and wait until the script may go on."""
+        """End the current epoch, if there is one, and wait until the script may go on.
+
+        *Plain values* are the ``objects`` that cannot be restored in place, such as a random key.
+        The script passes them in every call, and takes them back from the result.
+        """
         # 1. Refuse a script that would lose state, or never stop.
         plain = _PlainValues(objects).by_position
         if plain.keys() != self._plain.by_position.keys():
@@ -299,12 +304,15 @@ class _SyncLoop(Loop):
             self.batches.sync()
         else:
             self.advance()
-        self._sync_stage = _SyncStage.OVER if self.is_over else _NEXT_STAGE[self._sync_stage]
+        # Note whether this was the script's first call (STARTED) or a later one (TRAINING).
+        next_stage = _STAGE_AFTER_CALL[self._sync_stage]
+        self._sync_stage = _SyncStage.OVER if self.is_over else next_stage
 
         # 3. The loop may have restored earlier plain values, which replace those that were passed.
         restored = dict(enumerate(objects)) | self._plain.by_position
         result = _result(self, list(restored.values()))
-        self._unread = result._unread  # noqa: SLF001 - not for users; it shrinks as they read
+        # Share the result's set of unread attributes, so the next call sees what was ignored.
+        self._unread = result._unread  # noqa: SLF001 - private only to users
         return result
 
     @property

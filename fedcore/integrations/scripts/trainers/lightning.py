@@ -299,7 +299,7 @@ class _LightningEpochs:
         ]
 
     def _run_epoch(self, data: TrainingData) -> None:
-        """Take the steps of Lightning's loops, for what is left of an epoch."""
+        """Run what is left of an epoch, with the calls that Lightning's own fit loop would make."""
         trainer = self._trainer
         fit_loop = trainer.fit_loop
         fit_loop.on_advance_start()
@@ -312,6 +312,7 @@ class _LightningEpochs:
             self._training.batches.end()
         elif not self._training.is_over:
             self._end_short_epoch()
+        # Warn if a scheduler follows an epoch's mean, which lacks the batches before a restart.
         if self._training.batches.is_resumed and self._schedules_by_epoch_mean():
             self._training.report.caveats.add(CaveatKind.PARTIAL_SUMS)
         fit_loop.on_advance_end()

@@ -58,7 +58,7 @@ def federate(trainer: Any, options: dict[str, Any]) -> None:
     args = trainer.args
     check_processes(args.world_size, "without GPUs, also set use_cpu=True")
     args.output_dir = worker_folder(args.output_dir)
-    train = trainer.train
+    original_train = trainer.train
 
     def federated_train(resume_from_checkpoint: Any = None, *others: Any, **keywords: Any) -> Any:
         _check_options(trainer, resume_from_checkpoint)
@@ -66,12 +66,14 @@ def federate(trainer: Any, options: dict[str, Any]) -> None:
             _stretch_schedule(args)
         caveats = _turn_off_options(trainer)
         epochs = _TransformersEpochs(trainer, options, caveats)
-        # After the Trainer's own flow, but before the callbacks that show or store the epoch.
+        # Put our callback second: after the Trainer's own flow callback, but before those that show
+        # or store the epoch.
         trainer.callback_handler.callbacks.insert(1, epochs)
         with patch.multiple(trainer, _run_epoch=epochs.run, training_step=epochs.training_step):
-            result = train(None, *others, **keywords)
+            result = original_train(None, *others, **keywords)
         trainer.remove_callback(epochs)
-        # People load the last checkpoint, which was written before the last mean.
+        # Save the final global model into the last checkpoint, which people will load. The Trainer
+        # wrote it before the last aggregation.
         if args.save_strategy != "no":
             trainer.save_model(f"{args.output_dir}/checkpoint-{trainer.state.global_step}")
         return result
@@ -219,7 +221,9 @@ class _TransformersEpochs(TrainerCallback):  # type: ignore[misc]  # transformer
 
             _set_epoch(loader, epoch)
             self._has_fetched_batch = self._is_amid_step = False  # `_fetch` sets both
-            self._original_run_epoch(**arguments | self._plan_epoch(training, epoch))
+            # Let the Trainer train the epoch, with the arguments that the job overrides.
+            epoch_arguments = arguments | self._plan_epoch(training, epoch)
+            self._original_run_epoch(**epoch_arguments)
 
             # The Trainer itself asks to stop after an epoch without batches, which the job ignores.
             # After any other epoch, the request comes from one of the script's callbacks.

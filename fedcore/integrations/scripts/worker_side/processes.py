@@ -78,7 +78,7 @@ class ScriptProcesses:
         self._job = job
         self._place = WaitingPlace.AT_START
         self.states: list[bytes] | None = None
-        """The states with which the processes have come to that place, if they were collected."""
+        """The state of each process at `place`, by rank. None until they have been collected."""
         self.end = ScriptEnd()
         self.descriptions: list[Description] = []
         self._connections: list[Connection] = []
@@ -90,6 +90,7 @@ class ScriptProcesses:
             listener.bind(job.socket)
             listener.listen(job.processes)
             self._process = _start(folder, job)
+            # Calling `close` ends the processes, and so does dropping this object.
             self.close = weakref.finalize(self, _end, self._process, self._connections)
             self._accept(listener, job.processes)
         # Wait until each process has run up to its loop, and has described itself.
@@ -105,7 +106,7 @@ class ScriptProcesses:
         """Whether the script has run to its end."""
         return self._place is WaitingPlace.ENDED
 
-    def move_to(self, place: WaitingPlace) -> None:
+    def record_place(self, place: WaitingPlace) -> None:
         """Note that the script has come to one of its `_NEXT_PLACES`."""
         assert place in _NEXT_PLACES[self._place], f"{self._place} cannot lead to {place}"
         self._place = place
@@ -214,11 +215,13 @@ class ScriptProcesses:
     def _accept_end(self, end: ScriptEnd) -> None:
         """Note that the script has ended, or raise `TaskSetupError` if the job still needs it."""
         if self._place in {WaitingPlace.ENDING, WaitingPlace.ENDED}:
-            self.move_to(WaitingPlace.ENDED)
+            self.record_place(WaitingPlace.ENDED)
             # Often only one process saves, so keep the first end that has caveats.
             if not self.end.caveats:
                 self.end = end
             return
+
+        # The script has ended too early. Without descriptions, it has not even reached a loop.
         self.close()
         if not self.descriptions:
             raise TaskRefusedError(

@@ -94,6 +94,7 @@ class ScriptTask:
             self._job = replace(self._job, writable=list(export_to), is_export=True)
         self.exported: ExportedModel | None = None
         """What `finish` has learned of the model in an export."""
+        # Run a baseline in a copy of the project, so that it cannot overwrite the job's files.
         if context.is_baseline:
             require_confinement()
             self._folder = copy_project(folder, context.state_dir, context.data_dir)
@@ -271,16 +272,24 @@ class ScriptTask:
         )
         if work.extra:
             self._files.write_weights(work.extra)
+        # Forget the processes' states, which training changes. They are collected again after it.
         script.states = None
+
+        # Give each process the order, with its own checkpoint if the round is being resumed.
         orders = [replace(order, checkpoint=checkpoint) for checkpoint in saved]
         if not saved:
             orders = [order] * self._job.processes
+
+        # Train. This blocks until each process has replied with the place where it now waits.
         observers = TrainingObservers(ProgressJudge(work), checkpoints)
-        places = set(script.ask(ScriptCommand.TRAIN, orders, observers))
+        replies = script.ask(ScriptCommand.TRAIN, orders, observers)
+
+        places = set(replies)
         if WaitingPlace.IN_SYNC in places and len(places) > 1:
             raise TaskRefusedError("call fedcore.sync in all of the script's processes")
         # With shards of different lengths, only some of them may be at the end of an epoch.
-        script.move_to(WaitingPlace.IN_BATCHES if len(places) > 1 else places.pop())
+        place = WaitingPlace.IN_BATCHES if len(places) > 1 else places.pop()
+        script.record_place(place)
 
     def _observe_round(
         self, snapshots: Sequence[ScriptSnapshot], base: Weights, trained: Weights
@@ -292,15 +301,15 @@ class ScriptTask:
         if not first.has_stepped and self._is_idle(base, trained):
             caveats.add(CaveatKind.IDLE_ROUND)
 
-        # Follow the buffers that the global model has replaced, and training leaves alone.
+        # Keep track of the buffers that the global model has replaced, and training leaves alone.
         self._buffers.after_round(map_arrays(self._initial_weights), base, trained)
 
-        # Follow the tensors that should train, but have never changed.
+        # Keep track of the tensors that should train, but have never changed.
         if self._unchanged is None:
             self._unchanged = first.should_change
         self._unchanged = _find_unchanged(self._unchanged, base, trained)
 
-        # Keep the kinds in the client state too, which survives a restart.
+        # Also store a flag for each kind of caveat in the client state, which survives a restart.
         for kind in caveats.kinds:
             self._context.state[_WARNED + kind.name] = np.ones((), bool)
         self.caveats.extend(caveats)
@@ -324,7 +333,10 @@ class ScriptTask:
                 self.caveats.add(kind)
 
     def _warn_of_replaced_buffers(self) -> None:
-        """Call this at the end of the job. Until then, a later round may still train a buffer."""
+        """Warn of buffers that the global model has overwritten, and that no round has trained.
+
+        Call this only at the end of the job. Until then, a later round may still train them.
+        """
         replaced = self._buffers.names()
         if replaced:
             self.caveats.add(CaveatKind.REPLACED_BUFFERS, *replaced)
@@ -347,10 +359,12 @@ class ScriptTask:
         if script is None or script.place is not WaitingPlace.IN_SYNC:
             return
         assert script.states is not None
+        # The saved states are those of the last update that has counted.
         has_counted = script.states == self._states.saved()
         self._send_model(script, weights, script.states)
-        script.move_to(WaitingPlace.ENDING if is_over else WaitingPlace.BETWEEN_EPOCHS)
+        script.record_place(WaitingPlace.ENDING if is_over else WaitingPlace.BETWEEN_EPOCHS)
         script.states = script.ask(ScriptCommand.RESUME, [is_over] * self._job.processes)
+        # Store the states from the end of the epoch, so that a restart goes on from there.
         if has_counted and not script.has_ended:
             self._states.amend(script.states)
 
@@ -361,7 +375,7 @@ class ScriptTask:
         """
         script = self._load(weights)
         evaluated: Evaluated = script.ask(ScriptCommand.EVALUATE)[0]
-        # An evaluator does not train, so a script that splits its rows wastes most of them.
+        # Warn if an evaluator's script has set most rows aside for training, which never happens.
         training_samples = self.samples() or 0
         if self._context.evaluate_only and evaluated.samples < training_samples:
             self.caveats.add(
@@ -398,7 +412,7 @@ class ScriptTask:
         self._run_rest_of_epoch(weights, is_over=True)
         while self._script is None or not self._script.has_ended:
             script = self._load(weights)
-            script.move_to(WaitingPlace.ENDING)
+            script.record_place(WaitingPlace.ENDING)
             script.ask(ScriptCommand.FINISH)
         self._script.wait()
         return self._script.end
@@ -413,7 +427,8 @@ class ScriptTask:
             )
         if self._script is None:
             self._script = self._start_script()
-        # Only the process that has paused can run the rest of its epoch.
+        # Warn if the states are from a pause in `fedcore.sync`, but the script no longer waits
+        # there. Only the process that has paused can run the rest of its epoch.
         can_resume = self._script.place is WaitingPlace.IN_SYNC and self._script.states == states
         self.caveats.forget_last_round()
         if self._states.is_mid_epoch() and not can_resume:

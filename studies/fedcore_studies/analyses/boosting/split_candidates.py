@@ -76,14 +76,19 @@ class SplitFinder:
         self._l2 = l2
         self._min_child_weight = min_child_weight
         self._bounds = np.cumsum([0, *widths])
+        """Where the bins of each feature start in a histogram, followed by its length."""
+
+        # List the candidates of each feature, with positions in the whole histogram.
 
         by_feature = []
         empty_bin = self._bounds[-1]  # the one after the histogram
         self._sorted = []
+        """The bins of each feature that has so many categories that they are sorted by weight."""
         for feature, is_categorical in enumerate(categorical):
             bins = self._bins(feature)
             list_ranges = _category_ranges if is_categorical else _number_ranges
             starts, stops, default_left = list_ranges(len(bins))
+            # One more bin goes right: that of the missing values, or the empty one if they go left.
             missing = np.where(default_left, empty_bin, bins[-1] + 1)
             features = np.full_like(starts, feature)
             by_feature.append(
@@ -99,7 +104,8 @@ class SplitFinder:
                 self._sorted.append(bins)
         self._candidates = _Candidates(*map(np.concatenate, zip(*by_feature, strict=True)))
 
-        # Without missing values, a number's candidates that send them left repeat earlier ones.
+        # Keep a shorter list for nodes without missing values. There, the candidates of a numeric
+        # feature that send missing values left only repeat those that send them right.
         sends_missing_right = self._candidates.default_left == 0
         is_distinct = sends_missing_right | np.array(categorical)[self._candidates.feature]
         self._distinct = _Candidates(*(array[is_distinct] for array in self._candidates))
@@ -131,9 +137,10 @@ class SplitFinder:
         ordered = histogram.take(order, 0) if self._sorted else histogram
 
         # 2. Find the candidate with the highest gain.
-        has_missing_values = histogram[self._bounds[1:] - 1].any()
+        missing_bins = self._bounds[1:] - 1  # the last bin of each feature
+        has_missing_values = histogram[missing_bins].any()
         candidates = self._candidates if has_missing_values else self._distinct
-        below = np.empty((len(order) + 2, 2), np.int64)
+        below = np.empty((len(order) + 2, 2), np.int64)  # `_search` fills in the running sums
         chosen, gain = self._search(below, ordered, total, candidates, min_gain)
         if chosen < 0:
             return None
@@ -155,9 +162,10 @@ class SplitFinder:
     ) -> tuple[int, float]:
         """Return the index of the best candidate or -1, and its gain.
 
-        ``below`` receives the running sums. They wrap around, but their differences within a
-        feature are exact.
+        Row i of ``below`` receives the sum of the bins before bin i. These sums may overflow, but
+        their differences within a feature are exact.
         """
+        # Use the compiled search if there is one. The NumPy code below does the same.
         if kernels is not None:
             limits = np.array([*self._units, self._l2, self._min_child_weight], np.float64)
             aligned = np.require(histogram, requirements=["C", "A"])
@@ -165,7 +173,7 @@ class SplitFinder:
             return kernels.best_split(below, aligned, total, right_bins, limits, min_gain)
         np.cumsum(histogram, axis=0, out=below[1:-1])
         below[0] = 0
-        below[-1] = below[-2]
+        below[-1] = below[-2]  # the empty bin after the histogram adds nothing
         if not self._is_enough(total):
             return -1, min_gain
         right = _right_sums(below, candidates.start, candidates.stop, candidates.missing)

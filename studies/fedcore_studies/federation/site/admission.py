@@ -109,9 +109,9 @@ def admit_inspected(
         datasets, disclosure, offer, offer.settings, trains=not offer.evaluate_only
     )
 
-    # The steward is shown `offer.steps`, but the worker is held to the settings.
     problems = [*policy.limits.check_work(offer.epochs, offer.rounds)]
     problems += policy.limits.check_steps(offer.steps)
+    # Both must agree: the steward is shown `offer.steps`, but the worker is held to the settings.
     if not offer.evaluate_only and offer.work_terms.local_steps != offer.steps:
         problems.append("its terms contradict each other in the number of steps")
     problems += _check_secure_aggregation(policy, offer, grant)
@@ -123,7 +123,7 @@ def admit_inspected(
     if grant.disclosure.is_built_in:
         problems += _check_table_counts_once(offer)
         problems += _check_site_labels(offer)
-    refuse(dict.fromkeys(problems))
+    refuse(dict.fromkeys(problems))  # without duplicates
     return grant
 
 

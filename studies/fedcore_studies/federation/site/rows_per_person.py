@@ -46,8 +46,8 @@ def find_sum_threshold(welcome: Welcome, options: WorkerOptions) -> SumThreshold
     if people is None:
         return SumThreshold(people=min_count, rows=None)
 
-    # Take the largest group that is too small, of those who have the most rows. One row more than
-    # they have must be somebody else's. Rows without an identifier may all be one person's.
+    # Add up the rows of the `min_count - 1` people who have the most. Any larger number of rows
+    # must come from at least `min_count` people. Rows without an identifier count as one person's.
     rows_of_too_few = people.unique_counts().top_k(min_count - 1).sum()
     return SumThreshold(people=min_count, rows=int(rows_of_too_few) + 1)
 

@@ -155,7 +155,8 @@ class _SiteTrial:
         grant = self._grant
         welcome = self._offer.make_trial_welcome()
 
-        # If the study has no frozen data yet, the trial is given its mapping to make a copy.
+        # If the study has no frozen copy of the site's table yet, make a temporary one. The site
+        # asks for that by providing `mappings`: how its columns translate to the study's variables.
         vault = DataVault(self._folder)
         if vault.mappings.exists():
             copy = vault.freeze(TRIAL, grant.dataset, self._offer.study.codebook)
@@ -177,7 +178,8 @@ class _SiteTrial:
         if grant.disclosure.is_built_in:
             self._check_analysis(runner.task)
 
-        # 2. Count the records as the gate will.
+        # 2. Check that there are enough records. During the job, the gate (the part of the worker
+        #    that checks everything that leaves the site) will demand the same minimum.
         abilities = runner.abilities
         training = None if abilities.samples_unknown else abilities.samples
         validation = None if abilities.eval_samples_unknown else abilities.eval_samples
@@ -196,12 +198,13 @@ class _SiteTrial:
                 "Tell the organizer, who can set aside more records for validation.",
             )
 
-        # 3. Train briefly, unless only the hub has the inputs.
+        # 3. Train briefly, unless that needs a strategy's request or a start file from the hub.
         needs_hub = welcome.methods is not None or self._offer.initial_weights is not None
         if OrderKind.INIT in abilities.tasks and not needs_hub:
             samples = until_uninterrupted(lambda: self._train(runner, welcome))
 
-        # 4. Its sums will leave before the gate has seen any count.
+        # 4. If the task makes sums across sites, require a known and sufficient number of records.
+        #    In the job, these sums leave before the gate has seen any count.
         if self._sum_sizes and samples is None:
             yield Finding(
                 problem="The job makes sums across sites, but does not count its records.",

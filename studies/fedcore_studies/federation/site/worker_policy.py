@@ -171,7 +171,8 @@ class WorkerPolicy(SitePolicy):
             )
         if grant.disclosure.pooled_thresholds and (welcome.masking is None or not trains):
             problems.append("pooled thresholds need secure aggregation")
-        # The steps of an offer have been checked, and are among its settings.
+        # Check the limit on steps, unless the job comes from an offer. Its steps were checked on
+        # admission, and `_compare_with_offer` holds the coordinator to them.
         if trains and not self.approved.is_from_offer:
             problems += self.limits.check_steps(welcome.local_steps)
         if welcome.privacy is not None and welcome.privacy.steps != welcome.local_steps:
