@@ -72,7 +72,8 @@ def make_spec(job):
 
 def in_a_job(job, folder, changes=None):
     (folder / "job").mkdir()
-    run_job(Scenario(0, job | (changes or {}), Faults()), folder / "job")
+    record = run_job(Scenario(0, job | (changes or {}), Faults()), folder / "job")
+    assert record.summary["phase"] == "Succeeded"
 
 
 def in_the_trial_of_validate(job, folder):

@@ -45,12 +45,13 @@ def start(tmp_path):
 
     Return exit code, output and termination message.
     """
-    init("mine", tmp_path, "median")
+    init("mine", tmp_path, "numpy")
     (tmp_path / "mine/task.py").write_text(LOOK)
 
     def start(requirements, index="", change=bytes, secret=None):
         (tmp_path / "mine/requirements.txt").write_text(requirements)
-        submission = prepare(RunRequest(tmp_path / "mine"), lambda _: [], Transcript())
+        request = RunRequest(tmp_path / "mine", (("spec.strategy.entrypoint", "task:Median"),))
+        submission = prepare(request, lambda _: [], Transcript())
         job = make_job(submission.job["spec"])
         settings = SETTINGS.model_copy(
             update={"project_index": index, "project_index_secret": "package-index"}
