@@ -15,12 +15,12 @@ from safetensors.numpy import save_file
 
 from fedcore.privacy.accounting import compute_epsilon
 from fedcore.privacy.noise import rounded_gaussian
-from support.caveats import workers_by_kind
 from tests.reference import model
 from tests.reference.counts import check_counts
 from tests.reference.harness import needs_missing_studies, noise_source, run_job, sampling_key
 from tests.reference.jobs import draw, required_updates
 from tests.reference.task import AwkwardTask, make_weights
+from tests.support.caveats import workers_by_kind
 
 _MEMORY = Path("/dev/shm")
 

@@ -14,12 +14,12 @@ from fedcore.integrations.scripts.worker_side.task import ScriptTask
 from fedcore.protocol.strategy import CONTROL_PREFIX, GENERATION
 from fedcore.spec import Spec
 from fedcore.tasks import TorchTask
-from support.caveats import workers_by_kind
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, nest
 from tests.reference.local_round.plain_loop import PlainSite
 from tests.reference.scripts.compare import counted_updates
 from tests.reference.scripts.threads import script_threads, timed_loading, with_virtual_time
+from tests.support.caveats import workers_by_kind
 
 TOLERANCE = 2e-5
 MAX_MISSED_ROUNDS = 3

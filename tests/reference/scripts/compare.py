@@ -19,9 +19,9 @@ import numpy as np
 import torch
 
 from fedcore.integrations.scripts.script_side.sync import EpochsAlone
-from support.caveats import values_by_worker
 from tests.reference.scripts.idioms import draw, steps_after_training
 from tests.reference.scripts.threads import get_generators, run_script, set_generators
+from tests.support.caveats import values_by_worker
 
 TOLERANCE = 1e-6
 

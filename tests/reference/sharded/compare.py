@@ -9,13 +9,13 @@ import pytest
 
 from fedcore.integrations.scripts.worker_side import progress
 from fedcore.integrations.scripts.worker_side.task import ScriptTask
-from support.caveats import workers_by_kind
 from tests.reference.harness import run_job
 from tests.reference.jobs import Faults, Scenario
 from tests.reference.local_round.interrupted import assert_same_bytes
 from tests.reference.scripts.compare import counted_updates
 from tests.reference.scripts.threads import timed_training
 from tests.reference.sharded.ways import script_text
+from tests.support.caveats import workers_by_kind
 
 SPEC = {
     "rounds": 3,
