@@ -114,7 +114,6 @@ RULES = dict.fromkeys(CaveatKind, CaveatRule()) | {
     CaveatKind.NO_UPLOAD: _AT_ONCE,
     CaveatKind.NO_BEST_MODEL: _AT_ONCE,
     CaveatKind.PERSONAL_UNTRAINED: _AT_ONCE,
-    CaveatKind.SAMPLES_UNDERCOUNTED: _AT_ONCE,
     CaveatKind.STATE_LOST: CaveatRule(Release.AT_ONCE, is_about_a_round=True),
     CaveatKind.RARE_CHECKPOINTS: _AT_ONCE,
     CaveatKind.EPOCH_CUT_SHORT: CaveatRule(Release.AT_ONCE, is_about_a_round=True),

@@ -250,7 +250,7 @@ POLICY_HOLES = {
         [(_GATE, "if first.basis != addend.basis:", "if False:")],
     ),
 }
-QUICK_POLICY_HISTORIES = (9, 10, 14, 15, 29, 42, 48, 52, 63, 90, 144, 229, 378, 744, 4196)
+QUICK_POLICY_HISTORIES = (9, 10, 14, 15, 29, 42, 48, 52, 63, 90, 144, 229, 378, 744, 4196, 8163)
 QUICK_POLICY_HISTORIES += (11_001, 11_005, 11_006, 11_008, 11_012)
 """Like `QUICK_HISTORIES`, for the holes of the policy."""
 _FIRST_PROBLEM = """
